@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
-# Where the time goes: a local cluster under load while perf samples the whole machine, then by role, and by function for the
-# roles that took most. `bench/profile.sh HOLDFAST [workload [clients [ranges]]]`; `just profile` builds HOLDFAST first. Needs root and
-# Debian's packages linux-perf and python3. What was sampled stays in target/profile for `perf report`.
-# `just profile` uses the `dist` Cargo profile.
+# CPU profile of a local cluster under load. Samples the whole machine with perf and reports CPU
+# usage by role, then by function for the busiest roles. The recording is kept in target/profile for
+# `perf report`.
+#
+# Usage: bench/profile.sh HOLDFAST [WORKLOAD [CLIENTS [RANGES]]]
+#
+# `just profile` first builds HOLDFAST with the `dist` Cargo profile. Needs root and the Debian
+# packages linux-perf and python3.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,7 +15,7 @@ workload=${2:-put}
 clients=${3:-64}
 ranges=${4:-8}
 seconds=6
-command -v perf >/dev/null || { echo "perf is missing: apt-get install linux-perf"; exit 1; }
+command -v perf >/dev/null || { echo "perf not found: apt-get install linux-perf"; exit 1; }
 
 out=${CARGO_TARGET_DIR:-target}/profile
 mkdir -p "$out"
@@ -24,19 +28,22 @@ router=http://127.0.0.1:$base
 placement=http://127.0.0.1:$((base + 10))
 "$holdfast" up --data-dir "$work/data" --base-port "$base" >"$work/up.log" 2>&1 &
 up=$!
-curl --silent --fail --output /dev/null --retry 100 --retry-delay 1 --retry-all-errors "$router/ready"
+curl --silent --fail --output /dev/null --retry 100 --retry-delay 1 --retry-all-errors \
+    "$router/ready"
 
-# The ranges that were asked for, and no others.
-"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false,"merge":false}' --placement "$placement" >/dev/null
+# Disable the schedulers that would change the requested ranges.
+"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false,"merge":false}' \
+    --placement "$placement" >/dev/null
 keys=()
 for ((part = 1; part < ranges; part++)); do
     keys+=(--key "$(printf 'k%015d' $((part * 1000000000000000 / ranges)))")
 done
-[ ${#keys[@]} -eq 0 ] || "$holdfast" range split --placement "$placement" "${keys[@]}" --scatter >/dev/null
+[ ${#keys[@]} -eq 0 ] \
+    || "$holdfast" range split --placement "$placement" "${keys[@]}" --scatter >/dev/null
 
-# The rows are there before anything is sampled.
-# Clients that share connections, as `compare` has them.
-load=("$holdfast" bench "$workload" --clients "$clients" --clients-per-connection 64 --router "$router")
+# Load the data before sampling starts. Clients share connections, as they do in `compare`.
+load=("$holdfast" bench "$workload" --clients "$clients" --clients-per-connection 64
+    --router "$router")
 "${load[@]}" --seconds 2 >/dev/null
 "${load[@]}" --no-load --seconds $((seconds + 3)) >"$work/bench.log" &
 bench=$!
@@ -45,4 +52,4 @@ perf record --freq 1999 --all-cpus --output "$out/perf.data" -- sleep "$seconds"
 wait "$bench"
 grep '│' "$work/bench.log"
 
-python3 -B bench/shares.py "$out/perf.data" "$work/data/cluster.json" "$bench"
+python3 -B bench/cpu_breakdown.py "$out/perf.data" "$work/data/cluster.json" "$bench"

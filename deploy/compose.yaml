@@ -1,14 +1,17 @@
-# Three placement members, three stores, two routers, Prometheus and Grafana on one machine:
+# Runs three placement members, three stores, two routers, Prometheus and Grafana on one machine:
 #
 #     docker compose -f deploy/compose.yaml up --build
 #
-# Everything is encrypted, and nobody is let in without a credential: the job `certificates` makes what that takes, once, in volumes.
-# The first admin's token, and whatever else is to be administered:
+# TLS and authentication are enabled. The `certificates` job creates the certificates once and keeps
+# them in volumes. Use the `admin` service for admin commands, such as creating the first token:
 #
 #     docker compose -f deploy/compose.yaml run --rm admin token create --name root --role admin
 #
-# Routers https://localhost:7400 and :7401, console https://localhost:7410 (log in with the token), Prometheus http://127.0.0.1:9090, Grafana
-# http://127.0.0.1:3000. All are published on loopback alone.
+# All ports are published on loopback only:
+#     routers     https://localhost:7400 and https://localhost:7401
+#     console     https://localhost:7410 (log in with the token)
+#     Prometheus  http://127.0.0.1:9090
+#     Grafana     http://127.0.0.1:3000
 name: holdfast
 
 x-process: &process
@@ -17,7 +20,7 @@ x-process: &process
     context: ..
     dockerfile: deploy/Dockerfile
   restart: unless-stopped
-  # A store hands its leaderships over when it is told to stop.
+  # Gives a store time to transfer its leaders on shutdown.
   stop_grace_period: 30s
   read_only: true
   cap_drop: [ALL]
@@ -37,9 +40,9 @@ x-placement: &placement
   HOLDFAST_PLACEMENT_ROUTERS: router-1:7400,router-2:7400
   HOLDFAST_PLACEMENT_TLS_CA: /pki/nodes/ca.pem
   HOLDFAST_PLACEMENT_AUTH: "true"
-  # For the health check.
+  # Used by the health check.
   HOLDFAST_CA: /pki/nodes/ca.pem
-  FOUNDER: placement-1
+  BOOTSTRAP_MEMBER: placement-1
   CLUSTER: https://placement-2:7410 https://placement-3:7410
 
 x-store: &store
@@ -48,19 +51,19 @@ x-store: &store
   HOLDFAST_STORE_RPC: 0.0.0.0:7460
   HOLDFAST_STORE_PLACEMENT: placement-1:7450,placement-2:7450,placement-3:7450
   HOLDFAST_STORE_TLS_CA: /pki/nodes/ca.pem
-  # For the health check.
+  # Used by the health check.
   HOLDFAST_CA: /pki/nodes/ca.pem
 
 x-router: &router
   HOLDFAST_ROUTER_HTTP: 0.0.0.0:7400
   HOLDFAST_ROUTER_TLS_CA: /pki/nodes/ca.pem
   HOLDFAST_ROUTER_AUTH: "true"
-  # For the health check.
+  # Used by the health check.
   HOLDFAST_CA: /pki/nodes/ca.pem
   HOLDFAST_ROUTER_PLACEMENT: placement-1:7450,placement-2:7450,placement-3:7450
 
 services:
-  # Ends when there is a certificate for everybody. The key of the authority is in a volume that nobody else has.
+  # Exits once every process has a certificate. No other service mounts the volume with the CA key.
   certificates:
     image: ${HOLDFAST_IMAGE:-holdfast:local}
     build:
@@ -86,7 +89,7 @@ services:
     healthcheck: { disable: true }
     logging: *logging
 
-  # `docker compose run --rm admin status`, as an operator.
+  # Runs admin commands with the operator certificate: `docker compose run --rm admin status`.
   admin:
     <<: *process
     profiles: [admin]
@@ -104,7 +107,7 @@ services:
   placement-1:
     <<: *process
     hostname: placement-1
-    entrypoint: [found-or-join]
+    entrypoint: [bootstrap-or-join]
     command: [placement]
     environment:
       <<: *placement
@@ -118,7 +121,7 @@ services:
   placement-2:
     <<: *process
     hostname: placement-2
-    entrypoint: [found-or-join]
+    entrypoint: [bootstrap-or-join]
     command: [placement]
     environment:
       <<: *placement
@@ -132,7 +135,7 @@ services:
   placement-3:
     <<: *process
     hostname: placement-3
-    entrypoint: [found-or-join]
+    entrypoint: [bootstrap-or-join]
     command: [placement]
     environment:
       <<: *placement
@@ -214,7 +217,8 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../grafana/prometheus:/etc/prometheus/holdfast:ro
-      # The authority alone is of use to it: the keys beside it are for the processes' own user to read.
+      # Prometheus needs only the CA certificate. The private keys in this volume are readable only
+      # by the holdfast user.
       - nodes:/etc/prometheus/pki:ro
       - prometheus:/prometheus
     logging: *logging
@@ -224,7 +228,7 @@ services:
     restart: unless-stopped
     environment:
       PROMETHEUS_URL: http://prometheus:9090
-      # On loopback alone: whoever gets there may look.
+      # Anonymous read access is acceptable because the port is published on loopback only.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_ANALYTICS_REPORTING_ENABLED: "false"

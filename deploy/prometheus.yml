@@ -1,4 +1,5 @@
-# For compose.yaml. Elsewhere the targets are other ones; the rules are the same.
+# Prometheus configuration for compose.yaml. Other deployments use the same rules with different
+# targets.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
@@ -8,7 +9,8 @@ rule_files:
   - /etc/prometheus/holdfast/alerts.yml
 
 scrape_configs:
-  # One job a cluster; its name begins with "holdfast". What a process is, its metrics say.
+  # One job per cluster, with a name that starts with "holdfast". Each process reports its role in
+  # its metrics.
   - job_name: holdfast
     scheme: https
     tls_config:

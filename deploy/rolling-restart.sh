@@ -1,42 +1,50 @@
 #!/usr/bin/env bash
-# Restarts every process of a cluster, one at a time, without a failed request: for new configuration, or a new binary.
-# docs/upgrade.md tells how to use it.
+# Restarts every process of a cluster, one at a time and without failing requests, to roll out a new
+# configuration or binary. See docs/operations/upgrade.md.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
 usage: rolling-restart.sh --restart COMMAND [OPTION]...
 
-Restarts placement members (the leading one last), then stores, then routers, one at a time. Each store is drained first; the next
-one waits until every range has all its replicas again, and until leaderships have come back to the store.
+Restarts placement members (the leader last), then stores, then routers, one at a time. Each store
+is drained first. The next store is restarted only after every range is fully replicated and
+leaders have moved back to the previous one.
 
-  --restart COMMAND     how a process is restarted: a line for bash, which finds ROLE (placement, store, router), NAME, HTTP
-                        (host:port) and HOST in its environment. It returns when the process was told to stop and to start.
-  --placement URL       a placement member, or several behind one name (default: $HOLDFAST_PLACEMENT or http://127.0.0.1:7410);
-                        may be given several times: whoever answers is asked
-  --router NAME=URL     a router to restart; may be given several times, for the placement driver has no list of them
-  --only ROLE           only placement, store or router; may be given several times
-  --no-drain            do not drain stores: they hand their leaderships over when they are told to stop
-  --restarted COMMAND   succeeds once the process runs anew (default: /metrics tells a later process_start_time_seconds, and
-                        /ready says yes), for where HTTP can't be reached from here
-  --timeout SECONDS     for each thing that is waited for (default: 300)
-  --settle SECONDS      for leaderships to come back to a store; beyond it, it goes on and says so (default: 90)
-  --dry-run             say what would be restarted, in order, and whether the cluster is fit for it
+  --restart COMMAND     bash command that restarts one process. Its environment has ROLE (placement,
+                        store or router), NAME, HTTP (host:port) and HOST. It should return once it
+                        has requested the stop and the start.
+  --placement URL       admin API of a placement member, or of several behind one name. Repeatable;
+                        the first to respond is used.
+                        (default: $HOLDFAST_PLACEMENT or http://127.0.0.1:7410)
+  --router NAME=URL     router to restart. Repeatable; the placement driver does not track routers.
+  --only ROLE           restart only this role: placement, store or router. Repeatable.
+  --no-drain            do not drain stores; they still transfer their leaders on shutdown
+  --restarted COMMAND   command that succeeds once the process has restarted, for when its HTTP port
+                        is unreachable from here (default: wait for a new process_start_time_seconds
+                        in /metrics and for /ready to succeed)
+  --timeout SECONDS     timeout for each wait (default: 300)
+  --settle SECONDS      time to wait for leaders to move back to a store before logging a warning
+                        and continuing (default: 90)
+  --dry-run             print the restart order and check that the cluster is healthy
 
 Examples for --restart:
   systemd               'ssh "$HOST" sudo systemctl restart "holdfast-$ROLE"'
   Kubernetes            'kubectl -n holdfast delete pod "$NAME"'
-  holdfast up           'curl -fsS -X POST "$C/stop/$NAME" && curl -fsS -X POST "$C/start/$NAME"', with C=http://127.0.0.1:7409/api/control
+  holdfast up           'curl -fsS -X POST "$C/stop/$NAME" && curl -fsS -X POST "$C/start/$NAME"'
+                        with C=http://127.0.0.1:7409/api/control
 
-It changes nothing unless the cluster is healthy, and stops at the first thing that does not come back in time. A store that was being
-drained then stays so: `holdfast store resume ID`. HOLDFAST names the binary (default: holdfast). Needs jq and curl. With
-HOLDFAST_CA, the authority of a cluster with TLS, processes are asked by https; HOLDFAST_TOKEN or the other variables of `holdfast`
-say who asks.
+The script changes nothing unless the cluster is healthy, and aborts at the first timeout. A store
+that was drained at that point stays drained until you run `holdfast store resume ID`.
+
+Needs jq and curl. HOLDFAST names the binary (default: holdfast). If HOLDFAST_CA names a CA
+certificate, the script uses HTTPS. Credentials come from HOLDFAST_TOKEN or the other environment
+variables of `holdfast`.
 TEXT
 }
 
-say() { printf '%s %s\n' "$(date +%H:%M:%S)" "$*"; }
-die() { say "stopped: $*" >&2; exit 1; }
+log() { printf '%s %s\n' "$(date +%H:%M:%S)" "$*"; }
+die() { log "aborted: $*" >&2; exit 1; }
 
 holdfast=${HOLDFAST:-holdfast}
 restart=''
@@ -67,11 +75,11 @@ done
 [ -n "$restart" ] || [ "$dry_run" = yes ] || { usage >&2; exit 2; }
 [ ${#placements[@]} -gt 0 ] || placements=("${HOLDFAST_PLACEMENT:-http://127.0.0.1:7410}")
 for tool in jq curl "$holdfast"; do
-    command -v "$tool" >/dev/null || die "there is no $tool"
+    command -v "$tool" >/dev/null || die "$tool not found"
 done
 
-# What a process says of itself to everybody.
-ask() {
+# Fetches an endpoint that needs no credentials.
+http_get() {
     if [ -n "${HOLDFAST_CA:-}" ]; then
         curl -fsS --max-time 5 --cacert "$HOLDFAST_CA" "https://$1"
     else
@@ -79,17 +87,18 @@ ask() {
     fi
 }
 
-wanted() { [ ${#only[@]} -eq 0 ] || [[ " ${only[*]} " == *" $1 "* ]]; }
+selected() { [ ${#only[@]} -eq 0 ] || [[ " ${only[*]} " == *" $1 "* ]]; }
 
-# An admin command, by whichever placement member answers. A member that is being restarted is no reason to stop; a command that was
-# refused is.
+# Runs an admin command on the first placement member that responds. Retries while a member is
+# restarting, but fails if the command is rejected.
 admin() {
     local url status out
     for _ in $(seq 20); do
         for url in "${placements[@]}"; do
             status=0
             out=$("$holdfast" "$@" --placement "$url" -o json 2>&1) || status=$?
-            # 5 is unavailable, 1 covers a connection that was refused; with 8 `status` has answered that the cluster is critical.
+            # Exit codes: 1 includes connection refused, 5 is unavailable, and 8 means that `status`
+            # succeeded and reported a critical cluster.
             case $status in
                 0 | 8) printf '%s' "$out"; return ;;
                 1 | 5) ;;
@@ -102,53 +111,59 @@ admin() {
     return 1
 }
 
-# `wait_for SECONDS WHAT COMMAND…` until the command succeeds.
+# Usage: wait_for SECONDS MESSAGE COMMAND...
+# Polls until COMMAND succeeds, then logs MESSAGE.
 wait_for() {
-    local until=$((SECONDS + $1)) what=$2
+    local deadline=$((SECONDS + $1)) message=$2
     shift 2
     until "$@"; do
-        [ $SECONDS -lt $until ] || return 1
+        [ $SECONDS -lt $deadline ] || return 1
         sleep 0.5
     done
-    say "  $what"
+    log "  $message"
 }
 
-# Healthy: every member knows its part and answers, every store is up, every range has all its replicas and a leader.
+# Succeeds if every placement member is a reachable leader or follower, every store is up, and every
+# range is fully replicated and has a leader.
 healthy() {
     admin status | jq -e '
         .settled and .health == "ok" and .under_replicated_ranges == 0 and .unknown_spans == 0
         and (.ranges | keys - ["ok"] == []) and (.stores | keys - ["up", "removed"] == [])
-        and all(.members[]; (.role == "leader" or .role == "follower") and .answers != false)' >/dev/null
+        and all(.members[]; (.role == "leader" or .role == "follower")
+            and .reachable != false)' >/dev/null
 }
 
-# When the process behind host:port started, or nothing.
-started() {
-    ask "$1/metrics" 2>/dev/null | awk '$1 == "process_start_time_seconds" { print $2 }' || true
+# Prints the start time of the process at host:port, or nothing if it is unreachable.
+start_time() {
+    http_get "$1/metrics" 2>/dev/null \
+        | awk '$1 == "process_start_time_seconds" { print $2 }' || true
 }
 
-is_new() {
+has_restarted() {
     if [ -n "$restarted" ]; then
         bash -c "$restarted" </dev/null
         return
     fi
     local now
-    now=$(started "$HTTP")
-    [ -n "$now" ] && [ "$now" != "$before" ] && ask "$HTTP/ready" >/dev/null 2>&1
+    now=$(start_time "$HTTP")
+    [ -n "$now" ] && [ "$now" != "$before" ] && http_get "$HTTP/ready" >/dev/null 2>&1
 }
 
-# Restarts one process and waits until it is another one, and ready.
+# Restarts one process and waits until the new process is ready.
 restart_process() {
     export ROLE=$1 NAME=$2 HTTP=$3 HOST=${3%:*}
-    before=$(started "$HTTP")
-    [ -n "$before" ] || [ -n "$restarted" ] || die "$NAME does not tell its metrics at $HTTP: pass --restarted"
-    # Start times are whole seconds: a process must not be restarted within the one in which it started.
+    before=$(start_time "$HTTP")
+    [ -n "$before" ] || [ -n "$restarted" ] \
+        || die "cannot read the metrics of $NAME at $HTTP: pass --restarted"
+    # Start times are in whole seconds, so a restart within the same second would go undetected.
     [ "${before%.*}" != "$(date +%s)" ] || sleep 1
-    bash -c "$restart" </dev/null >/dev/null || die "the command that restarts $NAME failed"
-    wait_for "$timeout" "$NAME runs anew" is_new || die "$NAME did not come back within $timeout s"
+    bash -c "$restart" </dev/null >/dev/null || die "the restart command failed for $NAME"
+    wait_for "$timeout" "$NAME restarted" has_restarted \
+        || die "$NAME did not restart within $timeout s"
 }
 
 restart_member() {
-    say "placement member $1"
+    log "placement member $1"
     restart_process placement "$1" "$2"
     wait_for "$timeout" "the cluster is healthy" healthy || die "the cluster is not healthy"
 }
@@ -164,18 +179,20 @@ restart_placement() {
     restart_member "$leader" "$http"
 }
 
-# Whether a store leads about as many ranges as the others, or as many as it led.
-leads_its_share() {
-    admin store ls | jq -e --argjson id "$1" --argjson had "$2" '
+# Succeeds if the store has about the mean number of leaders, or as many as before its restart.
+leaders_rebalanced() {
+    admin store ls | jq -e --argjson id "$1" --argjson before "$2" '
         map(select(.state == "up")) | (map(.leaders) | add / length) as $mean
-        | .[] | select(.id == $id) | .leaders >= ([$had, ($mean * 0.95 | floor) - 1] | min)' >/dev/null
+        | .[] | select(.id == $id)
+        | .leaders >= ([$before, ($mean * 0.95 | floor) - 1] | min)' >/dev/null
 }
 
-# Whether the store leads its replicas, or they have nearly all of what their leaders have: the next store may lead them. What a replica
-# lacks is not known before its leader has heard from it.
+# Succeeds if each replica on the store is a leader or has nearly caught up, so that it is safe to
+# restart the next store. A replica's lag is unknown until it has responded to its leader.
 has_caught_up() {
     admin range ls | jq -e --argjson id "$1" '
-        [.[] | .leader_store as $leader | .replicas[] | select(.store_id == $id and $leader != $id) | .lag_entries]
+        [.[] | .leader_store as $leader | .replicas[]
+            | select(.store_id == $id and $leader != $id) | .lag_entries]
         | all(. != null and . < 100)' >/dev/null
 }
 
@@ -183,28 +200,32 @@ is_up() { admin store show "$1" | jq -e '.[0].state == "up"' >/dev/null; }
 
 restart_store() {
     local id=$1 name=$2 http=$3 leaders=$4
-    say "store $id, $name, leads $leaders ranges"
+    log "store $id, $name, leads $leaders ranges"
     if [ "$drain" = yes ]; then
-        admin store drain "$id" >/dev/null || die "store $id can't be drained"
-        say "  drained"
+        admin store drain "$id" >/dev/null || die "failed to drain store $id"
+        log "  drained"
     fi
     restart_process store "$name" "$http"
     if [ "$drain" = yes ]; then
-        admin store resume "$id" >/dev/null || die "store $id could not be resumed"
+        admin store resume "$id" >/dev/null || die "failed to resume store $id"
     fi
     wait_for "$timeout" "the store is up" is_up "$id" || die "store $id is not up"
-    wait_for "$timeout" "every range has all its replicas" healthy || die "the cluster is not healthy"
-    wait_for "$timeout" "its replicas have caught up" has_caught_up "$id" || die "store $id does not catch up"
-    wait_for "$settle" "leaderships are back" leads_its_share "$id" "$leaders" \
-        || say "  leaderships are not all back after $settle s: going on"
+    wait_for "$timeout" "every range is fully replicated" healthy \
+        || die "the cluster is not healthy"
+    wait_for "$timeout" "its replicas have caught up" has_caught_up "$id" \
+        || die "store $id did not catch up"
+    wait_for "$settle" "leaders have moved back" leaders_rebalanced "$id" "$leaders" \
+        || log "  not all leaders have moved back after $settle s; continuing"
 }
 
 restart_stores() {
     local ids id name http leaders
-    ids=$(admin store ls | jq -r '.[] | select(.state != "removed") | .id') || die "the stores can't be listed"
-    # Read anew for each: the leaders move from one to the next.
+    ids=$(admin store ls | jq -r '.[] | select(.state != "removed") | .id') \
+        || die "failed to list stores"
+    # Query each store just before its restart, because leaders move between stores.
     for id in $ids; do
-        read -r name http leaders < <(admin store show "$id" | jq -r '.[0] | "\(.name) \(.http) \(.leaders)"')
+        read -r name http leaders < <(admin store show "$id" \
+            | jq -r '.[0] | "\(.name) \(.http) \(.leaders)"')
         restart_store "$id" "$name" "$http" "$leaders"
     done
 }
@@ -215,16 +236,22 @@ restart_routers() {
         name=${router%%=*}
         http=${router#*=}
         http=${http#*://}
-        say "router $name"
+        log "router $name"
         restart_process router "$name" "${http%/}"
     done
 }
 
 plan() {
     admin status | jq -r '"cluster \(.id): \(.health)"'
-    if wanted placement; then admin placement ls | jq -r 'sort_by(.role == "leader")[] | "placement member \(.name) (\(.role))"'; fi
-    if wanted store; then admin store ls | jq -r '.[] | select(.state != "removed") | "store \(.id), \(.name) (\(.state), leads \(.leaders))"'; fi
-    if wanted router && [ ${#routers[@]} -gt 0 ]; then printf 'router %s\n' "${routers[@]}"; fi
+    if selected placement; then
+        admin placement ls \
+            | jq -r 'sort_by(.role == "leader")[] | "placement member \(.name) (\(.role))"'
+    fi
+    if selected store; then
+        admin store ls | jq -r '.[] | select(.state != "removed")
+            | "store \(.id), \(.name) (\(.state), leads \(.leaders))"'
+    fi
+    if selected router && [ ${#routers[@]} -gt 0 ]; then printf 'router %s\n' "${routers[@]}"; fi
 }
 
 if [ "$dry_run" = yes ]; then
@@ -233,8 +260,8 @@ if [ "$dry_run" = yes ]; then
     exit 0
 fi
 healthy || die "the cluster is not healthy: see holdfast status"
-begun=$SECONDS
-if wanted placement; then restart_placement; fi
-if wanted store; then restart_stores; fi
-if wanted router; then restart_routers; fi
-say "everything was restarted, in $((SECONDS - begun)) s"
+started_at=$SECONDS
+if selected placement; then restart_placement; fi
+if selected store; then restart_stores; fi
+if selected router; then restart_routers; fi
+log "rolling restart finished in $((SECONDS - started_at)) s"

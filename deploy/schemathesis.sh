@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A cluster of its own, and schemathesis against its router: bash deploy/schemathesis.sh HOLDFAST
+# Starts a temporary cluster and runs Schemathesis against its router.
+# Usage: schemathesis.sh PATH-TO-HOLDFAST
 set -euo pipefail
 
 holdfast=$1
@@ -17,6 +18,7 @@ for _ in $(seq 120); do
     sleep 0.5
 done
 
+checks=not_a_server_error,status_code_conformance
+checks+=,content_type_conformance,response_schema_conformance
 schemathesis --config-file "$here/schemathesis.toml" run "$url/openapi.json" \
-    --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
-    --max-examples "${EXAMPLES:-30}"
+    --checks "$checks" --max-examples "${EXAMPLES:-30}"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Starts a throw-away cluster with the given binary, writes, reads and stops it: what a first user does.
+# Smoke test of a new user's first steps: starts a temporary cluster with the given binary, writes,
+# reads and stops it.
 set -euo pipefail
 holdfast=${1:?usage: smoke.sh PATH-TO-HOLDFAST}
 base=${2:-$((10000 + RANDOM % 200 * 100))}
@@ -10,8 +11,8 @@ launcher=$!
 trap 'kill "$launcher" 2>/dev/null || true; rm -f "$out"' EXIT
 
 for _ in $(seq 600); do
-    grep -q 'Ctrl-C stops it' "$out" && break
-    kill -0 "$launcher" || { echo "the cluster did not come up"; exit 1; }
+    grep -q 'Ctrl-C' "$out" && break
+    kill -0 "$launcher" || { echo "the cluster failed to start"; exit 1; }
     sleep 0.1
 done
 
@@ -22,7 +23,8 @@ placement=(--placement "http://127.0.0.1:$((base + 10))")
 "$holdfast" kv import "${router[@]}" data/unicode.tsv.gz
 "$holdfast" range split "${placement[@]}" --at U+00A000
 [ "$("$holdfast" kv export "${router[@]}" --format tsv --prefix U+ - | wc -l)" = 34924 ]
-# Who leads the new range may have to be heard of: if that takes seconds, the cluster counts as critical meanwhile.
+# The placement driver may not know the new range's leader yet. If that takes a few seconds, the
+# cluster is reported as critical in the meantime.
 until "$holdfast" status "${placement[@]}"; do
     [ $SECONDS -lt 180 ]
     sleep 0.2

@@ -1,6 +1,10 @@
 #!/usr/bin/env bash
-# Runs libFuzzer on each target for so many seconds, or on one of them: `fuzz/run.sh [SECONDS] [TARGET]`. Ends with 1 when an input does
-# harm: it lies in fuzz/cargo-fuzz/artifacts then, and belongs into the corpus once it is understood.
+# Runs libFuzzer on every target, or only on TARGET, for SECONDS each.
+#
+# Usage: fuzz/run.sh [SECONDS] [TARGET]
+#
+# Exits with 1 if an input causes a failure. The input is saved in fuzz/cargo-fuzz/artifacts; add it
+# to the corpus once the failure is understood.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -10,38 +14,41 @@ tools="$PWD/target/ci-tools"
 export PATH="$tools/bin:$PATH"
 command -v cargo-fuzz >/dev/null || cargo install --quiet --locked --root "$tools" cargo-fuzz
 
-# libFuzzer needs flags of the compiler that are not stable: the nightly one has them, any other one has them when it is told so.
+# libFuzzer needs unstable compiler flags. Use nightly if it is installed, or else enable them with
+# RUSTC_BOOTSTRAP.
 if rustup run nightly rustc --version >/dev/null 2>&1; then
     export RUSTUP_TOOLCHAIN=nightly
-    echo "built by the nightly toolchain"
+    echo "building with the nightly toolchain"
 else
     export RUSTC_BOOTSTRAP=1
-    echo "built by the stable toolchain with RUSTC_BOOTSTRAP=1"
+    echo "building with the stable toolchain and RUSTC_BOOTSTRAP=1"
 fi
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$PWD/target}/fuzz"
-# Without AddressSanitizer: there is no unsafe code of ours, and without it three times as many inputs are tried.
+# AddressSanitizer is off: Holdfast has no unsafe code, and fuzzing is three times as fast without
+# it.
 build=(cargo fuzz build --fuzz-dir fuzz/cargo-fuzz --sanitizer none holdfast)
 "${build[@]}"
 program="$(find "$CARGO_TARGET_DIR" -path '*release/holdfast' -type f -perm -u+x | head -1)"
 
-ends=0
+exit_code=0
 for target in $targets; do
-    found="$CARGO_TARGET_DIR/found/$target"
+    new_inputs="$CARGO_TARGET_DIR/found/$target"
     artifacts="fuzz/cargo-fuzz/artifacts/$target/"
-    mkdir -p "$found" "$artifacts"
+    mkdir -p "$new_inputs" "$artifacts"
     log="$(mktemp)"
-    # What is found lies outside the repository: the corpus is for people to choose.
-    if HOLDFAST_FUZZ="$target" "$program" "$found" "fuzz/corpus/$target" -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 \
-        -max_len=16384 -artifact_prefix="$artifacts" -print_final_stats=1 >"$log" 2>&1; then
-        verdict="nothing found"
+    # New inputs go to the target directory, because the committed corpus is curated by hand.
+    if HOLDFAST_FUZZ="$target" "$program" "$new_inputs" "fuzz/corpus/$target" \
+        -max_total_time="$seconds" -timeout=10 -rss_limit_mb=2048 -max_len=16384 \
+        -artifact_prefix="$artifacts" -print_final_stats=1 >"$log" 2>&1; then
+        result="no failures"
     else
-        verdict="FOUND SOMETHING: see $artifacts"
-        ends=1
+        result="FAILED: see $artifacts"
+        exit_code=1
         grep -aE 'panicked at|ERROR|SUMMARY' -A 3 "$log" | head -20 || true
     fi
     executions="$(sed -n 's/^stat::number_of_executed_units: *//p' "$log")"
-    covered="$(grep -aoE 'cov: [0-9]+' "$log" | tail -1 || true)"
-    echo "$target: ${executions:-?} executions in $seconds s, ${covered:-cov: ?}; $verdict"
+    coverage="$(grep -aoE 'cov: [0-9]+' "$log" | tail -1 || true)"
+    echo "$target: ${executions:-?} executions in $seconds s, ${coverage:-cov: ?}; $result"
     rm -f "$log"
 done
-exit "$ends"
+exit "$exit_code"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes dashboards/*.json from the definitions in boards/; with --check, fails when what is there is something else."""
+"""Generates dashboards/*.json from boards/. With --check, fails if the files are out of date."""
 
 import json
 import sys
@@ -8,23 +8,28 @@ from pathlib import Path
 from boards import DASHBOARDS
 from model import dashboard_json
 
-OUT = Path(__file__).parent / "dashboards"
+OUTPUT_DIR = Path(__file__).parent / "dashboards"
 
 
 def main():
-    wanted = {
-        f"{board.uid.removeprefix('holdfast-')}.json": json.dumps(dashboard_json(board, DASHBOARDS), indent=1, ensure_ascii=False) + "\n"
+    expected = {
+        f"{board.uid.removeprefix('holdfast-')}.json": json.dumps(
+            dashboard_json(board, DASHBOARDS), indent=1, ensure_ascii=False
+        )
+        + "\n"
         for board in DASHBOARDS
     }
     if "--check" not in sys.argv:
-        OUT.mkdir(exist_ok=True)
-        for name, text in wanted.items():
-            (OUT / name).write_text(text, encoding="utf-8")
+        OUTPUT_DIR.mkdir(exist_ok=True)
+        for name, text in expected.items():
+            (OUTPUT_DIR / name).write_text(text, encoding="utf-8")
         return
-    present = {path.name: path.read_text(encoding="utf-8") for path in OUT.glob("*.json")}
-    stale = sorted(name for name in wanted.keys() | present.keys() if wanted.get(name) != present.get(name))
+    actual = {path.name: path.read_text(encoding="utf-8") for path in OUTPUT_DIR.glob("*.json")}
+    stale = sorted(
+        name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name)
+    )
     if stale:
-        sys.exit(f"out of date: {', '.join(stale)}: run grafana/generate.py and commit what it writes")
+        sys.exit(f"out of date: {', '.join(stale)}: run grafana/generate.py and commit the result")
 
 
 if __name__ == "__main__":

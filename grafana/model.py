@@ -1,19 +1,19 @@
-"""What a dashboard is made of: panels, rows, variables and links, as Grafana 10 and later read them."""
+"""Dashboard model (panels, rows, variables and links) and its JSON form for Grafana 10+."""
 
 from dataclasses import dataclass, field
 
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
-GRID = 24
-HEIGHT = 8
+GRID_WIDTH = 24
+PANEL_HEIGHT = 8
 
-# In an expression `@` stands for the processes that were chosen, `#` for all of the cluster.
-CHOSEN = 'job=~"$job",instance=~"$instance"'
+# In an expression, `@` expands to the selected instances and `#` to the whole cluster.
+SELECTED_INSTANCES = 'job=~"$job",instance=~"$instance"'
 CLUSTER = 'job=~"$job"'
 
 
 @dataclass
 class Panel:
-    """A figure. `may_be_empty` says why a healthy cluster at work may have nothing to show in it."""
+    """A chart. `may_be_empty` explains why it may have no data on a healthy, loaded cluster."""
 
     title: str
     description: str
@@ -22,7 +22,7 @@ class Panel:
     kind: str = "timeseries"
     width: int = 8
     stack: bool = False
-    levels: tuple = ()  # (value, colour), ascending
+    thresholds: tuple = ()  # (value, color), ascending
     may_be_empty: str = ""
 
 
@@ -31,43 +31,48 @@ class Dashboard:
     uid: str
     title: str
     description: str
-    role: str  # of the processes to choose from; a regular expression
+    role: str  # regular expression for the roles offered in the instance selector
     rows: list = field(default_factory=list)  # (title, [Panel])
 
 
 def rate(metric, by=""):
-    return f"sum by ({by}) (rate({metric}{{@}}[$__rate_interval]))" if by else f"sum(rate({metric}{{@}}[$__rate_interval]))"
+    return (
+        f"sum by ({by}) (rate({metric}{{@}}[$__rate_interval]))"
+        if by
+        else f"sum(rate({metric}{{@}}[$__rate_interval]))"
+    )
 
 
 def quantile(q, metric, by="", where=""):
     labels = ", ".join(filter(None, ["le", by]))
-    return f"histogram_quantile({q}, sum by ({labels}) (rate({metric}_bucket{{@{where}}}[$__rate_interval])))"
+    buckets = f"rate({metric}_bucket{{@{where}}}[$__rate_interval])"
+    return f"histogram_quantile({q}, sum by ({labels}) ({buckets}))"
 
 
 def mean(metric, by=""):
     grouped = f" by ({by})" if by else ""
-    part = lambda which: f"sum{grouped} (rate({metric}_{which}{{@}}[$__rate_interval]))"
-    return f"{part('sum')} / {part('count')}"
+    rate_of = lambda suffix: f"sum{grouped} (rate({metric}_{suffix}{{@}}[$__rate_interval]))"
+    return f"{rate_of('sum')} / {rate_of('count')}"
 
 
-def expression(text):
-    return text.replace("@", CHOSEN).replace("#", CLUSTER)
+def expand_selectors(text):
+    return text.replace("@", SELECTED_INSTANCES).replace("#", CLUSTER)
 
 
-def target(at, query, panel):
+def target(index, query, panel):
     legend, text = query
-    made = {
+    result = {
         "datasource": DATASOURCE,
         "editorMode": "code",
-        "expr": expression(text),
+        "expr": expand_selectors(text),
         "legendFormat": legend,
         "range": panel.kind != "stat",
         "instant": panel.kind == "stat",
-        "refId": chr(ord("A") + at),
+        "refId": chr(ord("A") + index),
     }
     if panel.kind == "heatmap":
-        made["format"] = "heatmap"
-    return made
+        result["format"] = "heatmap"
+    return result
 
 
 def options(panel):
@@ -89,21 +94,26 @@ def options(panel):
             "yAxis": {"unit": panel.unit},
         }
     return {
-        "legend": {"calcs": ["lastNotNull", "max"], "displayMode": "table", "placement": "bottom", "showLegend": True},
+        "legend": {
+            "calcs": ["lastNotNull", "max"],
+            "displayMode": "table",
+            "placement": "bottom",
+            "showLegend": True,
+        },
         "tooltip": {"mode": "multi", "sort": "desc"},
     }
 
 
 def field_config(panel):
-    steps = [{"color": panel.levels[0][1] if panel.levels else "text", "value": None}]
-    steps += [{"color": colour, "value": value} for value, colour in panel.levels[1:]]
+    steps = [{"color": panel.thresholds[0][1] if panel.thresholds else "text", "value": None}]
+    steps += [{"color": color, "value": value} for value, color in panel.thresholds[1:]]
     custom = {
         "fillOpacity": 30 if panel.stack else 8,
         "lineWidth": 1,
         "showPoints": "never",
         "spanNulls": False,
         "stacking": {"group": "A", "mode": "normal" if panel.stack else "none"},
-        "thresholdsStyle": {"mode": "line" if panel.levels else "off"},
+        "thresholdsStyle": {"mode": "line" if panel.thresholds else "off"},
     }
     defaults = {"unit": panel.unit, "thresholds": {"mode": "absolute", "steps": steps}}
     if panel.kind == "timeseries":
@@ -113,34 +123,48 @@ def field_config(panel):
     return {"defaults": defaults, "overrides": []}
 
 
-def panel_json(panel, ident, x, y):
+def panel_json(panel, panel_id, x, y):
     return {
-        "id": ident,
+        "id": panel_id,
         "type": panel.kind,
         "title": panel.title,
         "description": panel.description,
         "datasource": DATASOURCE,
-        "gridPos": {"h": 4 if panel.kind == "stat" else HEIGHT, "w": panel.width, "x": x, "y": y},
+        "gridPos": {
+            "h": 4 if panel.kind == "stat" else PANEL_HEIGHT,
+            "w": panel.width,
+            "x": x,
+            "y": y,
+        },
         "fieldConfig": field_config(panel),
         "options": options(panel),
-        "targets": [target(at, query, panel) for at, query in enumerate(panel.queries)],
+        "targets": [target(index, query, panel) for index, query in enumerate(panel.queries)],
     }
 
 
 def panels_json(rows):
-    made, y, ident = [], 0, 1
+    result, y, panel_id = [], 0, 1
     for title, panels in rows:
-        row = {"h": 1, "w": GRID, "x": 0, "y": y}
-        made.append({"id": ident, "type": "row", "title": title, "collapsed": False, "gridPos": row, "panels": []})
-        y, x, tallest, ident = y + 1, 0, 0, ident + 1
+        row = {"h": 1, "w": GRID_WIDTH, "x": 0, "y": y}
+        result.append(
+            {
+                "id": panel_id,
+                "type": "row",
+                "title": title,
+                "collapsed": False,
+                "gridPos": row,
+                "panels": [],
+            }
+        )
+        y, x, row_height, panel_id = y + 1, 0, 0, panel_id + 1
         for panel in panels:
-            if x + panel.width > GRID:
-                y, x, tallest = y + tallest, 0, 0
-            made.append(panel_json(panel, ident, x, y))
-            tallest = max(tallest, made[-1]["gridPos"]["h"])
-            x, ident = x + panel.width, ident + 1
-        y += tallest
-    return made
+            if x + panel.width > GRID_WIDTH:
+                y, x, row_height = y + row_height, 0, 0
+            result.append(panel_json(panel, panel_id, x, y))
+            row_height = max(row_height, result[-1]["gridPos"]["h"])
+            x, panel_id = x + panel.width, panel_id + 1
+        y += row_height
+    return result
 
 
 def variable(name, label, query, multi):
@@ -163,13 +187,20 @@ def variable(name, label, query, multi):
 def variables(role):
     instances = f'label_values(holdfast_build_info{{{CLUSTER},role=~"{role}"}}, instance)'
     return [
-        {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus", "refresh": 1, "current": {}},
+        {
+            "name": "datasource",
+            "label": "Data source",
+            "type": "datasource",
+            "query": "prometheus",
+            "refresh": 1,
+            "current": {},
+        },
         variable("job", "Cluster (job)", "label_values(holdfast_build_info, job)", False),
         variable("instance", "Instance", instances, True),
     ]
 
 
-def links(dashboards, own):
+def links(dashboards, current):
     link = lambda board: {
         "title": board.title,
         "type": "link",
@@ -180,11 +211,11 @@ def links(dashboards, own):
         "keepTime": True,
         "targetBlank": False,
     }
-    made = [link(board) for board in dashboards if board is not own]
-    for entry in made:
-        # The instances of another role are others, so they are not taken along.
+    result = [link(board) for board in dashboards if board is not current]
+    for entry in result:
+        # Omit the instance selection, because each role has different instances.
         entry["url"] += "?var-datasource=${datasource}&var-job=${job}"
-    return made
+    return result
 
 
 def dashboard_json(board, dashboards):

@@ -1,59 +1,62 @@
-//! The load's parameters as command-line arguments, shared by every program that offers them.
+//! Command-line arguments for a workload, shared by all binaries that generate load.
 
 use std::time::Duration;
 
 use crate::InvalidWorkload;
-use crate::workload::{Consistency, Distribution, Kind, Workload};
+use crate::workload::{Consistency, Distribution, Workload, WorkloadKind};
 
-/// Command-line arguments that describe a workload; flatten them into a command that knows its target.
+/// Command-line arguments that describe a workload. Flatten them into a command that selects the
+/// target.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LoadArgs {
-    /// put, get, mixed, scan or ycsb-a to ycsb-f; mixed:READ% and scan:ITEMS set the share of reads and the length
+    /// put, get, mixed, scan or ycsb-a to ycsb-f; mixed:READ% sets the read percentage, scan:ITEMS
+    /// the scan length
     #[arg(value_name = "WORKLOAD", default_value = "mixed")]
-    pub kind: Kind,
-    /// Concurrent clients, each with one request under way
+    pub kind: WorkloadKind,
+    /// Number of concurrent clients, each with one request in flight
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Clients that share a connection, by HTTP/2; 1 gives each its own, by HTTP/1.1
-    #[arg(long, default_value_t = 1, value_parser = sharing)]
+    /// Clients per HTTP/2 connection; 1 gives each client its own HTTP/1.1 connection
+    #[arg(long, default_value_t = 1, value_parser = parse_clients_per_connection)]
     pub clients_per_connection: usize,
-    /// Threads to spread the clients over
+    /// Number of client threads
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Seconds to measure
-    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
+    /// Measurement duration, in seconds
+    #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     pub seconds: f64,
-    /// Seconds of load before measuring
-    #[arg(long, default_value_t = 2.0, value_parser = seconds)]
+    /// Warm-up duration before the measurement, in seconds
+    #[arg(long, default_value_t = 2.0, value_parser = parse_seconds)]
     pub warm_up: f64,
-    /// Length of the values written, in bytes
+    /// Value size, in bytes
     #[arg(long, default_value_t = 128)]
     pub value_size: usize,
-    /// Number of keys, k000000000000000 onwards, spread evenly over the key space
+    /// Number of keys, starting at k000000000000000 and spread evenly over the key space
     #[arg(long, default_value_t = 50_000)]
     pub keys: u64,
-    /// How keys are chosen [default: zipfian for ycsb, else uniform]
+    /// Key distribution [default: zipfian for ycsb, otherwise uniform]
     #[arg(long, value_enum)]
     pub distribution: Option<Distribution>,
-    /// What reads must see
+    /// Read consistency
     #[arg(long, value_enum, default_value = "linearizable")]
     pub consistency: Consistency,
-    /// Open loop: operations a second in all, latency counted from the instant each was due
+    /// Run an open loop at this total rate, in operations per second; latency is measured from each
+    /// request's scheduled time
     #[arg(long)]
     pub rate: Option<f64>,
-    /// Seconds until a request is given up
-    #[arg(long, default_value_t = 10.0, value_parser = seconds)]
+    /// Request timeout, in seconds
+    #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     pub timeout: f64,
-    /// Seed of all random choices
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Do not write the key set first
+    /// Skip writing the initial key set
     #[arg(long)]
     pub no_load: bool,
 }
 
 impl LoadArgs {
-    /// The workload described, with its bounds checked.
+    /// Builds and validates the workload.
     pub fn workload(&self) -> Result<Workload, InvalidWorkload> {
         let workload = Workload {
             kind: self.kind,
@@ -74,21 +77,21 @@ impl LoadArgs {
     }
 }
 
-/// Reads how many clients share a connection.
+/// Parses the number of clients per connection.
 ///
 /// # Errors
-/// It is not a number of at least 1.
-pub fn sharing(text: &str) -> Result<usize, String> {
+/// Fails unless `text` is an integer of at least 1.
+pub fn parse_clients_per_connection(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(clients) if clients > 0 => Ok(clients),
-        _ => Err("must be a number of clients, at least 1".to_owned()),
+        _ => Err("must be an integer of at least 1".to_owned()),
     }
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
+fn parse_seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("must be seconds, 0 to 86400".to_owned()),
+        _ => Err("must be between 0 and 86400 seconds".to_owned()),
     }
 }
 
@@ -105,13 +108,14 @@ mod tests {
     }
 
     fn workload(line: &str) -> Result<Workload, String> {
-        let command = Command::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?;
+        let command =
+            Command::try_parse_from(line.split(' ')).map_err(|error| error.to_string())?;
         command.load.workload().map_err(|error| error.to_string())
     }
 
     #[test]
-    fn no_arguments_are_the_defaults() {
-        let expected = Workload::new(Kind::Mixed { read_percent: 50 });
+    fn argument_defaults_match_workload_defaults() {
+        let expected = Workload::new(WorkloadKind::Mixed { read_percent: 50 });
         assert_eq!(
             format!("{:?}", workload("bench")),
             format!("{:?}", Ok::<_, String>(expected))
@@ -119,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_arguments_are_refused() {
+    fn invalid_arguments_are_rejected() {
         for line in [
             "bench nothing",
             "bench --seconds -1",

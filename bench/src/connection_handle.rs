@@ -1,58 +1,68 @@
-//! One client's place on a connection that it shares with others.
+//! A client's handle to a shared HTTP/2 connection.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::http::{Party, RequestError, Share};
+use crate::http::{Http2Sender, RequestError, SharedConnection};
 use crate::session::Failure;
 
-/// How long a client waits before it dials again: a dead target must not turn the closed loop into a busy one.
-pub(crate) const REDIAL_PAUSE: Duration = Duration::from_millis(20);
+/// Delay after a failed connection attempt, so that a dead target does not turn the closed loop
+/// into a busy loop.
+pub(crate) const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
-/// A client's place. Clients of one party share a connection, which the first to find it gone dials anew.
+/// A client's handle to a shared connection. The first client to find the connection closed
+/// reconnects for all.
 #[derive(Debug)]
-pub(crate) struct Seat {
-    party: Arc<Party>,
-    /// With the number of the connection that it is a share of.
-    share: Option<(Share, u64)>,
+pub(crate) struct ConnectionHandle {
+    connection: Arc<SharedConnection>,
+    /// Cached sender and the generation of its connection.
+    sender: Option<(Http2Sender, u64)>,
 }
 
-impl Seat {
-    pub(crate) fn at(party: Arc<Party>) -> Self {
-        Self { party, share: None }
+impl ConnectionHandle {
+    pub(crate) fn new(connection: Arc<SharedConnection>) -> Self {
+        Self {
+            connection,
+            sender: None,
+        }
     }
 
-    /// Has `ask` make a request of the connection there is, or of a new one. It is called again if the first was found to
-    /// have ended before anything was sent.
-    pub(crate) async fn ask<T, F>(&mut self, ask: impl Fn(Share) -> F) -> Result<T, Failure>
+    /// Calls `send_request` on the current connection, connecting first if necessary. Retries once
+    /// if the connection was closed before anything was sent.
+    pub(crate) async fn request<T, F>(
+        &mut self,
+        send_request: impl Fn(Http2Sender) -> F,
+    ) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let mut answer = Err(RequestError::NotSent);
+        let mut result = Err(RequestError::NotSent);
         for _ in 0..2 {
-            let (share, made) = match &mut self.share {
-                Some(mine) => mine,
-                None => self.share.insert(join(&self.party).await?),
+            let (sender, generation) = match &mut self.sender {
+                Some(cached) => cached,
+                None => self
+                    .sender
+                    .insert(connect_or_back_off(&self.connection).await?),
             };
-            answer = ask(share.clone()).await;
-            if answer.is_ok() {
+            result = send_request(sender.clone()).await;
+            if result.is_ok() {
                 break;
             }
-            self.party.lost(*made);
-            self.share = None;
-            if !matches!(answer, Err(RequestError::NotSent)) {
+            self.connection.mark_failed(*generation);
+            self.sender = None;
+            if !matches!(result, Err(RequestError::NotSent)) {
                 break;
             }
         }
-        Ok(answer?)
+        Ok(result?)
     }
 }
 
-async fn join(party: &Party) -> Result<(Share, u64), Failure> {
-    match party.join().await {
-        Ok(share) => Ok(share),
+async fn connect_or_back_off(connection: &SharedConnection) -> Result<(Http2Sender, u64), Failure> {
+    match connection.sender().await {
+        Ok(sender) => Ok(sender),
         Err(error) => {
-            tokio::time::sleep(REDIAL_PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
             Err(Failure::Connect(error.kind()))
         }
     }

@@ -1,4 +1,5 @@
-//! Clients that ask stores themselves, by a router inside the generator: what a program gets that embeds one.
+//! Clients that send requests directly to the stores through an embedded router. Measures the
+//! performance seen by an application that embeds one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,26 +10,27 @@ use holdfast_router::embedded::{self, Condition, Embedded, Settings, Span};
 
 use crate::Error;
 use crate::keys::Key;
-use crate::session::{Answer, Failure};
+use crate::session::{Failure, OpOutcome};
 use crate::workload::Consistency;
 
-/// One client. Those of a thread share its router.
+/// One client. All clients of a thread share one embedded router.
 #[derive(Debug)]
 pub(crate) struct DirectSession {
     router: Arc<Embedded>,
     consistency: embedded::Consistency,
 }
 
-/// Clients `clients`, with the map of the cluster.
+/// Starts an embedded router, which fetches the range map, and creates a session for each of
+/// `clients`.
 pub(crate) async fn connect(
     settings: &Settings,
     clients: Range<usize>,
     consistency: Consistency,
 ) -> Result<Vec<DirectSession>, Error> {
-    let joined = Embedded::join(settings.clone()).await;
-    let router = Arc::new(joined.map_err(|error| Error::Connect {
+    let join_result = Embedded::join(settings.clone()).await;
+    let router = Arc::new(join_result.map_err(|error| Error::Connect {
         target: settings.placement.join(","),
-        failure: failure(&error),
+        failure: to_failure(&error),
     })?);
     let consistency = match consistency {
         Consistency::Linearizable => embedded::Consistency::Linearizable,
@@ -42,33 +44,46 @@ pub(crate) async fn connect(
 }
 
 impl DirectSession {
-    pub(crate) async fn put(&self, key: Key, value: &[u8]) -> Result<Answer, Failure> {
+    pub(crate) async fn put(&self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         let value = Bytes::copy_from_slice(value);
-        let written = self.router.put(named(key)?, value, None, Condition::None).await;
-        written.map(|_| Answer::Done).map_err(|error| failure(&error))
+        let result = self
+            .router
+            .put(to_embedded_key(key)?, value, None, Condition::None)
+            .await;
+        result
+            .map(|_| OpOutcome::Done)
+            .map_err(|error| to_failure(&error))
     }
 
-    pub(crate) async fn get(&self, key: Key) -> Result<Answer, Failure> {
-        match self.router.get(named(key)?, self.consistency).await {
-            Ok(Some(_)) => Ok(Answer::Done),
-            Ok(None) => Ok(Answer::NotFound),
-            Err(error) => Err(failure(&error)),
+    pub(crate) async fn get(&self, key: Key) -> Result<OpOutcome, Failure> {
+        match self
+            .router
+            .get(to_embedded_key(key)?, self.consistency)
+            .await
+        {
+            Ok(Some(_)) => Ok(OpOutcome::Done),
+            Ok(None) => Ok(OpOutcome::NotFound),
+            Err(error) => Err(to_failure(&error)),
         }
     }
 
-    pub(crate) async fn scan(&self, from: Key, limit: u32) -> Result<Answer, Failure> {
-        let span = Span::new(from.as_str().to_owned(), Bytes::new()).map_err(|_| Failure::Malformed)?;
+    pub(crate) async fn scan(&self, from: Key, limit: u32) -> Result<OpOutcome, Failure> {
+        let span =
+            Span::new(from.as_str().to_owned(), Bytes::new()).map_err(|_| Failure::Malformed)?;
         let pages = self.router.scan(span, limit as usize);
-        let read = pages.try_for_each(|_| future::ready(Ok(()))).await;
-        read.map(|()| Answer::Done).map_err(|error| failure(&error))
+        let result = pages.try_for_each(|_| future::ready(Ok(()))).await;
+        result
+            .map(|()| OpOutcome::Done)
+            .map_err(|error| to_failure(&error))
     }
 }
 
-fn named(key: Key) -> Result<embedded::Key, Failure> {
-    embedded::Key::new(Bytes::copy_from_slice(key.as_str().as_bytes())).map_err(|_| Failure::Malformed)
+fn to_embedded_key(key: Key) -> Result<embedded::Key, Failure> {
+    embedded::Key::new(Bytes::copy_from_slice(key.as_str().as_bytes()))
+        .map_err(|_| Failure::Malformed)
 }
 
-fn failure(error: &embedded::Error) -> Failure {
+fn to_failure(error: &embedded::Error) -> Failure {
     match error {
         embedded::Error::OutcomeUnknown(_) => Failure::OutcomeUnknown,
         embedded::Error::NotApplied(_) | embedded::Error::Tls(_) => Failure::Unavailable,

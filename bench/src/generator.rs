@@ -1,4 +1,5 @@
-//! Which operation comes next: a pure function of the workload, the seed and what was inserted so far.
+//! Operation generator. The next operation is a pure function of the workload, the seed and the
+//! inserts so far.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,13 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use crate::workload::{Distribution, Kind, Workload, Ycsb};
+use crate::workload::{Distribution, Workload, WorkloadKind, Ycsb};
 use crate::zipf::{Zipfian, scramble};
 
-/// Random bytes that values are cut from: much longer than a compressor's patience for a store that compresses.
+/// Size of the random pool that values are sliced from. Large enough that a store gains little from
+/// compression.
 const VALUE_POOL_BYTES: usize = 64 << 10;
 
-/// One operation on keys named by their index in the key space.
+/// An operation. Keys are identified by their index in the key space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
     Read(u64),
@@ -22,65 +24,66 @@ pub(crate) enum Operation {
     ReadModifyWrite(u64),
 }
 
-/// What all clients of a run share: the mix, the key choice, the values, and how many keys there are by now.
+/// State shared by all clients of a run: operation mix, key distribution, value pool and current
+/// key count.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    mix: Mix,
-    choice: KeyChoice,
+pub(crate) struct WorkloadPlan {
+    mix: OperationMix,
+    key_chooser: KeyChooser,
     keys: u64,
-    /// Indexes given out: the loaded keys, and the insertions so far.
+    /// Next unused key index: the number of loaded keys plus the inserts so far.
     next_index: AtomicU64,
     value_pool: Vec<u8>,
     value_bytes: usize,
     seed: u64,
 }
 
-/// One client's stream of operations and values.
+/// Generates the operations and values of one client.
 #[derive(Debug)]
-pub(crate) struct Stream {
-    plan: Arc<Plan>,
+pub(crate) struct OperationGenerator {
+    plan: Arc<WorkloadPlan>,
     rng: SmallRng,
 }
 
-/// Percentages of operations; what they leave of 100 is updates.
+/// Percentage of each operation. The remainder up to 100 is updates.
 #[derive(Clone, Copy, Debug)]
-struct Mix {
+struct OperationMix {
     read: u8,
     insert: u8,
     scan: u8,
     read_modify_write: u8,
-    scan_items: ScanItems,
+    scan_length: ScanLength,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum ScanItems {
+enum ScanLength {
     Exactly(u32),
     UpTo(u32),
 }
 
 #[derive(Debug)]
-enum KeyChoice {
+enum KeyChooser {
     Uniform,
     Zipfian(Zipfian),
-    /// The latest insertions most often, as YCSB's workload D asks. An insertion still under way may be chosen: such a read
-    /// finds nothing, and is counted as "not found".
+    /// Favors recently inserted keys, as in YCSB workload D. A read may pick a key whose insert is
+    /// still in flight; it is then counted as "not found".
     Latest(Zipfian),
 }
 
-impl Plan {
+impl WorkloadPlan {
     pub(crate) fn new(workload: &Workload) -> Self {
-        let choice = match (workload.kind, workload.distribution) {
-            (Kind::Ycsb(Ycsb::D), None) => KeyChoice::Latest(Zipfian::new(workload.keys)),
-            (Kind::Ycsb(_), None) | (_, Some(Distribution::Zipfian)) => {
-                KeyChoice::Zipfian(Zipfian::new(workload.keys))
+        let key_chooser = match (workload.kind, workload.distribution) {
+            (WorkloadKind::Ycsb(Ycsb::D), None) => KeyChooser::Latest(Zipfian::new(workload.keys)),
+            (WorkloadKind::Ycsb(_), None) | (_, Some(Distribution::Zipfian)) => {
+                KeyChooser::Zipfian(Zipfian::new(workload.keys))
             }
-            (_, None | Some(Distribution::Uniform)) => KeyChoice::Uniform,
+            (_, None | Some(Distribution::Uniform)) => KeyChooser::Uniform,
         };
         let mut value_pool = vec![0; VALUE_POOL_BYTES.max(workload.value_bytes)];
         SmallRng::seed_from_u64(workload.seed).fill_bytes(&mut value_pool);
         Self {
-            mix: Mix::of(workload.kind),
-            choice,
+            mix: OperationMix::for_kind(workload.kind),
+            key_chooser,
             keys: workload.keys,
             next_index: AtomicU64::new(workload.keys),
             value_pool,
@@ -99,26 +102,26 @@ impl Plan {
             None => true,
         };
         if within(self.mix.read) {
-            Operation::Read(self.choose(rng))
+            Operation::Read(self.choose_key(rng))
         } else if within(self.mix.insert) {
             Operation::Insert(self.next_index.fetch_add(1, Ordering::Relaxed))
         } else if within(self.mix.scan) {
             Operation::Scan {
-                from: self.choose(rng),
-                limit: self.mix.scan_items.draw(rng),
+                from: self.choose_key(rng),
+                limit: self.mix.scan_length.sample(rng),
             }
         } else if within(self.mix.read_modify_write) {
-            Operation::ReadModifyWrite(self.choose(rng))
+            Operation::ReadModifyWrite(self.choose_key(rng))
         } else {
-            Operation::Update(self.choose(rng))
+            Operation::Update(self.choose_key(rng))
         }
     }
 
-    fn choose(&self, rng: &mut SmallRng) -> u64 {
-        match &self.choice {
-            KeyChoice::Uniform => rng.random_range(0..self.keys),
-            KeyChoice::Zipfian(zipfian) => scramble(zipfian.rank(rng), self.keys),
-            KeyChoice::Latest(zipfian) => {
+    fn choose_key(&self, rng: &mut SmallRng) -> u64 {
+        match &self.key_chooser {
+            KeyChooser::Uniform => rng.random_range(0..self.keys),
+            KeyChooser::Zipfian(zipfian) => scramble(zipfian.rank(rng), self.keys),
+            KeyChooser::Latest(zipfian) => {
                 let latest = self.next_index.load(Ordering::Relaxed) - 1;
                 latest - zipfian.rank(rng)
             }
@@ -126,9 +129,10 @@ impl Plan {
     }
 }
 
-impl Stream {
-    /// The stream of client number `client`: its choices depend on the seed, that number, and the insertions of all clients.
-    pub(crate) fn new(plan: Arc<Plan>, client: usize) -> Self {
+impl OperationGenerator {
+    /// Creates the generator for client number `client`. Its output depends on the seed, that
+    /// number and the inserts of all clients.
+    pub(crate) fn new(plan: Arc<WorkloadPlan>, client: usize) -> Self {
         let rng = SmallRng::seed_from_u64(
             plan.seed
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -141,7 +145,7 @@ impl Stream {
         self.plan.next(&mut self.rng)
     }
 
-    /// A value to write: a random cut of the pool, which costs no copy.
+    /// Returns a value to write: a random slice of the pool, which avoids a copy.
     pub(crate) fn next_value(&mut self) -> &[u8] {
         let start = self
             .rng
@@ -150,40 +154,40 @@ impl Stream {
     }
 }
 
-impl Mix {
-    fn of(kind: Kind) -> Self {
+impl OperationMix {
+    fn for_kind(kind: WorkloadKind) -> Self {
         let none = Self {
             read: 0,
             insert: 0,
             scan: 0,
             read_modify_write: 0,
-            scan_items: ScanItems::UpTo(100),
+            scan_length: ScanLength::UpTo(100),
         };
         match kind {
-            Kind::Put => none,
-            Kind::Get | Kind::Ycsb(Ycsb::C) => Self { read: 100, ..none },
-            Kind::Mixed { read_percent } => Self {
+            WorkloadKind::Put => none,
+            WorkloadKind::Get | WorkloadKind::Ycsb(Ycsb::C) => Self { read: 100, ..none },
+            WorkloadKind::Mixed { read_percent } => Self {
                 read: read_percent,
                 ..none
             },
-            Kind::Scan { limit } => Self {
+            WorkloadKind::Scan { limit } => Self {
                 scan: 100,
-                scan_items: ScanItems::Exactly(limit),
+                scan_length: ScanLength::Exactly(limit),
                 ..none
             },
-            Kind::Ycsb(Ycsb::A) => Self { read: 50, ..none },
-            Kind::Ycsb(Ycsb::B) => Self { read: 95, ..none },
-            Kind::Ycsb(Ycsb::D) => Self {
+            WorkloadKind::Ycsb(Ycsb::A) => Self { read: 50, ..none },
+            WorkloadKind::Ycsb(Ycsb::B) => Self { read: 95, ..none },
+            WorkloadKind::Ycsb(Ycsb::D) => Self {
                 read: 95,
                 insert: 5,
                 ..none
             },
-            Kind::Ycsb(Ycsb::E) => Self {
+            WorkloadKind::Ycsb(Ycsb::E) => Self {
                 scan: 95,
                 insert: 5,
                 ..none
             },
-            Kind::Ycsb(Ycsb::F) => Self {
+            WorkloadKind::Ycsb(Ycsb::F) => Self {
                 read: 50,
                 read_modify_write: 50,
                 ..none
@@ -192,8 +196,8 @@ impl Mix {
     }
 }
 
-impl ScanItems {
-    fn draw(self, rng: &mut SmallRng) -> u32 {
+impl ScanLength {
+    fn sample(self, rng: &mut SmallRng) -> u32 {
         match self {
             Self::Exactly(limit) => limit,
             Self::UpTo(limit) => rng.random_range(1..=limit),
@@ -206,47 +210,51 @@ mod tests {
     use super::*;
 
     fn operations(kind: &str, count: usize) -> Vec<Operation> {
-        let mut workload = Workload::new(kind.parse().expect("a known workload"));
+        let mut workload = Workload::new(kind.parse().expect("valid workload name"));
         workload.keys = 1000;
-        let mut stream = Stream::new(Arc::new(Plan::new(&workload)), 3);
-        (0..count).map(|_| stream.next_operation()).collect()
+        let mut generator = OperationGenerator::new(Arc::new(WorkloadPlan::new(&workload)), 3);
+        (0..count).map(|_| generator.next_operation()).collect()
     }
 
-    fn share(operations: &[Operation], wanted: fn(&Operation) -> bool) -> f64 {
-        operations.iter().filter(|operation| wanted(operation)).count() as f64 / operations.len() as f64
+    fn fraction(operations: &[Operation], predicate: fn(&Operation) -> bool) -> f64 {
+        operations
+            .iter()
+            .filter(|operation| predicate(operation))
+            .count() as f64
+            / operations.len() as f64
     }
 
     #[test]
-    fn mixes_hold_their_shares() {
-        let close = |seen: f64, expected: f64| (seen - expected).abs() < 0.02;
+    fn operation_mix_matches_percentages() {
+        let is_close = |actual: f64, expected: f64| (actual - expected).abs() < 0.02;
         assert!(
             operations("put", 100)
                 .iter()
                 .all(|operation| matches!(operation, Operation::Update(_)))
         );
-        assert!(close(
-            share(&operations("mixed:80", 10_000), |operation| matches!(
+        assert!(is_close(
+            fraction(&operations("mixed:80", 10_000), |operation| matches!(
                 operation,
                 Operation::Read(_)
             )),
             0.8
         ));
-        assert!(close(
-            share(&operations("ycsb-d", 10_000), |operation| matches!(
+        assert!(is_close(
+            fraction(&operations("ycsb-d", 10_000), |operation| matches!(
                 operation,
                 Operation::Insert(_)
             )),
             0.05
         ));
-        assert!(close(
-            share(&operations("ycsb-e", 10_000), |operation| matches!(
+        assert!(is_close(
+            fraction(&operations("ycsb-e", 10_000), |operation| matches!(
                 operation,
                 Operation::Scan { .. }
             )),
             0.95
         ));
-        assert!(close(
-            share(&operations("ycsb-f", 10_000), |op| matches!(
+        assert!(is_close(
+            fraction(&operations("ycsb-f", 10_000), |op| matches!(
                 op,
                 Operation::ReadModifyWrite(_)
             )),
@@ -255,12 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_operations() {
+    fn same_seed_gives_same_operations() {
         assert_eq!(operations("ycsb-a", 500), operations("ycsb-a", 500));
     }
 
     #[test]
-    fn insertions_are_new_and_the_latest_are_read_most() {
+    fn ycsb_d_inserts_new_keys_and_reads_the_latest() {
         let operations = operations("ycsb-d", 20_000);
         let inserted: Vec<_> = operations
             .iter()
@@ -272,24 +280,30 @@ mod tests {
                 }
             })
             .collect();
-        assert_eq!(inserted, (1000..1000 + inserted.len() as u64).collect::<Vec<_>>());
-        let newest = share(
+        assert_eq!(
+            inserted,
+            (1000..1000 + inserted.len() as u64).collect::<Vec<_>>()
+        );
+        let inserted_read_fraction = fraction(
             &operations[10_000..],
             |operation| matches!(operation, Operation::Read(index) if *index >= 1000),
         );
-        assert!(newest > 0.5, "{newest}");
+        assert!(inserted_read_fraction > 0.5, "{inserted_read_fraction}");
     }
 
     #[test]
-    fn values_have_the_asked_length_and_differ() {
-        let mut workload = Workload::new(Kind::Put);
+    fn values_have_requested_length_and_differ() {
+        let mut workload = Workload::new(WorkloadKind::Put);
         for value_bytes in [0, 128, VALUE_POOL_BYTES + 1] {
             workload.value_bytes = value_bytes;
-            let mut stream = Stream::new(Arc::new(Plan::new(&workload)), 0);
-            assert_eq!(stream.next_value().len(), value_bytes);
+            let mut generator = OperationGenerator::new(Arc::new(WorkloadPlan::new(&workload)), 0);
+            assert_eq!(generator.next_value().len(), value_bytes);
         }
         workload.value_bytes = 128;
-        let mut stream = Stream::new(Arc::new(Plan::new(&workload)), 0);
-        assert_ne!(stream.next_value().to_vec(), stream.next_value().to_vec());
+        let mut generator = OperationGenerator::new(Arc::new(WorkloadPlan::new(&workload)), 0);
+        assert_ne!(
+            generator.next_value().to_vec(),
+            generator.next_value().to_vec()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Clients of a Holdfast cluster on the wire: each with a connection of its own, or several to one.
+//! HTTP clients for a Holdfast cluster, with either a dedicated or a shared connection.
 
 use std::io;
 use std::net::ToSocketAddrs;
@@ -8,16 +8,16 @@ use std::sync::Arc;
 use http::Method;
 
 use crate::Error;
-use crate::connection_handle::{REDIAL_PAUSE, Seat};
-use crate::http::{Access, Connection, Endpoint, Party};
+use crate::connection_handle::{ConnectionHandle, RECONNECT_DELAY};
+use crate::http::{Connection, Credentials, Endpoint, SharedConnection};
 use crate::keys::Key;
-use crate::session::{Answer, Failure};
+use crate::session::{Failure, OpOutcome};
 use crate::workload::Consistency;
 
-/// The routers of a cluster, and how clients are connected to them: they spread over the routers and move on to the next when
-/// one fails.
+/// The routers of a cluster and the number of clients per connection. Clients are spread over the
+/// routers and fail over to the next one on error.
 #[derive(Clone, Debug)]
-pub struct Routes {
+pub struct HttpTarget {
     routers: Vec<Endpoint>,
     clients_per_connection: usize,
 }
@@ -25,44 +25,44 @@ pub struct Routes {
 /// One client.
 #[derive(Debug)]
 pub(crate) struct HoldfastSession {
-    line: Line,
-    /// Appended to the path of a read.
+    transport: Transport,
+    /// Query string appended to the path of a read.
     read_query: &'static str,
 }
 
-/// What a client's requests go over.
+/// The connection that carries a client's requests.
 #[derive(Debug)]
-enum Line {
-    Own(Own),
-    Shared(Seat),
+enum Transport {
+    Dedicated(DedicatedConnection),
+    Shared(ConnectionHandle),
 }
 
-/// A connection of one's own.
+/// An HTTP/1.1 connection used by a single client.
 #[derive(Debug)]
-struct Own {
+struct DedicatedConnection {
     routers: Vec<Endpoint>,
     /// Index of the router in use.
     current: usize,
-    /// Absent before the first request, after a failure, and while a request is under way: whoever gives up on a request
-    /// drops its connection with it.
+    /// `None` after a failure and while a request is in flight, so that cancelling a request also
+    /// drops its connection.
     connection: Option<Connection>,
 }
 
-impl Routes {
-    /// The routers at these addresses, at least one, `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`; each client has a
-    /// connection of its own.
+impl HttpTarget {
+    /// Resolves one or more router addresses: `http://HOST:PORT`, `https://HOST:PORT` or
+    /// `HOST:PORT`. By default each client has its own connection.
     pub(crate) fn resolve<S: AsRef<str>>(
         routers: impl IntoIterator<Item = S>,
-        access: &Access,
+        credentials: &Credentials,
     ) -> Result<Self, Error> {
         let routers: Vec<_> = routers
             .into_iter()
-            .map(|router| endpoint(router.as_ref(), access))
+            .map(|router| parse_endpoint(router.as_ref(), credentials))
             .collect::<Result<_, _>>()?;
         if routers.is_empty() {
             return Err(Error::InvalidTarget {
                 target: String::new(),
-                reason: "no router given".to_owned(),
+                reason: "no router address specified".to_owned(),
             });
         }
         Ok(Self {
@@ -83,7 +83,7 @@ impl Routes {
         self.routers.iter().map(|router| router.address)
     }
 
-    /// Connects clients `clients`.
+    /// Connects a session for each of `clients`.
     pub(crate) async fn connect(
         &self,
         clients: Range<usize>,
@@ -94,25 +94,38 @@ impl Routes {
             Consistency::Stale => "?consistency=stale",
         };
         let mut sessions = Vec::with_capacity(clients.len());
-        let mut party = None;
-        for (place, client) in clients.enumerate() {
-            let refused = |error: io::Error| self.refused(client, &error);
-            let line = if self.clients_per_connection == 1 {
-                Line::Own(Own::connect(&self.routers, client).await.map_err(refused)?)
+        let mut shared = None;
+        for (position, client) in clients.enumerate() {
+            let to_error = |error: io::Error| self.connect_error(client, &error);
+            let transport = if self.clients_per_connection == 1 {
+                Transport::Dedicated(
+                    DedicatedConnection::connect(&self.routers, client)
+                        .await
+                        .map_err(to_error)?,
+                )
             } else {
-                if place % self.clients_per_connection == 0 {
-                    let connected = Party::connect(&self.routers, client / self.clients_per_connection).await;
-                    party = Some(Arc::new(connected.map_err(refused)?));
+                if position % self.clients_per_connection == 0 {
+                    let connect_result = SharedConnection::connect(
+                        &self.routers,
+                        client / self.clients_per_connection,
+                    )
+                    .await;
+                    shared = Some(Arc::new(connect_result.map_err(to_error)?));
                 }
-                let Some(party) = party.clone() else { continue };
-                Line::Shared(Seat::at(party))
+                let Some(shared) = shared.clone() else {
+                    continue;
+                };
+                Transport::Shared(ConnectionHandle::new(shared))
             };
-            sessions.push(HoldfastSession { line, read_query });
+            sessions.push(HoldfastSession {
+                transport,
+                read_query,
+            });
         }
         Ok(sessions)
     }
 
-    fn refused(&self, client: usize, error: &io::Error) -> Error {
+    fn connect_error(&self, client: usize, error: &io::Error) -> Error {
         Error::Connect {
             target: self.routers[client / self.clients_per_connection % self.routers.len()]
                 .address
@@ -122,13 +135,13 @@ impl Routes {
     }
 }
 
-/// The server at `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
-pub(crate) fn endpoint(server: &str, access: &Access) -> Result<Endpoint, Error> {
+/// Parses and resolves `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
+pub(crate) fn parse_endpoint(server: &str, credentials: &Credentials) -> Result<Endpoint, Error> {
     let invalid = |reason: String| Error::InvalidTarget {
         target: server.to_owned(),
         reason,
     };
-    let (secured, address) = match server.strip_prefix("https://") {
+    let (use_tls, address) = match server.strip_prefix("https://") {
         Some(address) => (true, address),
         None => (false, server.strip_prefix("http://").unwrap_or(server)),
     };
@@ -136,68 +149,75 @@ pub(crate) fn endpoint(server: &str, access: &Access) -> Result<Endpoint, Error>
     let mut resolved = address
         .to_socket_addrs()
         .map_err(|error| invalid(error.to_string()))?;
-    let resolved = resolved.next().ok_or_else(|| invalid("no address".to_owned()))?;
+    let resolved = resolved
+        .next()
+        .ok_or_else(|| invalid("host name resolves to no address".to_owned()))?;
     let name = address.rsplit_once(':').map_or(address, |(name, _)| name);
-    let endpoint = match secured {
-        true => Endpoint::secured(resolved, name.trim_matches(['[', ']']), access).map_err(invalid)?,
+    let endpoint = match use_tls {
+        true => Endpoint::with_tls(resolved, name.trim_matches(['[', ']']), credentials)
+            .map_err(invalid)?,
         false => Endpoint::plain(resolved),
     };
-    Ok(endpoint.in_the_name_of(access))
+    Ok(endpoint.with_token(credentials))
 }
 
 impl HoldfastSession {
-    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<Answer, Failure> {
+    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         match self
-            .exchange(Method::PUT, &["/v1/kv/", key.as_str()], Some(value))
+            .request(Method::PUT, &["/v1/kv/", key.as_str()], Some(value))
             .await?
         {
-            201 | 204 => Ok(Answer::Done),
+            201 | 204 => Ok(OpOutcome::Done),
             status => Err(Failure::Status(status)),
         }
     }
 
-    pub(crate) async fn get(&mut self, key: Key) -> Result<Answer, Failure> {
+    pub(crate) async fn get(&mut self, key: Key) -> Result<OpOutcome, Failure> {
         let query = self.read_query;
         match self
-            .exchange(Method::GET, &["/v1/kv/", key.as_str(), query], None)
+            .request(Method::GET, &["/v1/kv/", key.as_str(), query], None)
             .await?
         {
-            200 => Ok(Answer::Done),
-            404 => Ok(Answer::NotFound),
+            200 => Ok(OpOutcome::Done),
+            404 => Ok(OpOutcome::NotFound),
             status => Err(Failure::Status(status)),
         }
     }
 
-    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<Answer, Failure> {
+    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<OpOutcome, Failure> {
         let limit = limit.to_string();
         match self
-            .exchange(
+            .request(
                 Method::GET,
                 &["/v1/kv?start=", from.as_str(), "&limit=", &limit],
                 None,
             )
             .await?
         {
-            200 => Ok(Answer::Done),
+            200 => Ok(OpOutcome::Done),
             status => Err(Failure::Status(status)),
         }
     }
 
-    /// One request and the status of its answer.
-    async fn exchange(
+    /// Sends one request and returns the response's status code.
+    async fn request(
         &mut self,
         method: Method,
         target: &[&str],
         body: Option<&[u8]>,
     ) -> Result<u16, Failure> {
-        match &mut self.line {
-            Line::Own(own) => own.exchange(&method, target, body).await,
-            Line::Shared(seat) => seat.ask(|share| share.request(&method, target, body)).await,
+        match &mut self.transport {
+            Transport::Dedicated(connection) => connection.request(&method, target, body).await,
+            Transport::Shared(handle) => {
+                handle
+                    .request(|sender| sender.request(&method, target, body))
+                    .await
+            }
         }
     }
 }
 
-impl Own {
+impl DedicatedConnection {
     async fn connect(routers: &[Endpoint], client: usize) -> io::Result<Self> {
         let current = client % routers.len();
         Ok(Self {
@@ -207,7 +227,7 @@ impl Own {
         })
     }
 
-    async fn exchange(
+    async fn request(
         &mut self,
         method: &Method,
         target: &[&str],
@@ -215,7 +235,7 @@ impl Own {
     ) -> Result<u16, Failure> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => self.redial().await?,
+            None => self.reconnect().await?,
         };
         match connection.request(method.as_str(), target, body).await {
             Ok(response) => {
@@ -229,12 +249,12 @@ impl Own {
         }
     }
 
-    async fn redial(&mut self) -> Result<Connection, Failure> {
+    async fn reconnect(&mut self) -> Result<Connection, Failure> {
         match Connection::open(&self.routers[self.current]).await {
             Ok(connection) => Ok(connection),
             Err(error) => {
                 self.current = (self.current + 1) % self.routers.len();
-                tokio::time::sleep(REDIAL_PAUSE).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
                 Err(Failure::Connect(error.kind()))
             }
         }

@@ -1,27 +1,29 @@
 //! The key set: fixed-width keys spread evenly over the key space.
 //!
-//! A key is `k` and fifteen decimal digits, 16 bytes in all. Of `count` keys, key `i` has the number `i · ⌊10¹⁵ / count⌋`, so
-//! that cutting the key space at evenly spaced numbers ([`KeySpace::split_points`]) gives every range the same share of the
-//! keys, and of a uniform load. Keys inserted during a run fall in the gaps between the loaded ones, and each next insertion
-//! far from the last (by about the golden section of the key space), so insertions load every range alike too.
+//! A key is `k` followed by 15 decimal digits, 16 bytes in total. With `count` keys, key `i` has
+//! the number `i · ⌊10¹⁵ / count⌋`. Splitting at evenly spaced numbers ([`KeySpace::split_points`])
+//! therefore gives every range the same share of the keys and of a uniform load. Keys inserted
+//! during a run fall into the gaps between loaded keys. Consecutive inserts are about 0.618 of the
+//! key space apart (the golden ratio), so they also load all ranges evenly.
 
-/// Numbers that fit the fifteen digits of a key.
-const NUMBERS: u64 = 1_000_000_000_000_000;
+/// Number of values that 15 decimal digits can represent.
+const KEY_NUMBERS: u64 = 1_000_000_000_000_000;
 
-/// Bytes in a key.
+/// Key length in bytes.
 const KEY_BYTES: usize = 16;
 
-/// One key: 16 bytes of ASCII that need no escaping in a URL.
+/// A key: 16 ASCII bytes that need no escaping in a URL.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Key([u8; KEY_BYTES]);
 
-/// Maps indexes to keys. Indexes below `count` are the loaded key set; those from `count` on are insertions.
+/// Maps indexes to keys. Indexes below `count` are the loaded key set; the rest are inserted keys.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpace {
     count: u64,
-    /// Distance between neighbouring loaded keys.
+    /// Distance between adjacent loaded keys.
     stride: u64,
-    /// How many loaded keys each insertion jumps past; coprime with `count`, so that every gap has its turn.
+    /// Number of loaded keys between consecutive inserts. Coprime with `count`, so every gap is
+    /// used.
     insert_step: u64,
 }
 
@@ -36,12 +38,12 @@ impl Key {
         Self(bytes)
     }
 
-    /// The key's bytes.
+    /// Returns the key as bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The key as text.
+    /// Returns the key as text.
     pub fn as_str(&self) -> &str {
         // A key is ASCII by construction, so the fallback is never taken.
         std::str::from_utf8(&self.0).unwrap_or_default()
@@ -55,45 +57,48 @@ impl std::fmt::Display for Key {
 }
 
 impl KeySpace {
-    /// A key set of `count` keys; `count` is taken as at least 1 and at most 10¹².
+    /// Creates a key set of `count` keys. `count` is clamped to between 1 and 10¹².
     pub fn new(count: u64) -> Self {
-        let count = count.clamp(1, NUMBERS / 1000);
+        let count = count.clamp(1, KEY_NUMBERS / 1000);
         Self {
             count,
-            stride: NUMBERS / count,
+            stride: KEY_NUMBERS / count,
             insert_step: coprime_near(count, count * 618 / 1000),
         }
     }
 
-    /// The number of loaded keys.
+    /// Returns the number of loaded keys.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The key of an index; see the module's documentation for how they are spread.
+    /// Returns the key for `index`. The module documentation describes the layout.
     pub fn key(&self, index: u64) -> Key {
         if index < self.count {
             return Key::from_number(index * self.stride);
         }
         let insertion = index - self.count;
-        let (lap, turn) = (insertion / self.count, insertion % self.count);
-        let gap = (u128::from(turn) * u128::from(self.insert_step) % u128::from(self.count)) as u64;
-        // Laps wrap inside the gap: after `stride - 1` of them keys are written again rather than colliding with loaded ones.
+        let (lap, offset) = (insertion / self.count, insertion % self.count);
+        let gap =
+            (u128::from(offset) * u128::from(self.insert_step) % u128::from(self.count)) as u64;
+        // The offset wraps within the gap. After `stride - 1` laps, inserts overwrite earlier
+        // inserts instead of colliding with loaded keys.
         Key::from_number(gap * self.stride + 1 + lap % (self.stride - 1))
     }
 
-    /// The `ranges - 1` keys at which to cut the key space into `ranges` equal shares, in order.
+    /// Returns, in order, the `ranges - 1` split keys that divide the key space into `ranges` equal
+    /// parts.
     pub fn split_points(&self, ranges: u32) -> Vec<Key> {
         let ranges = u64::from(ranges.max(1));
         (1..ranges)
-            .map(|cut| Key::from_number(cut * (NUMBERS / ranges)))
+            .map(|index| Key::from_number(index * (KEY_NUMBERS / ranges)))
             .collect()
     }
 }
 
-/// The first number from `wanted` up that shares no factor with `count`.
-fn coprime_near(count: u64, wanted: u64) -> u64 {
-    (wanted.max(1)..)
+/// Returns the smallest number at or above `start` that is coprime with `count`.
+fn coprime_near(count: u64, start: u64) -> u64 {
+    (start.max(1)..)
         .find(|step| greatest_common_divisor(*step, count) == 1)
         .unwrap_or(1)
 }
@@ -124,30 +129,33 @@ mod tests {
     }
 
     #[test]
-    fn insertions_are_new_keys_spread_over_the_ranges() {
+    fn inserted_keys_are_new_and_spread_over_ranges() {
         let keys = KeySpace::new(1000);
-        let all: BTreeSet<_> = (0..3000).map(|index| keys.key(index).0).collect();
-        assert_eq!(all.len(), 3000, "no insertion collides");
+        let unique_keys: BTreeSet<_> = (0..3000).map(|index| keys.key(index).0).collect();
+        assert_eq!(unique_keys.len(), 3000, "inserted keys must be unique");
 
-        let mut shares = [0; 8];
-        let cuts = keys.split_points(8);
-        (1000..1080).for_each(|index| shares[range_of(&cuts, keys.key(index))] += 1);
-        assert!(shares.iter().all(|share| (8..=12).contains(share)), "{shares:?}");
+        let mut counts = [0; 8];
+        let split_keys = keys.split_points(8);
+        (1000..1080).for_each(|index| counts[range_of(&split_keys, keys.key(index))] += 1);
+        assert!(
+            counts.iter().all(|share| (8..=12).contains(share)),
+            "{counts:?}"
+        );
     }
 
-    fn range_of(cuts: &[Key], key: Key) -> usize {
-        cuts.partition_point(|cut| *cut <= key)
+    fn range_of(split_keys: &[Key], key: Key) -> usize {
+        split_keys.partition_point(|index| *index <= key)
     }
 
     proptest! {
         #[test]
         fn every_range_holds_its_share(count in 1u64..20_000, ranges in 1u32..64) {
             let keys = KeySpace::new(count);
-            let cuts = keys.split_points(ranges);
-            let mut shares = vec![0u64; ranges as usize];
-            (0..count).for_each(|index| shares[range_of(&cuts, keys.key(index))] += 1);
-            let fair = count as f64 / f64::from(ranges);
-            prop_assert!(shares.iter().all(|share| (*share as f64 - fair).abs() <= 2.0), "{:?}", shares);
+            let split_keys = keys.split_points(ranges);
+            let mut counts = vec![0u64; ranges as usize];
+            (0..count).for_each(|index| counts[range_of(&split_keys, keys.key(index))] += 1);
+            let expected = count as f64 / f64::from(ranges);
+            prop_assert!(counts.iter().all(|share| (*share as f64 - expected).abs() <= 2.0), "{:?}", counts);
         }
     }
 }

@@ -1,23 +1,26 @@
-//! Load generation for Holdfast and for the peers it is measured against.
+//! Load generator for Holdfast and for etcd, the system it is benchmarked against.
 //!
-//! A [`Workload`] says what to do (which operations, over which keys, by how many clients, for how long); a [`Target`] says
-//! to whom; [`run`] does it and returns a [`Report`]. [`load`] writes the key set first, so that reads have something to find.
+//! A [`Workload`] describes the load (operation mix, keys, clients, duration) and a [`Target`]
+//! names the system under test. [`run`] applies the workload and returns a [`Report`]. Call
+//! [`load`] first to write the key set, so that reads find their keys.
 //!
-//! # How it is built
+//! # Design
 //! ```text
-//! workload ─▶ plan (pure: seed → operations) ─▶ driver ─▶ session ─▶ http::Connection │ http::Share │ etcd
-//!                keys, zipf                       │
-//!                                                 └─▶ recorder ─▶ report
+//! workload ─▶ generator (seed → operations) ─▶ runner ─▶ session ─▶ HTTP/1.1 │ HTTP/2 │ etcd gRPC
+//!                keys, zipf                      │
+//!                                                └─▶ recorder ─▶ report
 //! ```
-//! * **The client must be cheap.** Generator and cluster usually share a machine, so each microsecond spent here is one that
-//!   the cluster does not get. A client thread runs one `current_thread` runtime; each client owns one keep-alive connection
-//!   spoken by the small HTTP/1.1 client in [`http`], which writes a request with one system call and reads the answer with
-//!   one more, from buffers that it reuses; or it shares one with others by HTTP/2, as clients of gRPC do.
-//! * **Two ways to apply load.** Closed: each client sends its next request when the last is answered, which measures
-//!   capacity. Open (`rate`): requests are due at fixed instants whatever the server does, and latency counts from the
-//!   instant a request was *due*, so a stall shows in every request that it delayed (no coordinated omission).
-//! * **Time is the measurement.** This crate reads the monotonic clock directly, and takes all its randomness from the
-//!   workload's seed.
+//! * **Low client overhead.** The generator and the cluster usually share a machine, so CPU time
+//!   spent here is taken from the cluster. Each client thread runs one `current_thread` runtime. A
+//!   client either owns an HTTP/1.1 keep-alive connection or shares an HTTP/2 connection with other
+//!   clients, as gRPC clients do (see [`http`]).
+//! * **Closed and open loop.** In a closed loop, each client sends its next request when the
+//!   previous one completes, which measures capacity. In an open loop (`rate`), requests are
+//!   scheduled at fixed times regardless of the server, and latency is measured from the
+//!   *scheduled* time. A stall therefore shows in every request that it delayed (no coordinated
+//!   omission).
+//! * **Time and randomness.** This crate reads the monotonic clock directly, because it measures
+//!   real time. All randomness derives from the workload's seed.
 
 #![forbid(unsafe_code)]
 
@@ -40,50 +43,50 @@ mod session;
 mod workload;
 mod zipf;
 
-pub use args::{LoadArgs, sharing};
-pub use holdfast::Routes;
-/// How a [`Target::Direct`] is joined.
+pub use args::{LoadArgs, parse_clients_per_connection};
+pub use holdfast::HttpTarget;
+/// Connection settings for a [`Target::Direct`].
 pub use holdfast_router::embedded::Settings as Membership;
-pub use http::Access;
+pub use http::Credentials;
 pub use keys::{Key, KeySpace};
-pub use library::Routers;
+pub use library::LibraryTarget;
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, Report};
 pub use runner::run;
 pub use session::{Failure, Target};
-pub use workload::{Consistency, Distribution, InvalidWorkload, Kind, Workload, Ycsb};
+pub use workload::{Consistency, Distribution, InvalidWorkload, Workload, WorkloadKind, Ycsb};
 
-/// Why a run produced no report.
+/// An error that prevents a run from producing a report.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The workload's parameters contradict each other or are out of bounds.
+    /// The workload's parameters are inconsistent or out of bounds.
     #[error(transparent)]
     InvalidWorkload(#[from] InvalidWorkload),
-    /// The target's address could not be understood.
-    #[error("cannot use target {target:?}: {reason}")]
+    /// The target's address is invalid.
+    #[error("invalid target {target:?}: {reason}")]
     InvalidTarget {
-        /// The address as it was given.
+        /// The address as specified.
         target: String,
-        /// What is wrong with it.
+        /// The reason the address is invalid.
         reason: String,
     },
     /// A client could not connect before the load started.
     #[error("cannot connect to {target}: {failure}")]
     Connect {
-        /// The address dialled.
+        /// The address that was dialed.
         target: String,
-        /// How it failed.
+        /// The cause of the failure.
         failure: Failure,
     },
-    /// A key could not be written while loading the key set, after every retry.
+    /// Writing a key of the initial key set failed after all retries.
     #[error("cannot load key {key}: {failure}")]
     Load {
         /// The key as text.
         key: String,
-        /// How its last attempt failed.
+        /// The failure of the last attempt.
         failure: Failure,
     },
-    /// The operating system refused a runtime, a thread or a timer.
+    /// Creating a runtime, thread or timer failed.
     #[error("cannot start the load generator: {0}")]
     System(#[from] std::io::Error),
 }

@@ -1,4 +1,4 @@
-//! `holdfast-bench`: the load generator on its own, against a running Holdfast cluster or etcd member.
+//! `holdfast-bench`: standalone load generator for a running Holdfast cluster or etcd member.
 
 #![forbid(unsafe_code)]
 
@@ -13,10 +13,10 @@ use holdfast_bench::{LoadArgs, Target, load, run};
 struct Args {
     #[command(flatten)]
     load: LoadArgs,
-    /// Router to load; may be given more than once
+    /// Router to send requests to; may be repeated
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7400")]
     router: Vec<String>,
-    /// etcd member to load instead, best the leader
+    /// etcd member to benchmark instead of Holdfast, preferably the leader
     #[cfg(feature = "etcd")]
     #[arg(long, value_name = "URL", conflicts_with = "router")]
     etcd: Option<String>,
@@ -29,19 +29,19 @@ impl Args {
     fn target(&self) -> Result<Target, holdfast_bench::Error> {
         #[cfg(feature = "etcd")]
         if let Some(url) = &self.etcd {
-            return Ok(Target::Etcd(holdfast_bench::etcd::Endpoint::new(url)?));
+            return Ok(Target::Etcd(holdfast_bench::etcd::EtcdTarget::new(url)?));
         }
         let target = Target::holdfast(&self.router)?;
         Ok(target.with_clients_per_connection(self.load.clients_per_connection))
     }
 }
 
-/// The one that `holdfast bench` has: what a generator takes of the processors is missing to the servers.
+/// Same allocator as `holdfast bench`. CPU time used by the generator is taken from the servers.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    match measure(&Args::parse()) {
+    match run_benchmark(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("holdfast-bench: {error:#}");
@@ -50,13 +50,13 @@ fn main() -> ExitCode {
     }
 }
 
-fn measure(args: &Args) -> anyhow::Result<()> {
+fn run_benchmark(args: &Args) -> anyhow::Result<()> {
     let (workload, target) = (args.load.workload()?, args.target()?);
     if !args.load.no_load {
-        let loaded = load(&workload, &target)?;
+        let load_report = load(&workload, &target)?;
         eprintln!(
             "loaded {} keys in {:.1} s ({} retries)",
-            loaded.keys, loaded.seconds, loaded.retries
+            load_report.keys, load_report.seconds, load_report.retries
         );
     }
     let report = run(&workload, &target)?;

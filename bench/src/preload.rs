@@ -1,4 +1,4 @@
-//! Writes the key set, every key once, whatever it takes within reason.
+//! Load phase: writes every key of the key set once, with bounded retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,36 +7,38 @@ use std::time::{Duration, Instant};
 use tokio::runtime;
 use tokio::time::timeout;
 
-use crate::generator::{Plan, Stream};
+use crate::generator::{OperationGenerator, WorkloadPlan};
 use crate::keys::KeySpace;
 use crate::session::{Session, Target, connect};
 use crate::workload::Workload;
 use crate::{Error, LoadReport};
 
-/// Attempts at one key before loading fails.
-const ATTEMPTS: u32 = 50;
-/// Wait after a failed attempt: 50 attempts outlast an election.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of attempts per key.
+const MAX_ATTEMPTS: u32 = 50;
+/// Delay after a failed attempt. 50 attempts take longer than a leader election.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Writes keys until none is left.
+/// A client that writes keys until none are left.
 struct Loader {
     session: Session,
-    stream: Stream,
+    generator: OperationGenerator,
     keys: KeySpace,
-    /// The next key nobody writes yet.
-    next: Arc<AtomicU64>,
+    /// Index of the next unclaimed key, shared by all loaders.
+    next_index: Arc<AtomicU64>,
     timeout: Duration,
 }
 
-/// Writes every key of the workload's key set once, with its clients, and blocks until done. A write that fails is tried again;
-/// after fifty failures of one key loading ends with an error.
+/// Writes every key of the workload's key set once, using the workload's clients, and blocks until
+/// done. Failed writes are retried. Returns an error if one key fails 50 times.
 pub fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
     workload.validate()?;
     let body = || {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         runtime.block_on(load_keys(workload, target))
     };
-    // A thread of its own, for the caller may be inside a runtime.
+    // Use a separate thread, because the caller may be inside a runtime.
     std::thread::scope(|scope| {
         scope
             .spawn(body)
@@ -47,26 +49,29 @@ pub fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
 
 async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
     let sessions = connect(target, 0..workload.clients, workload.consistency).await?;
-    let (keys, plan, next) = (
+    let (keys, plan, next_index) = (
         KeySpace::new(workload.keys),
-        Arc::new(Plan::new(workload)),
+        Arc::new(WorkloadPlan::new(workload)),
         Arc::new(AtomicU64::new(0)),
     );
     let start = Instant::now();
-    let loaders = sessions.into_iter().enumerate().map(|(number, session)| {
-        let stream = Stream::new(Arc::clone(&plan), number);
-        Loader {
-            session,
-            stream,
-            keys,
-            next: Arc::clone(&next),
-            timeout: workload.timeout,
-        }
-        .work()
-    });
+    let loaders = sessions
+        .into_iter()
+        .enumerate()
+        .map(|(client_index, session)| {
+            let generator = OperationGenerator::new(Arc::clone(&plan), client_index);
+            Loader {
+                session,
+                generator,
+                keys,
+                next_index: Arc::clone(&next_index),
+                timeout: workload.timeout,
+            }
+            .run()
+        });
     let retries = futures::future::try_join_all(loaders.map(tokio::spawn))
         .await
-        .unwrap_or_else(|stopped| std::panic::resume_unwind(stopped.into_panic()))
+        .unwrap_or_else(|join_error| std::panic::resume_unwind(join_error.into_panic()))
         .into_iter()
         .sum::<Result<u64, Error>>()?;
     Ok(LoadReport {
@@ -77,11 +82,11 @@ async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, E
 }
 
 impl Loader {
-    /// Returns how many attempts had to be made again.
-    async fn work(mut self) -> Result<u64, Error> {
+    /// Returns the number of retries.
+    async fn run(mut self) -> Result<u64, Error> {
         let mut retries = 0;
         loop {
-            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let index = self.next_index.fetch_add(1, Ordering::Relaxed);
             if index >= self.keys.count() {
                 return Ok(retries);
             }
@@ -93,19 +98,24 @@ impl Loader {
         let key = self.keys.key(index);
         let mut retries = 0;
         loop {
-            let failure = match timeout(self.timeout, self.session.put(key, self.stream.next_value())).await {
+            let failure = match timeout(
+                self.timeout,
+                self.session.put(key, self.generator.next_value()),
+            )
+            .await
+            {
                 Ok(Ok(_)) => return Ok(retries),
                 Ok(Err(failure)) => failure,
                 Err(_elapsed) => crate::Failure::Timeout,
             };
             retries += 1;
-            if retries >= u64::from(ATTEMPTS) {
+            if retries >= u64::from(MAX_ATTEMPTS) {
                 return Err(Error::Load {
                     key: key.to_string(),
                     failure,
                 });
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What the clients of one thread saw, counted as it happens.
+//! Per-thread operation counters and latency histograms.
 //!
-//! One recorder serves all clients of a thread: a histogram apiece would take a quarter of a megabyte of cache from the
-//! cluster for each of hundreds of clients. The recorders are merged when the run is over.
+//! All clients of a thread share one recorder. With hundreds of clients, a 256 KB histogram for
+//! each would take CPU cache from the cluster. The recorders are merged at the end of the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use crate::generator::Operation;
-use crate::session::{Answer, Failure};
+use crate::session::{Failure, OpOutcome};
 
-/// Longest latency told apart, in microseconds; longer ones count as this.
+/// Largest trackable latency, in microseconds. Larger latencies are clamped to it.
 const MAX_LATENCY_MICROS: u64 = 600_000_000;
 /// Precision of latencies: three significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Sorts of operations that are reported apart.
+/// The kinds of operation that are reported separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Sort {
+pub(crate) enum OperationKind {
     Read,
     Update,
     Insert,
@@ -26,22 +26,23 @@ pub(crate) enum Sort {
     ReadModifyWrite,
 }
 
-/// Counts and latencies so far.
+/// Counters and latencies recorded so far.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
-    /// Latencies of successful operations that were due in the measured window.
-    latencies: BTreeMap<Sort, Histogram<u64>>,
-    /// Of those, how many found no such key.
+    /// Latencies of successful operations scheduled in the measurement window.
+    latencies: BTreeMap<OperationKind, Histogram<u64>>,
+    /// Number of those operations that did not find their key.
     pub(crate) not_found: u64,
-    /// Failures of operations that were due in the measured window.
+    /// Failed operations scheduled in the measurement window.
     pub(crate) failures: BTreeMap<Failure, u64>,
-    /// Operations that were due in the window and never sent, for the target was behind (open loop only).
+    /// Operations scheduled in the window but never sent, because the target fell behind (open loop
+    /// only).
     pub(crate) unsent: u64,
-    /// Successful operations of the whole run, warm-up included.
-    pub(crate) answered_in_all: u64,
+    /// Successful operations of the whole run, including the warm-up.
+    pub(crate) total_operations: u64,
 }
 
-impl Sort {
+impl OperationKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -53,7 +54,7 @@ impl Sort {
     }
 }
 
-impl From<Operation> for Sort {
+impl From<Operation> for OperationKind {
     fn from(operation: Operation) -> Self {
         match operation {
             Operation::Read(_) => Self::Read,
@@ -66,38 +67,39 @@ impl From<Operation> for Sort {
 }
 
 impl Recorder {
-    /// Records one operation. `measured` says whether it was due within the measured window.
+    /// Records one operation. `in_window` is true if it was scheduled within the measurement
+    /// window.
     pub(crate) fn record(
         &mut self,
-        sort: Sort,
-        measured: bool,
+        op_kind: OperationKind,
+        in_window: bool,
         latency: Duration,
-        outcome: Result<Answer, Failure>,
+        result: Result<OpOutcome, Failure>,
     ) {
-        if outcome.is_ok() {
-            self.answered_in_all += 1;
+        if result.is_ok() {
+            self.total_operations += 1;
         }
-        if !measured {
+        if !in_window {
             return;
         }
-        match outcome {
-            Ok(answer) => {
+        match result {
+            Ok(outcome) => {
                 let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
                 self.latencies
-                    .entry(sort)
+                    .entry(op_kind)
                     .or_insert_with(new_histogram)
                     .saturating_record(micros);
-                self.not_found += u64::from(answer == Answer::NotFound);
+                self.not_found += u64::from(outcome == OpOutcome::NotFound);
             }
             Err(failure) => *self.failures.entry(failure).or_default() += 1,
         }
     }
 
-    /// Adds what another thread's recorder counted.
+    /// Merges another thread's recorder into this one.
     pub(crate) fn merge(&mut self, other: Self) {
-        for (sort, histogram) in other.latencies {
+        for (op_kind, histogram) in other.latencies {
             add(
-                self.latencies.entry(sort).or_insert_with(new_histogram),
+                self.latencies.entry(op_kind).or_insert_with(new_histogram),
                 &histogram,
             );
         }
@@ -106,15 +108,17 @@ impl Recorder {
         }
         self.not_found += other.not_found;
         self.unsent += other.unsent;
-        self.answered_in_all += other.answered_in_all;
+        self.total_operations += other.total_operations;
     }
 
-    /// The latencies of each sort of operation.
-    pub(crate) fn by_sort(&self) -> impl Iterator<Item = (Sort, &Histogram<u64>)> {
-        self.latencies.iter().map(|(sort, histogram)| (*sort, histogram))
+    /// Returns the latency histogram of each kind of operation.
+    pub(crate) fn by_kind(&self) -> impl Iterator<Item = (OperationKind, &Histogram<u64>)> {
+        self.latencies
+            .iter()
+            .map(|(op_kind, histogram)| (*op_kind, histogram))
     }
 
-    /// The latencies of all operations together.
+    /// Returns the combined latency histogram of all operations.
     pub(crate) fn total(&self) -> Histogram<u64> {
         let mut total = new_histogram();
         self.latencies
@@ -126,7 +130,7 @@ impl Recorder {
 
 fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS)
-        .expect("constant bounds that hdrhistogram takes")
+        .expect("constant histogram bounds are valid")
 }
 
 fn add(to: &mut Histogram<u64>, from: &Histogram<u64>) {
@@ -137,32 +141,47 @@ fn add(to: &mut Histogram<u64>, from: &Histogram<u64>) {
 mod tests {
     use super::*;
 
-    fn recorded(latencies: std::ops::Range<u64>) -> Recorder {
+    fn recorder_with(latencies: std::ops::Range<u64>) -> Recorder {
         let mut recorder = Recorder::default();
         for micros in latencies {
-            recorder.record(Sort::Read, true, Duration::from_micros(micros), Ok(Answer::Done));
+            recorder.record(
+                OperationKind::Read,
+                true,
+                Duration::from_micros(micros),
+                Ok(OpOutcome::Done),
+            );
         }
         recorder
     }
 
     #[test]
-    fn merging_is_the_same_as_recording_together() {
-        let mut merged = recorded(1..300);
-        merged.merge(recorded(300..1000));
-        let (merged, together) = (merged.total(), recorded(1..1000).total());
-        assert_eq!(merged, together);
+    fn merge_equals_recording_together() {
+        let mut merged = recorder_with(1..300);
+        merged.merge(recorder_with(300..1000));
+        let (merged, combined) = (merged.total(), recorder_with(1..1000).total());
+        assert_eq!(merged, combined);
         assert_eq!((merged.len(), merged.value_at_quantile(0.5)), (999, 500));
     }
 
     #[test]
-    fn only_the_measured_window_counts() {
-        let mut recorder = recorded(1..2);
-        recorder.record(Sort::Read, false, Duration::from_secs(1), Ok(Answer::Done));
-        recorder.record(Sort::Read, false, Duration::from_secs(1), Err(Failure::Timeout));
+    fn only_the_measurement_window_counts() {
+        let mut recorder = recorder_with(1..2);
+        recorder.record(
+            OperationKind::Read,
+            false,
+            Duration::from_secs(1),
+            Ok(OpOutcome::Done),
+        );
+        recorder.record(
+            OperationKind::Read,
+            false,
+            Duration::from_secs(1),
+            Err(Failure::Timeout),
+        );
         assert_eq!(
             (
                 recorder.total().len(),
-                recorder.answered_in_all,
+                recorder.total_operations,
                 recorder.failures.len()
             ),
             (1, 2, 0)
@@ -170,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_by_kind_and_carry_no_latency() {
+    fn failures_are_counted_by_kind_without_latency() {
         let mut recorder = Recorder::default();
         for failure in [
             Failure::Status(503),
@@ -178,11 +197,26 @@ mod tests {
             Failure::Status(503),
             Failure::Status(504),
         ] {
-            recorder.record(Sort::Update, true, Duration::from_millis(1), Err(failure));
+            recorder.record(
+                OperationKind::Update,
+                true,
+                Duration::from_millis(1),
+                Err(failure),
+            );
         }
-        recorder.record(Sort::Read, true, Duration::from_millis(1), Ok(Answer::NotFound));
+        recorder.record(
+            OperationKind::Read,
+            true,
+            Duration::from_millis(1),
+            Ok(OpOutcome::NotFound),
+        );
         let mut other = Recorder::default();
-        other.record(Sort::Update, true, Duration::ZERO, Err(Failure::Timeout));
+        other.record(
+            OperationKind::Update,
+            true,
+            Duration::ZERO,
+            Err(Failure::Timeout),
+        );
         recorder.merge(other);
 
         let counts: Vec<_> = recorder
@@ -202,9 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn latencies_past_the_bound_count_as_the_longest() {
+    fn latencies_above_the_maximum_are_clamped() {
         let mut recorder = Recorder::default();
-        recorder.record(Sort::Scan, true, Duration::from_secs(100_000), Ok(Answer::Done));
+        recorder.record(
+            OperationKind::Scan,
+            true,
+            Duration::from_secs(100_000),
+            Ok(OpOutcome::Done),
+        );
         assert!(recorder.total().max() >= MAX_LATENCY_MICROS);
     }
 }

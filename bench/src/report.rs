@@ -1,4 +1,4 @@
-//! What a run found, as JSON and as a table.
+//! Results of a run, as JSON and as a table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,53 +12,53 @@ use crate::recorder::Recorder;
 use crate::session::Target;
 use crate::workload::Workload;
 
-/// The outcome of one run.
+/// The results of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// `holdfast` or `etcd`.
+    /// Name of the system under test, such as `holdfast` or `etcd`.
     pub target: &'static str,
-    /// The kind of workload, as text.
+    /// Name of the workload.
     pub workload: String,
-    /// Concurrent clients.
+    /// Number of concurrent clients.
     pub clients: usize,
-    /// Requests a second asked for; absent for the closed loop.
+    /// Target rate in requests per second. `None` for a closed loop.
     pub rate: Option<f64>,
-    /// Length of the values written, in bytes.
+    /// Value size, in bytes.
     pub value_bytes: usize,
     /// Number of keys in the key set.
     pub keys: u64,
-    /// Length of the measured window, in seconds.
+    /// Length of the measurement window, in seconds.
     pub seconds: f64,
-    /// Successful operations that were due within the window.
+    /// Successful operations scheduled within the window.
     pub operations: u64,
-    /// Successful operations a second.
+    /// Successful operations per second.
     pub operations_per_second: f64,
     /// Latency of successful operations.
     pub latency: Latency,
-    /// The same for each sort of operation: `read`, `update`, `insert`, `scan`, `read-modify-write`.
+    /// Results for each kind of operation: `read`, `update`, `insert`, `scan`, `read-modify-write`.
     pub by_operation: BTreeMap<&'static str, OperationReport>,
-    /// Successful reads of absent keys, part of `operations`.
+    /// Successful reads of missing keys. Included in `operations`.
     pub not_found: u64,
-    /// Failed operations by kind, none of them part of `operations`.
+    /// Failed operations by kind of failure. Not included in `operations`.
     pub errors: BTreeMap<String, u64>,
-    /// Operations that were due and never sent, because the target was behind (open loop only).
+    /// Operations scheduled but never sent, because the target fell behind (open loop only).
     pub unsent: u64,
-    /// Successful operations of the whole run, warm-up included.
-    pub answered_in_all: u64,
+    /// Successful operations of the whole run, including the warm-up.
+    pub total_operations: u64,
 }
 
-/// One sort of operation within a run.
+/// Results for one kind of operation.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationReport {
-    /// Successful operations of this sort.
+    /// Successful operations of this kind.
     pub operations: u64,
-    /// Successful operations of this sort a second.
+    /// Successful operations of this kind per second.
     pub operations_per_second: f64,
-    /// Their latency.
+    /// Latency of those operations.
     pub latency: Latency,
 }
 
-/// A latency distribution, in microseconds; all zero if there was no operation.
+/// A latency distribution, in microseconds. All zero if there were no operations.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Latency {
     /// Arithmetic mean.
@@ -71,31 +71,31 @@ pub struct Latency {
     pub p99_us: u64,
     /// 99.9th percentile.
     pub p999_us: u64,
-    /// Longest.
+    /// Maximum.
     pub max_us: u64,
 }
 
-/// The outcome of loading the key set.
+/// The results of loading the key set.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct LoadReport {
-    /// Keys written.
+    /// Number of keys written.
     pub keys: u64,
-    /// Time it took, in seconds.
+    /// Elapsed time, in seconds.
     pub seconds: f64,
-    /// Attempts that failed and were made again.
+    /// Number of failed attempts that were retried.
     pub retries: u64,
 }
 
 impl Report {
     pub(crate) fn new(workload: &Workload, target: &Target, recorder: &Recorder) -> Self {
         let (seconds, total) = (workload.duration.as_secs_f64(), recorder.total());
-        let by_operation = recorder.by_sort().map(|(sort, histogram)| {
+        let by_operation = recorder.by_kind().map(|(op_kind, histogram)| {
             let report = OperationReport {
                 operations: histogram.len(),
                 operations_per_second: histogram.len() as f64 / seconds,
-                latency: Latency::of(histogram),
+                latency: Latency::from_histogram(histogram),
             };
-            (sort.name(), report)
+            (op_kind.name(), report)
         });
         Self {
             target: target.name(),
@@ -107,7 +107,7 @@ impl Report {
             seconds,
             operations: total.len(),
             operations_per_second: total.len() as f64 / seconds,
-            latency: Latency::of(&total),
+            latency: Latency::from_histogram(&total),
             by_operation: by_operation.collect(),
             not_found: recorder.not_found,
             errors: recorder
@@ -116,16 +116,16 @@ impl Report {
                 .map(|(failure, count)| (failure.to_string(), *count))
                 .collect(),
             unsent: recorder.unsent,
-            answered_in_all: recorder.answered_in_all,
+            total_operations: recorder.total_operations,
         }
     }
 
-    /// Failed operations of every kind.
+    /// Returns the total number of failed operations.
     pub fn error_count(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    /// The report as a table, one line for each sort of operation and one for all.
+    /// Formats the report as a table, with a row for each kind of operation and one for the total.
     pub fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_preset(UTF8_FULL_CONDENSED);
@@ -166,7 +166,7 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mode = match self.rate {
-            Some(rate) => format!("open loop, {rate} ops/s asked"),
+            Some(rate) => format!("open loop, target {rate} ops/s"),
             None => "closed loop".to_owned(),
         };
         let Self {
@@ -180,16 +180,17 @@ impl fmt::Display for Report {
         } = self;
         writeln!(
             formatter,
-            "{target}: {workload}, {clients} clients, {mode}, {keys} keys of {value_bytes} bytes, {seconds} s"
+            "{target}: {workload}, {clients} clients, {mode}, {keys} keys of {value_bytes} bytes, \
+             {seconds} s"
         )?;
         writeln!(formatter, "{}", self.table())?;
         if self.not_found > 0 {
-            writeln!(formatter, "reads of absent keys: {}", self.not_found)?;
+            writeln!(formatter, "reads of missing keys: {}", self.not_found)?;
         }
         if self.unsent > 0 {
             writeln!(
                 formatter,
-                "never sent, for the target was behind: {}",
+                "unsent requests (target fell behind): {}",
                 self.unsent
             )?;
         }
@@ -201,7 +202,7 @@ impl fmt::Display for Report {
 }
 
 impl Latency {
-    fn of(histogram: &Histogram<u64>) -> Self {
+    fn from_histogram(histogram: &Histogram<u64>) -> Self {
         Self {
             mean_us: histogram.mean(),
             p50_us: histogram.value_at_quantile(0.5),
@@ -232,33 +233,43 @@ mod tests {
     use std::time::Duration;
 
     fn target() -> Target {
-        Target::holdfast(["127.0.0.1:1"]).expect("an address")
+        Target::holdfast(["127.0.0.1:1"]).expect("valid address")
     }
 
     use super::*;
-    use crate::recorder::Sort;
-    use crate::session::{Answer, Failure};
-    use crate::workload::Kind;
+    use crate::recorder::OperationKind;
+    use crate::session::{Failure, OpOutcome};
+    use crate::workload::WorkloadKind;
 
     fn report() -> Report {
-        let mut workload = Workload::new(Kind::Mixed { read_percent: 50 });
+        let mut workload = Workload::new(WorkloadKind::Mixed { read_percent: 50 });
         workload.duration = Duration::from_secs(2);
         let mut recorder = Recorder::default();
         for micros in 1..=100 {
-            recorder.record(Sort::Read, true, Duration::from_micros(micros), Ok(Answer::Done));
             recorder.record(
-                Sort::Update,
+                OperationKind::Read,
+                true,
+                Duration::from_micros(micros),
+                Ok(OpOutcome::Done),
+            );
+            recorder.record(
+                OperationKind::Update,
                 true,
                 Duration::from_millis(micros),
-                Ok(Answer::Done),
+                Ok(OpOutcome::Done),
             );
         }
-        recorder.record(Sort::Update, true, Duration::ZERO, Err(Failure::Status(503)));
+        recorder.record(
+            OperationKind::Update,
+            true,
+            Duration::ZERO,
+            Err(Failure::Status(503)),
+        );
         Report::new(&workload, &target(), &recorder)
     }
 
     #[test]
-    fn sums_up_each_operation_and_all() {
+    fn report_has_per_operation_and_total_results() {
         let report = report();
         assert_eq!(
             (
@@ -281,12 +292,12 @@ mod tests {
         let update = report.by_operation["update"].latency.p50_us;
         assert!(
             (50_000..50_100).contains(&update),
-            "three digits of 50 ms: {update}"
+            "expected 50 ms to three significant digits: {update}"
         );
     }
 
     #[test]
-    fn json_names_its_units() {
+    fn json_field_names_include_units() {
         let json = serde_json::to_value(report()).expect("serializable");
         assert_eq!(json["workload"], "mixed");
         assert_eq!(json["errors"]["status 503"], 1);
@@ -294,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_a_line_for_each_operation() {
+    fn table_has_a_row_per_operation() {
         let text = report().to_string();
         for expected in [
             "read",
@@ -309,10 +320,18 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_operations_reports_zeroes() {
-        let report = Report::new(&Workload::new(Kind::Get), &target(), &Recorder::default());
+    fn empty_run_reports_zeroes() {
+        let report = Report::new(
+            &Workload::new(WorkloadKind::Get),
+            &target(),
+            &Recorder::default(),
+        );
         assert_eq!(
-            (report.operations, report.latency.p99_us, report.latency.mean_us),
+            (
+                report.operations,
+                report.latency.p99_us,
+                report.latency.mean_us
+            ),
             (0, 0, 0.0)
         );
         assert!(report.to_string().contains("errors: 0"));

@@ -1,8 +1,9 @@
-//! Runs a workload: threads, clients, the measured window.
+//! Workload runner: client threads, the start barrier and the measurement window.
 //!
-//! Every thread connects its clients first and then waits; once all are connected they share one start instant. An operation
-//! belongs to the measured window if it was due within it, whenever it is answered: operations under way at the end are
-//! waited for, up to the workload's timeout, so that a stall at the end is seen like any other.
+//! Each thread connects its clients and then waits. Once all are connected, they share one start
+//! time. An operation belongs to the measurement window if it was scheduled within it, regardless
+//! of when it completes. The runner waits for operations still in flight at the end, up to the
+//! workload's timeout, so a stall at the end is measured like any other.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -14,106 +15,111 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::time::sleep;
 
-use crate::generator::{Operation, Plan, Stream};
+use crate::generator::{Operation, OperationGenerator, WorkloadPlan};
 use crate::keys::KeySpace;
-use crate::pacing::Pace;
+use crate::pacing::Pacer;
 use crate::recorder::Recorder;
-use crate::session::{Answer, Failure, Session, Target, connect};
+use crate::session::{Failure, OpOutcome, Session, Target, connect};
 use crate::workload::Workload;
 use crate::{Error, Report};
 
-/// What the threads of a run share.
+/// State shared by all threads of a run.
 #[derive(Debug)]
-struct Job<'a> {
+struct RunContext<'a> {
     workload: &'a Workload,
     target: &'a Target,
     keys: KeySpace,
-    plan: Arc<Plan>,
+    plan: Arc<WorkloadPlan>,
 }
 
-/// One client with all that it needs.
-struct Client {
+/// One client: its session and its operation generator.
+struct LoadClient {
     session: Session,
-    stream: Stream,
+    generator: OperationGenerator,
     keys: KeySpace,
     timeout: Duration,
 }
 
-/// Applies `workload` to `target` and blocks until it is done. The key set should have been [loaded](crate::load).
+/// Runs `workload` against `target` and blocks until it finishes. The key set should already be
+/// [loaded](crate::load).
 ///
-/// Runs on threads of its own, so it may be called with or without a runtime around it. Failed operations are counted in the
-/// report; an error means that there is no report, because the workload is not valid or a client could not connect.
+/// Spawns its own threads, so it may be called inside or outside a Tokio runtime. Failed operations
+/// are counted in the report. Returns an error if the workload is invalid or a client cannot
+/// connect.
 pub fn run(workload: &Workload, target: &Target) -> Result<Report, Error> {
     workload.validate()?;
-    let job = Job {
+    let context = RunContext {
         workload,
         target,
         keys: KeySpace::new(workload.keys),
-        plan: Arc::new(Plan::new(workload)),
+        plan: Arc::new(WorkloadPlan::new(workload)),
     };
-    let recorder = on_threads(workload.clients, workload.threads, |clients, gate| {
-        run_clients(&job, clients, gate)
+    let recorder = run_on_threads(workload.clients, workload.threads, |clients, barrier| {
+        run_clients(&context, clients, barrier)
     })?;
     Ok(Report::new(workload, target, &recorder))
 }
 
-/// Where a thread waits until the clients of all are connected.
-struct Gate {
+/// Barrier at which a thread waits until the clients of all threads are connected.
+struct StartBarrier {
     connected: mpsc::Sender<()>,
     start: mpsc::Receiver<Instant>,
 }
 
-impl Gate {
-    /// Waits for the other threads; `None` if one of them failed.
-    fn pass(self) -> Option<Instant> {
+impl StartBarrier {
+    /// Waits for the other threads and returns the common start time, or `None` if one of them
+    /// failed.
+    fn wait(self) -> Option<Instant> {
         let Self { connected, start } = self;
         connected.send(()).ok()?;
-        // Whoever counts the connected threads must not wait for this one to say more.
+        // Drop the sender so that the coordinating thread does not block on it if another thread
+        // fails.
         drop(connected);
         start.recv().ok()
     }
 }
 
-/// Spreads the clients over threads and merges what the threads recorded.
-fn on_threads(
+/// Distributes the clients over threads and merges the threads' recorders.
+fn run_on_threads(
     clients: usize,
     threads: usize,
-    body: impl Fn(Range<usize>, Gate) -> Result<Recorder, Error> + Sync,
+    body: impl Fn(Range<usize>, StartBarrier) -> Result<Recorder, Error> + Sync,
 ) -> Result<Recorder, Error> {
     thread::scope(|scope| {
-        let (connected, all_connected) = mpsc::channel();
-        let mut starts = Vec::with_capacity(threads);
-        let mut running = Vec::with_capacity(threads);
+        let (connected, connected_rx) = mpsc::channel();
+        let mut start_senders = Vec::with_capacity(threads);
+        let mut handles = Vec::with_capacity(threads);
         for index in 0..threads {
-            let share = clients * index / threads..clients * (index + 1) / threads;
-            let (start, gate) = mpsc::channel();
-            let (gate, body) = (
-                Gate {
+            let client_range = clients * index / threads..clients * (index + 1) / threads;
+            let (start, barrier) = mpsc::channel();
+            let (barrier, body) = (
+                StartBarrier {
                     connected: connected.clone(),
-                    start: gate,
+                    start: barrier,
                 },
                 &body,
             );
-            starts.push(start);
-            running.push(
+            start_senders.push(start);
+            handles.push(
                 thread::Builder::new()
                     .name("load".to_owned())
-                    .spawn_scoped(scope, move || body(share, gate))?,
+                    .spawn_scoped(scope, move || body(client_range, barrier))?,
             );
         }
         drop(connected);
-        // A thread that fails drops its end, so this takes as many as will ever be connected.
-        if all_connected.iter().take(threads).count() == threads {
+        // A failed thread drops its sender, so this cannot block on a thread that will never
+        // connect.
+        if connected_rx.iter().take(threads).count() == threads {
             let now = Instant::now();
-            for start in &starts {
-                // A thread that ended meanwhile says why when it is joined.
+            for start in &start_senders {
+                // If the thread has already exited, joining it reports the error.
                 let _ = start.send(now);
             }
         }
-        drop(starts);
+        drop(start_senders);
 
         let mut merged = Recorder::default();
-        for thread in running {
+        for thread in handles {
             let recorder = thread
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -123,95 +129,120 @@ fn on_threads(
     })
 }
 
-/// One thread's part of a run.
-fn run_clients(job: &Job<'_>, clients: Range<usize>, gate: Gate) -> Result<Recorder, Error> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+/// Runs the clients of one thread.
+fn run_clients(
+    context: &RunContext<'_>,
+    clients: Range<usize>,
+    barrier: StartBarrier,
+) -> Result<Recorder, Error> {
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
-        let sessions = connect(job.target, clients.clone(), job.workload.consistency).await?;
-        let Some(start) = gate.pass() else {
+        let sessions = connect(
+            context.target,
+            clients.clone(),
+            context.workload.consistency,
+        )
+        .await?;
+        let Some(start) = barrier.wait() else {
             return Ok(Recorder::default());
         };
-        let measured_from = start + job.workload.warm_up;
-        let measured = measured_from..measured_from + job.workload.duration;
+        let window_start = start + context.workload.warm_up;
+        let window = window_start..window_start + context.workload.duration;
         let recorder = Arc::new(Mutex::new(Recorder::default()));
 
         let mut tasks = Vec::with_capacity(sessions.len());
-        for (number, session) in clients.zip(sessions) {
-            let pace = Pace::new(job.workload.rate, number, job.workload.clients, start)?;
-            let client = Client {
+        for (client_index, session) in clients.zip(sessions) {
+            let pacer = Pacer::new(
+                context.workload.rate,
+                client_index,
+                context.workload.clients,
+                start,
+            )?;
+            let client = LoadClient {
                 session,
-                stream: Stream::new(Arc::clone(&job.plan), number),
-                keys: job.keys,
-                timeout: job.workload.timeout,
+                generator: OperationGenerator::new(Arc::clone(&context.plan), client_index),
+                keys: context.keys,
+                timeout: context.workload.timeout,
             };
-            tasks.push(tokio::spawn(client.work(
-                pace,
-                measured.clone(),
+            tasks.push(tokio::spawn(client.run(
+                pacer,
+                window.clone(),
                 Arc::clone(&recorder),
             )));
         }
         for task in tasks {
             task.await
-                .unwrap_or_else(|stopped| std::panic::resume_unwind(stopped.into_panic()))?;
+                .unwrap_or_else(|join_error| std::panic::resume_unwind(join_error.into_panic()))?;
         }
         let recorder = std::mem::take(&mut *recorder.lock());
         Ok(recorder)
     })
 }
 
-impl Client {
-    /// Sends requests until the measured window ends.
-    async fn work(
+impl LoadClient {
+    /// Sends requests until the measurement window ends.
+    async fn run(
         mut self,
-        mut pace: Pace,
-        measured: Range<Instant>,
+        mut pacer: Pacer,
+        window: Range<Instant>,
         recorder: Arc<Mutex<Recorder>>,
     ) -> Result<(), Error> {
-        // One timer for all requests: to put it off costs next to nothing.
-        let mut overdue = pin!(sleep(self.timeout));
+        // Reuse one timer for all requests, because extending its deadline is almost free.
+        let mut timeout_timer = pin!(sleep(self.timeout));
         loop {
-            let due = pace.next_due().await?;
-            if due >= measured.end {
+            let due = pacer.next_due().await?;
+            if due >= window.end {
                 return Ok(());
             }
-            let now = pace.present(due);
-            if now >= measured.end {
-                recorder.lock().unsent += pace.left_unsent(due, &measured);
+            let now = pacer.now(due);
+            if now >= window.end {
+                recorder.lock().unsent += pacer.count_unsent(due, &window);
                 return Ok(());
             }
-            let operation = self.stream.next_operation();
-            // In its place from the start: it has kilobytes, which would be copied twice.
-            let performed = pin!(perform(&mut self.session, &mut self.stream, self.keys, operation));
+            let operation = self.generator.next_operation();
+            // Pin the future where it is created. It is several kilobytes and would otherwise be
+            // copied twice.
+            let request = pin!(execute(
+                &mut self.session,
+                &mut self.generator,
+                self.keys,
+                operation
+            ));
             if let Some(deadline) = now.checked_add(self.timeout) {
-                overdue.as_mut().reset(deadline.into());
+                timeout_timer.as_mut().reset(deadline.into());
             }
-            let outcome = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                outcome = performed => outcome,
-                () = &mut overdue => Err(Failure::Timeout),
+                result = request => result,
+                () = &mut timeout_timer => Err(Failure::Timeout),
             };
-            recorder
-                .lock()
-                .record(operation.into(), measured.contains(&due), due.elapsed(), outcome);
+            recorder.lock().record(
+                operation.into(),
+                window.contains(&due),
+                due.elapsed(),
+                result,
+            );
         }
     }
 }
 
-async fn perform(
+async fn execute(
     session: &mut Session,
-    stream: &mut Stream,
+    generator: &mut OperationGenerator,
     keys: KeySpace,
     operation: Operation,
-) -> Result<Answer, Failure> {
+) -> Result<OpOutcome, Failure> {
     match operation {
         Operation::Read(index) => session.get(keys.key(index)).await,
         Operation::Update(index) | Operation::Insert(index) => {
-            session.put(keys.key(index), stream.next_value()).await
+            session.put(keys.key(index), generator.next_value()).await
         }
         Operation::Scan { from, limit } => session.scan(keys.key(from), limit).await,
         Operation::ReadModifyWrite(index) => {
             session.get(keys.key(index)).await?;
-            session.put(keys.key(index), stream.next_value()).await
+            session.put(keys.key(index), generator.next_value()).await
         }
     }
 }
@@ -221,33 +252,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_dealt_to_threads_without_gap() {
+    fn every_client_is_assigned_to_one_thread() {
         for (clients, threads) in [(1, 1), (64, 3), (7, 7)] {
-            let shares = Mutex::new(Vec::new());
-            on_threads(clients, threads, |share, gate| {
-                gate.pass().expect("all threads connect");
-                shares.lock().extend(share);
+            let client_ranges = Mutex::new(Vec::new());
+            run_on_threads(clients, threads, |client_range, barrier| {
+                barrier.wait().expect("all threads connect");
+                client_ranges.lock().extend(client_range);
                 Ok(Recorder::default())
             })
             .expect("no thread fails");
-            let mut dealt = shares.into_inner();
-            dealt.sort_unstable();
-            assert_eq!(dealt, (0..clients).collect::<Vec<_>>());
+            let mut assigned = client_ranges.into_inner();
+            assigned.sort_unstable();
+            assert_eq!(assigned, (0..clients).collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn one_thread_that_cannot_connect_stops_all() {
-        let outcome = on_threads(4, 4, |share, gate| {
-            if share.contains(&2) {
+    fn connect_failure_on_one_thread_stops_all() {
+        let result = run_on_threads(4, 4, |client_range, barrier| {
+            if client_range.contains(&2) {
                 return Err(Error::Connect {
                     target: "peer".to_owned(),
                     failure: Failure::Timeout,
                 });
             }
-            assert!(gate.pass().is_none(), "the load must not start");
+            assert!(barrier.wait().is_none(), "the load must not start");
             Ok(Recorder::default())
         });
-        assert!(matches!(outcome, Err(Error::Connect { .. })));
+        assert!(matches!(result, Err(Error::Connect { .. })));
     }
 }

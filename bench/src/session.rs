@@ -1,65 +1,66 @@
-//! One client's dealings with the target: what an operation is on the wire, and what its answer counts as.
+//! Targets and client sessions: dispatches operations to a target's protocol and classifies the
+//! responses.
 
 use std::io;
 
 use crate::direct::{self, DirectSession};
-use crate::holdfast::{HoldfastSession, Routes};
-use crate::http::{Access, RequestError};
+use crate::holdfast::{HoldfastSession, HttpTarget};
+use crate::http::{Credentials, RequestError};
 use crate::keys::Key;
-use crate::library::{LibrarySession, Routers};
+use crate::library::{LibrarySession, LibraryTarget};
 use crate::workload::Consistency;
 use crate::{Error, Membership};
 
-/// Whom to load.
+/// The system under test.
 #[derive(Clone, Debug)]
 pub enum Target {
     /// A Holdfast cluster, through its routers.
-    Holdfast(Routes),
-    /// A Holdfast cluster, by way of the client crate.
-    Library(Routers),
-    /// A Holdfast cluster whose stores are asked without a router in between.
+    Holdfast(HttpTarget),
+    /// A Holdfast cluster, through the client library.
+    Library(LibraryTarget),
+    /// A Holdfast cluster, with requests sent directly to the stores by an embedded router.
     Direct(Membership),
     /// An etcd member.
     #[cfg(feature = "etcd")]
-    Etcd(crate::etcd::Endpoint),
+    Etcd(crate::etcd::EtcdTarget),
 }
 
-/// What a successful operation found.
+/// The outcome of a successful operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum OpOutcome {
     Done,
     NotFound,
 }
 
-/// How an operation failed; reports count failures by this.
+/// The reason an operation failed. Reports group failures by this value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
 pub enum Failure {
-    /// An HTTP status other than the expected ones.
+    /// An unexpected HTTP status.
     #[error("status {0}")]
     Status(u16),
-    /// A gRPC status other than OK, by its number.
+    /// A gRPC status code other than OK.
     #[error("grpc code {0}")]
     Grpc(i32),
-    /// No answer within the workload's timeout.
+    /// No response within the workload's timeout.
     #[error("timeout")]
     Timeout,
-    /// The connection was refused, or dialling failed otherwise.
+    /// Connecting failed, for example because the connection was refused.
     #[error("connect: {0}")]
     Connect(io::ErrorKind),
-    /// The target closed the connection before it answered.
+    /// The target closed the connection before responding.
     #[error("connection closed")]
     Closed,
-    /// The socket failed.
+    /// A socket error.
     #[error("socket: {0}")]
     Io(io::ErrorKind),
-    /// The client crate gave up: nothing was applied.
+    /// The client library ran out of retries. Nothing was applied.
     #[error("unavailable")]
     Unavailable,
-    /// The client crate gave up on a write that may have been applied.
+    /// The client library ran out of retries for a write that may have been applied.
     #[error("outcome unknown")]
     OutcomeUnknown,
-    /// The answer could not be understood.
-    #[error("malformed answer")]
+    /// The response could not be parsed.
+    #[error("malformed response")]
     Malformed,
 }
 
@@ -74,67 +75,68 @@ pub(crate) enum Session {
 }
 
 impl Target {
-    /// A Holdfast cluster that asks nobody who they are, from its routers' addresses: `http://HOST:PORT` or `HOST:PORT`, at
-    /// least one.
+    /// Creates a target for a Holdfast cluster without authentication. Takes one or more router
+    /// addresses, `http://HOST:PORT` or `HOST:PORT`.
     pub fn holdfast<S: AsRef<str>>(routers: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Self::holdfast_as(routers, &Access::default())
+        Self::holdfast_with_access(routers, &Credentials::default())
     }
 
-    /// A Holdfast cluster in somebody's name, from its routers' addresses, which may be `https://HOST:PORT`.
-    pub fn holdfast_as<S: AsRef<str>>(
+    /// Creates a target for a Holdfast cluster with credentials. Router addresses may also be
+    /// `https://HOST:PORT`.
+    pub fn holdfast_with_access<S: AsRef<str>>(
         routers: impl IntoIterator<Item = S>,
-        access: &Access,
+        credentials: &Credentials,
     ) -> Result<Self, Error> {
-        Routes::resolve(routers, access).map(Self::Holdfast)
+        HttpTarget::resolve(routers, credentials).map(Self::Holdfast)
     }
 
-    /// Has so many clients of a Holdfast cluster share a connection, by HTTP/2, where it is more than one; otherwise each has its
-    /// own, by HTTP/1.1. Other targets are as they were.
+    /// Sets the number of clients per connection for a [`Target::Holdfast`]. More than one selects
+    /// HTTP/2; otherwise each client has its own HTTP/1.1 connection. Other targets are unchanged.
     #[must_use]
     pub fn with_clients_per_connection(self, clients: usize) -> Self {
         match self {
-            Self::Holdfast(routes) => Self::Holdfast(routes.with_clients_per_connection(clients)),
+            Self::Holdfast(target) => Self::Holdfast(target.with_clients_per_connection(clients)),
             other => other,
         }
     }
 
-    /// A Holdfast cluster, by way of the client crate.
+    /// Creates a target for a Holdfast cluster that uses the client library.
     ///
     /// # Errors
-    /// An address or a credential can't be used.
-    pub fn library(routers: Routers) -> Result<Self, Error> {
-        routers.checked().map(Self::Library)
+    /// Fails if an address or a credential is invalid.
+    pub fn library(routers: LibraryTarget) -> Result<Self, Error> {
+        routers.validate().map(Self::Library)
     }
 
-    /// The system's name, as reports show it.
+    /// Returns the target's name as shown in reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Holdfast(_) => "holdfast",
-            Self::Library(_) => "holdfast, by its client",
-            Self::Direct(_) => "holdfast, without a router",
+            Self::Library(_) => "holdfast (client library)",
+            Self::Direct(_) => "holdfast (direct)",
             #[cfg(feature = "etcd")]
             Self::Etcd(_) => "etcd",
         }
     }
 }
 
-/// Connects clients `clients` to the target, each over what it will use.
+/// Connects a session to the target for each of `clients`.
 pub(crate) async fn connect(
     target: &Target,
     clients: std::ops::Range<usize>,
     consistency: Consistency,
 ) -> Result<Vec<Session>, Error> {
     match target {
-        Target::Holdfast(routes) => {
-            let sessions = routes.connect(clients, consistency).await?;
+        Target::Holdfast(target) => {
+            let sessions = target.connect(clients, consistency).await?;
             Ok(sessions.into_iter().map(Session::Holdfast).collect())
         }
         Target::Library(routers) => {
             let sessions = routers.connect(clients, consistency).await?;
             Ok(sessions.into_iter().map(Session::Library).collect())
         }
-        Target::Direct(membership) => {
-            let sessions = direct::connect(membership, clients, consistency).await?;
+        Target::Direct(settings) => {
+            let sessions = direct::connect(settings, clients, consistency).await?;
             Ok(sessions.into_iter().map(Session::Direct).collect())
         }
         #[cfg(feature = "etcd")]
@@ -146,7 +148,7 @@ pub(crate) async fn connect(
 }
 
 impl Session {
-    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<Answer, Failure> {
+    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         match self {
             Self::Holdfast(session) => session.put(key, value).await,
             Self::Library(session) => session.put(key, value).await,
@@ -156,7 +158,7 @@ impl Session {
         }
     }
 
-    pub(crate) async fn get(&mut self, key: Key) -> Result<Answer, Failure> {
+    pub(crate) async fn get(&mut self, key: Key) -> Result<OpOutcome, Failure> {
         match self {
             Self::Holdfast(session) => session.get(key).await,
             Self::Library(session) => session.get(key).await,
@@ -166,7 +168,7 @@ impl Session {
         }
     }
 
-    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<Answer, Failure> {
+    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<OpOutcome, Failure> {
         match self {
             Self::Holdfast(session) => session.scan(from, limit).await,
             Self::Library(session) => session.scan(from, limit).await,
@@ -182,7 +184,9 @@ impl From<RequestError> for Failure {
         match error {
             RequestError::Closed | RequestError::NotSent => Self::Closed,
             RequestError::Io(error) => Self::Io(error.kind()),
-            RequestError::Malformed(_) | RequestError::Http2(_) | RequestError::Unsendable => Self::Malformed,
+            RequestError::Malformed(_) | RequestError::Http2(_) | RequestError::InvalidRequest => {
+                Self::Malformed
+            }
         }
     }
 }
@@ -192,16 +196,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routers_are_taken_with_or_without_scheme() {
+    fn router_address_scheme_is_optional() {
         for text in [
             "http://127.0.0.1:7400",
             "127.0.0.1:7400",
             "http://127.0.0.1:7400/",
         ] {
             match Target::holdfast([text]) {
-                Ok(Target::Holdfast(routes)) => {
-                    let addresses: Vec<_> = routes.addresses().collect();
-                    assert_eq!(addresses, ["127.0.0.1:7400".parse().expect("an address")])
+                Ok(Target::Holdfast(target)) => {
+                    let addresses: Vec<_> = target.addresses().collect();
+                    assert_eq!(
+                        addresses,
+                        ["127.0.0.1:7400".parse().expect("valid address")]
+                    )
                 }
                 other => panic!("{text}: {other:?}"),
             }

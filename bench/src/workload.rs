@@ -1,62 +1,65 @@
-//! What load to apply: the parameters of a run, and their bounds.
+//! Workload parameters and their bounds.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Most concurrent clients: each holds a connection and a file descriptor or two.
+/// Maximum number of concurrent clients. Each holds a connection and one or two file descriptors.
 const MAX_CLIENTS: usize = 10_000;
-/// Longest value, the router's default limit.
+/// Maximum value size, equal to the router's default limit.
 const MAX_VALUE_BYTES: usize = 8 << 20;
-/// Most items a scan asks for.
-const MAX_SCAN: u32 = 10_000;
-/// Items a `scan` without a number asks for.
-const DEFAULT_SCAN: u32 = 100;
+/// Maximum number of items per scan.
+const MAX_SCAN_ITEMS: u32 = 10_000;
+/// Number of items per scan if `scan` has no parameter.
+const DEFAULT_SCAN_ITEMS: u32 = 100;
 
-/// The parameters of one run. [`Workload::new`] gives the defaults; [`Workload::validate`] states the bounds.
+/// The parameters of one run. [`Workload::new`] sets the defaults and [`Workload::validate`] checks
+/// the bounds.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    /// Which operations.
-    pub kind: Kind,
-    /// Concurrent clients, each with one request under way at most.
+    /// The operation mix.
+    pub kind: WorkloadKind,
+    /// Number of concurrent clients, each with at most one request in flight.
     pub clients: usize,
-    /// Threads that the clients are spread over.
+    /// Number of client threads.
     pub threads: usize,
-    /// How long to measure, after the warm-up.
+    /// Length of the measurement window, which follows the warm-up.
     pub duration: Duration,
-    /// How long to apply the load before measuring.
+    /// Length of the warm-up.
     pub warm_up: Duration,
-    /// Length of every value written, in bytes.
+    /// Value size, in bytes.
     pub value_bytes: usize,
     /// Number of keys in the key set.
     pub keys: u64,
-    /// How keys are chosen; `None` is the kind's own: Zipfian for YCSB, uniform for the rest.
+    /// Key distribution. `None` selects Zipfian for YCSB and uniform for other workloads.
     pub distribution: Option<Distribution>,
-    /// What reads must see.
+    /// Read consistency.
     pub consistency: Consistency,
-    /// Open loop: requests a second over all clients, latency from the instant each was due. `None` is the closed loop.
+    /// Total open-loop rate, in requests per second. Latency is measured from each request's
+    /// scheduled time. `None` selects a closed loop.
     pub rate: Option<f64>,
-    /// When a request is given up and counted as a timeout.
+    /// Time after which a request is cancelled and counted as a timeout.
     pub timeout: Duration,
-    /// Seed of all random choices.
+    /// Random seed.
     pub seed: u64,
 }
 
-/// The operations of a workload. As text: `put`, `get`, `mixed` or `mixed:READ%`, `scan` or `scan:ITEMS`, `ycsb-a` … `ycsb-f`.
+/// The operation mix of a workload. Text form: `put`, `get`, `mixed` or `mixed:READ%`, `scan` or
+/// `scan:ITEMS`, `ycsb-a` to `ycsb-f`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum WorkloadKind {
     /// Overwrite keys.
     Put,
     /// Read keys.
     Get,
-    /// Read keys in this share of operations, overwrite in the rest.
+    /// A mix of reads and overwrites.
     Mixed {
-        /// 0 to 100.
+        /// Percentage of reads, 0 to 100.
         read_percent: u8,
     },
-    /// Read this many items in key order, from a chosen key on.
+    /// Scan in key order from a random start key.
     Scan {
-        /// Items asked for.
+        /// Number of items per scan.
         limit: u32,
     },
     /// One of YCSB's core workloads.
@@ -68,45 +71,45 @@ pub enum Kind {
 pub enum Ycsb {
     /// Half reads, half updates.
     A,
-    /// 95 % reads, 5 % updates.
+    /// 95% reads, 5% updates.
     B,
     /// Reads only.
     C,
-    /// 95 % reads of the latest insertions, 5 % insertions.
+    /// 95% reads of recently inserted keys, 5% inserts.
     D,
-    /// 95 % scans of 1 to 100 items, 5 % insertions.
+    /// 95% scans of 1 to 100 items, 5% inserts.
     E,
     /// Half reads, half read-modify-writes.
     F,
 }
 
-/// How keys are chosen.
+/// Key distribution.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Distribution {
-    /// Every key alike.
+    /// All keys are equally likely.
     Uniform,
     /// YCSB's scrambled Zipfian, θ = 0.99.
     Zipfian,
 }
 
-/// What reads must see.
+/// Read consistency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Consistency {
-    /// Every write acknowledged before the read began.
+    /// Reads see every write acknowledged before they began.
     Linearizable,
-    /// Whatever the replica at hand has (etcd: `serializable`).
+    /// Reads may return stale data from any replica (etcd: `serializable`).
     Stale,
 }
 
-/// A workload that cannot be run, and why.
+/// A workload validation error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidWorkload(String);
 
 impl Workload {
-    /// The defaults: 64 clients on one thread, 2 s of warm-up and 10 s measured, 128-byte values over 50,000 keys, closed
-    /// loop, linearizable reads.
-    pub fn new(kind: Kind) -> Self {
+    /// Creates a workload with the defaults: 64 clients on one thread, 2 s of warm-up, 10 s of
+    /// measurement, 128-byte values, 50,000 keys, closed loop, linearizable reads.
+    pub fn new(kind: WorkloadKind) -> Self {
         Self {
             kind,
             clients: 64,
@@ -123,40 +126,43 @@ impl Workload {
         }
     }
 
-    /// Checks every bound.
+    /// Checks that every parameter is within its bounds.
     pub fn validate(&self) -> Result<(), InvalidWorkload> {
         let bounds = [
             (
                 (1..=MAX_CLIENTS).contains(&self.clients),
-                "clients must be 1 to 10,000",
+                "clients must be between 1 and 10,000",
             ),
             (
                 (1..=self.clients).contains(&self.threads),
-                "threads must be 1 to the number of clients",
+                "threads must be between 1 and the number of clients",
             ),
-            (!self.duration.is_zero(), "the measured time must not be zero"),
+            (
+                !self.duration.is_zero(),
+                "measurement duration must not be zero",
+            ),
             (
                 self.value_bytes <= MAX_VALUE_BYTES,
-                "values must be 8 MiB at most",
+                "value size must be at most 8 MiB",
             ),
             (
                 (1..=1_000_000_000).contains(&self.keys),
-                "keys must be 1 to 1,000,000,000",
+                "keys must be between 1 and 1,000,000,000",
             ),
             (
                 self.rate.is_none_or(|rate| rate.is_finite() && rate > 0.0),
-                "the rate must be above zero",
+                "rate must be greater than zero",
             ),
-            (!self.timeout.is_zero(), "the timeout must not be zero"),
+            (!self.timeout.is_zero(), "timeout must not be zero"),
         ];
-        match bounds.iter().find(|(holds, _)| !holds) {
+        match bounds.iter().find(|(valid, _)| !valid) {
             Some((_, message)) => Err(InvalidWorkload((*message).to_owned())),
             None => Ok(()),
         }
     }
 }
 
-impl FromStr for Kind {
+impl FromStr for WorkloadKind {
     type Err = InvalidWorkload;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -169,11 +175,13 @@ impl FromStr for Kind {
             ("get", None) => Ok(Self::Get),
             ("mixed", None) => Ok(Self::Mixed { read_percent: 50 }),
             ("mixed", Some(number)) => Ok(Self::Mixed {
-                read_percent: bounded(text, number, 0, 100)? as u8,
+                read_percent: parse_bounded(text, number, 0, 100)? as u8,
             }),
-            ("scan", None) => Ok(Self::Scan { limit: DEFAULT_SCAN }),
+            ("scan", None) => Ok(Self::Scan {
+                limit: DEFAULT_SCAN_ITEMS,
+            }),
             ("scan", Some(number)) => Ok(Self::Scan {
-                limit: bounded(text, number, 1, MAX_SCAN)?,
+                limit: parse_bounded(text, number, 1, MAX_SCAN_ITEMS)?,
             }),
             (name, None) => name
                 .strip_prefix("ycsb-")
@@ -181,17 +189,28 @@ impl FromStr for Kind {
                 .map(Self::Ycsb)
                 .ok_or_else(|| {
                     InvalidWorkload(format!(
-                        "unknown workload {text:?}: put, get, mixed[:READ%], scan[:ITEMS] or ycsb-a to ycsb-f"
+                        "unknown workload {text:?}: expected put, get, mixed[:READ%], scan[:ITEMS] \
+                         or ycsb-a to ycsb-f"
                     ))
                 }),
-            (name, Some(_)) => Err(InvalidWorkload(format!("workload {name:?} takes no number"))),
+            (name, Some(_)) => Err(InvalidWorkload(format!(
+                "workload {name:?} takes no \
+                parameter"
+            ))),
         }
     }
 }
 
-fn bounded(text: &str, number: &str, low: u32, high: u32) -> Result<u32, InvalidWorkload> {
-    let parsed = number.parse().ok().filter(|value| (low..=high).contains(value));
-    parsed.ok_or_else(|| InvalidWorkload(format!("in workload {text:?} the number must be {low} to {high}")))
+fn parse_bounded(text: &str, number: &str, low: u32, high: u32) -> Result<u32, InvalidWorkload> {
+    let parsed = number
+        .parse()
+        .ok()
+        .filter(|value| (low..=high).contains(value));
+    parsed.ok_or_else(|| {
+        InvalidWorkload(format!(
+            "invalid workload {text:?}: the parameter must be between {low} and {high}"
+        ))
+    })
 }
 
 impl Ycsb {
@@ -208,16 +227,20 @@ impl Ycsb {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for WorkloadKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Put => formatter.write_str("put"),
             Self::Get => formatter.write_str("get"),
             Self::Mixed { read_percent: 50 } => formatter.write_str("mixed"),
             Self::Mixed { read_percent } => write!(formatter, "mixed:{read_percent}"),
-            Self::Scan { limit: DEFAULT_SCAN } => formatter.write_str("scan"),
+            Self::Scan {
+                limit: DEFAULT_SCAN_ITEMS,
+            } => formatter.write_str("scan"),
             Self::Scan { limit } => write!(formatter, "scan:{limit}"),
-            Self::Ycsb(letter) => write!(formatter, "ycsb-{}", format!("{letter:?}").to_lowercase()),
+            Self::Ycsb(letter) => {
+                write!(formatter, "ycsb-{}", format!("{letter:?}").to_lowercase())
+            }
         }
     }
 }
@@ -227,19 +250,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_survive_the_round_trip_through_text() {
+    fn workload_kind_round_trips_through_text() {
         for text in [
             "put", "get", "mixed", "mixed:95", "scan", "scan:10", "ycsb-a", "ycsb-f",
         ] {
             assert_eq!(
-                text.parse::<Kind>().map(|kind| kind.to_string()),
+                text.parse::<WorkloadKind>().map(|kind| kind.to_string()),
                 Ok(text.to_owned())
             );
         }
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_workload_names_are_rejected() {
         for text in [
             "",
             "puts",
@@ -251,22 +274,22 @@ mod tests {
             "ycsb-",
             "ycsb-a:2",
         ] {
-            assert!(text.parse::<Kind>().is_err(), "{text:?}");
+            assert!(text.parse::<WorkloadKind>().is_err(), "{text:?}");
         }
     }
 
     #[test]
     fn bounds_are_checked() {
-        let with = |change: fn(&mut Workload)| {
-            let mut workload = Workload::new(Kind::Put);
+        let is_valid = |change: fn(&mut Workload)| {
+            let mut workload = Workload::new(WorkloadKind::Put);
             change(&mut workload);
             workload.validate().is_ok()
         };
-        assert!(with(|_| ()));
-        assert!(!with(|workload| workload.clients = 0));
-        assert!(!with(|workload| workload.threads = 65));
-        assert!(!with(|workload| workload.duration = Duration::ZERO));
-        assert!(!with(|workload| workload.keys = 0));
-        assert!(!with(|workload| workload.rate = Some(f64::NAN)));
+        assert!(is_valid(|_| ()));
+        assert!(!is_valid(|workload| workload.clients = 0));
+        assert!(!is_valid(|workload| workload.threads = 65));
+        assert!(!is_valid(|workload| workload.duration = Duration::ZERO));
+        assert!(!is_valid(|workload| workload.keys = 0));
+        assert!(!is_valid(|workload| workload.rate = Some(f64::NAN)));
     }
 }

@@ -1,16 +1,17 @@
-//! Zipfian choice, as YCSB does it.
+//! Zipfian key distribution, as in YCSB.
 //!
-//! [`Zipfian`] draws ranks: rank 0 most often, rank `r` in proportion to `1 / (r + 1)^θ` with θ = 0.99, by the closed form of
-//! Gray et al., "Quickly generating billion-record synthetic databases" (SIGMOD '94): one draw costs one power, whatever the
-//! number of items. [`scramble`] then spreads the popular ranks over the key space, which would otherwise all be neighbours
-//! at its start.
+//! [`Zipfian`] samples ranks: rank `r` has a probability proportional to `1 / (r + 1)^θ` with θ =
+//! 0.99. It uses the closed form from Gray et al., "Quickly generating billion-record synthetic
+//! databases" (SIGMOD '94), so a sample costs one `powf` regardless of the number of items.
+//! [`scramble`] then spreads the popular ranks over the key space; otherwise they would all be
+//! adjacent at its start.
 
 use rand::Rng;
 
-/// YCSB's skew: of 50,000 keys the most popular gets about 9 % of the requests.
+/// YCSB's skew. With 50,000 keys, the most popular key gets about 9% of the requests.
 const THETA: f64 = 0.99;
 
-/// Draws ranks below `items`, low ones most often.
+/// Samples ranks below `items`, favoring low ranks.
 #[derive(Clone, Debug)]
 pub(crate) struct Zipfian {
     items: u64,
@@ -20,7 +21,8 @@ pub(crate) struct Zipfian {
 }
 
 impl Zipfian {
-    /// Over `items` ranks (at least one). Costs one power per item: make it once and share it.
+    /// Creates a distribution over `items` ranks (at least one). Costs one `powf` per item, so
+    /// create it once and share it.
     pub(crate) fn new(items: u64) -> Self {
         let items = items.max(1);
         let zeta = harmonic(items);
@@ -33,15 +35,16 @@ impl Zipfian {
         }
     }
 
-    /// The next rank, below the number of items.
+    /// Samples a rank below the number of items.
     pub(crate) fn rank(&self, rng: &mut impl Rng) -> u64 {
         self.rank_at(rng.random())
     }
 
-    /// The rank at quantile `u` of the distribution, 0 ≤ u < 1.
+    /// Returns the rank at quantile `u` of the distribution, 0 ≤ u < 1.
     fn rank_at(&self, u: f64) -> u64 {
         let scaled = u * self.zeta;
-        // The two most popular ranks are exact, and cover the sizes for which `eta` is not defined.
+        // The two most popular ranks are computed exactly. This also covers the sizes for which
+        // `eta` is undefined.
         if scaled < 1.0 || self.items == 1 {
             return 0;
         }
@@ -53,8 +56,8 @@ impl Zipfian {
     }
 }
 
-/// Where a rank lies among `items` keys: FNV-1a of the rank, as YCSB's scrambled Zipfian does it. Like there, several ranks
-/// may meet on one key.
+/// Maps a rank to one of `items` key indexes with FNV-1a, like YCSB's scrambled Zipfian. As in
+/// YCSB, several ranks may map to the same key.
 pub(crate) fn scramble(rank: u64, items: u64) -> u64 {
     let hash = rank
         .to_le_bytes()
@@ -65,7 +68,7 @@ pub(crate) fn scramble(rank: u64, items: u64) -> u64 {
     hash % items.max(1)
 }
 
-/// The sum of `1 / i^θ` for `i` from 1 to `n`.
+/// Returns the sum of `1 / i^θ` for `i` from 1 to `n`.
 fn harmonic(n: u64) -> f64 {
     (1..=n).map(|i| (i as f64).powf(-THETA)).sum()
 }
@@ -91,31 +94,31 @@ mod tests {
 
     #[test]
     fn ranks_follow_the_power_law() {
-        let (seen, zeta) = (frequencies(400_000), harmonic(ITEMS));
+        let (observed, zeta) = (frequencies(400_000), harmonic(ITEMS));
         for rank in [0, 1] {
             let expected = ((rank + 1) as f64).powf(-THETA) / zeta;
             assert!(
-                (seen[rank] / expected - 1.0).abs() < 0.05,
-                "rank {rank}: {} not {expected}",
-                seen[rank]
+                (observed[rank] / expected - 1.0).abs() < 0.05,
+                "rank {rank}: got {}, expected {expected}",
+                observed[rank]
             );
         }
-        // Gray's form is an approximation past rank 1, so compare what whole stretches receive.
-        for stretch in [2..10, 10..100, 100..1000] {
-            let expected: f64 = stretch
+        // Gray's formula is approximate beyond rank 1, so compare totals over intervals of ranks.
+        for ranks in [2..10, 10..100, 100..1000] {
+            let expected: f64 = ranks
                 .clone()
                 .map(|rank| ((rank + 1) as f64).powf(-THETA) / zeta)
                 .sum();
-            let received: f64 = seen[stretch.clone()].iter().sum();
+            let actual: f64 = observed[ranks.clone()].iter().sum();
             assert!(
-                (received / expected - 1.0).abs() < 0.12,
-                "{stretch:?}: {received} not {expected}"
+                (actual / expected - 1.0).abs() < 0.12,
+                "{ranks:?}: got {actual}, expected {expected}"
             );
         }
     }
 
     #[test]
-    fn every_size_stays_in_bounds_at_both_ends() {
+    fn extreme_quantiles_stay_in_bounds() {
         for items in [1, 2, 3, 10, 50_000] {
             let zipfian = Zipfian::new(items);
             assert_eq!(zipfian.rank_at(0.0), 0);

@@ -1,14 +1,18 @@
-//! That `compare` runs, not how fast what it measures is: two clusters of one build side by side, in different numbers of ranges, and the
-//! report of it. `just bench-smoke` names the build (`HOLDFAST_BIN`).
+//! Smoke tests for `compare`; they do not check performance. They compare two clusters of the same
+//! build with different range counts and render the report. `just bench-smoke` sets `HOLDFAST_BIN`.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
 fn two_builds_are_measured_and_reported() {
-    let holdfast = std::env::var_os("HOLDFAST_BIN").expect("HOLDFAST_BIN: see `just bench-smoke`");
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let (results, picture) = (dir.path().join("results.json"), dir.path().join("results.svg"));
+    let holdfast =
+        std::env::var_os("HOLDFAST_BIN").expect("HOLDFAST_BIN must be set: see `just bench-smoke`");
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let (results, chart) = (
+        dir.path().join("results.json"),
+        dir.path().join("results.svg"),
+    );
 
     compare(|command| {
         command
@@ -32,32 +36,35 @@ fn two_builds_are_measured_and_reported() {
         command
             .arg("report")
             .arg(&results)
-            .args([Path::new("--svg"), &picture])
+            .args([Path::new("--svg"), &chart])
     });
     for case in ["mixed", "scan"] {
         let row = format!("| {case}, 4 clients, 3 and 2 ranges ");
         assert!(report.contains(&row), "{report}");
     }
-    assert!(picture.is_file());
+    assert!(chart.is_file());
 }
 
 #[test]
-fn stores_are_asked_without_a_router_in_an_open_loop() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+fn direct_mode_runs_an_open_loop() {
+    let dir = tempfile::tempdir().expect("create temp dir");
     let results = dir.path().join("results.json");
     compare(|command| {
         command
-            .args("--systems holdfast --holdfast-direct --cases mixed,scan --clients 4 --ranges 3".split(' '))
+            .args(
+                "--systems holdfast --holdfast-direct --cases mixed,scan --clients 4 --ranges 3"
+                    .split(' '),
+            )
             .args("--seconds 1 --warm-up 0 --rounds 1 --keys 500 --rate 200".split(' '))
             .args([Path::new("--dir"), dir.path()])
             .args([Path::new("--json"), &results])
     });
-    let results = std::fs::read(results).expect("results");
-    let results: serde_json::Value = serde_json::from_slice(&results).expect("JSON");
+    let results = std::fs::read(results).expect("read results");
+    let results: serde_json::Value = serde_json::from_slice(&results).expect("parse results");
     let runs = results["runs"].as_array().expect("runs");
     assert_eq!(runs.len(), 2);
     for report in runs.iter().map(|run| &run["report"]) {
-        assert_eq!(report["target"], "holdfast, without a router");
+        assert_eq!(report["target"], "holdfast (direct)");
         assert_eq!(report["rate"], 200.0);
         assert!(
             report["operations"].as_u64().is_some_and(|count| count > 0),
@@ -67,16 +74,16 @@ fn stores_are_asked_without_a_router_in_an_open_loop() {
     }
 }
 
-/// What `compare` prints; it has to succeed.
+/// Runs `compare`, asserts success and returns its stdout.
 fn compare(arguments: impl FnOnce(&mut Command) -> &mut Command) -> String {
     let output = arguments(&mut Command::new(env!("CARGO_BIN_EXE_compare")))
         .output()
-        .expect("compare can be run");
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        .expect("run compare");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.status.success(),
-        "{printed}{}",
+        "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    printed
+    stdout
 }

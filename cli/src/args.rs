@@ -1,38 +1,38 @@
-//! The command line, whole: `holdfast --help` is made from this file and those it names.
+//! Top-level command-line definition and the arguments shared by several commands.
 
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
-use holdfast_client::{Client, Options};
+use holdfast_client::{Client, ClientOptions};
 
-use crate::api::{Api, Login, PATIENCE, absolute};
-use crate::exit::{self, Outcome};
-use crate::output::Format;
+use crate::api::{ApiClient, AuthArgs, DEFAULT_TIMEOUT, with_default_scheme};
+use crate::exit::{self, CliResult};
+use crate::output::OutputFormat;
 use crate::{admin, bench, cert, kv, probe, roles, up};
 
-/// A sharded, strongly consistent key-value store. Without a command: a local cluster, as `holdfast up`.
+/// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, propagate_version = true, max_term_width = 120, after_help = exit::CODES)]
+#[command(name = "holdfast", version, propagate_version = true, max_term_width = 120, after_help = exit::EXIT_CODES_HELP)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
 }
 
-/// What a data command takes besides its own.
+/// Arguments shared by data commands.
 #[derive(Debug, Args)]
 pub(crate) struct DataArgs {
-    /// How results are printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub(crate) output: Format,
+    pub(crate) output: OutputFormat,
     #[command(flatten)]
-    pub(crate) reach: ReachArgs,
+    pub(crate) conn: ConnectionArgs,
 }
 
-/// How a data command reaches the cluster.
+/// Router connection arguments.
 #[derive(Debug, Args)]
-pub(crate) struct ReachArgs {
-    /// The router to ask
+pub(crate) struct ConnectionArgs {
+    /// Router URL
     #[arg(
         long = "router",
         value_name = "URL",
@@ -40,34 +40,37 @@ pub(crate) struct ReachArgs {
         default_value = "http://127.0.0.1:7400"
     )]
     pub(crate) url: String,
-    /// How long to try before giving up; where many keys are read or written, how long nothing may come of it
-    #[arg(long, value_name = "SECONDS", default_value_t = PATIENCE.as_secs(), value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    /// Request timeout, including retries; idle timeout for commands that stream many keys
+    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT.as_secs(), value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: u64,
     #[command(flatten)]
-    pub(crate) login: Login,
+    pub(crate) auth: AuthArgs,
 }
 
-impl ReachArgs {
-    /// The router, as programs speak to it.
-    pub(crate) fn client(&self) -> Outcome<Client> {
-        Ok(Client::with(&absolute(&self.url), self.options()?)?)
+impl ConnectionArgs {
+    /// Builds a client for the router.
+    pub(crate) fn client(&self) -> CliResult<Client> {
+        Ok(Client::with_options(
+            &with_default_scheme(&self.url),
+            self.options()?,
+        )?)
     }
 
-    fn options(&self) -> Outcome<Options> {
-        Ok(Options {
+    fn options(&self) -> CliResult<ClientOptions> {
+        Ok(ClientOptions {
             timeout: Duration::from_secs(self.timeout),
-            ..self.login.options()?
+            ..self.auth.client_options()?
         })
     }
 }
 
-/// What an admin command takes besides its own.
+/// Arguments shared by admin commands.
 #[derive(Debug, Args)]
 pub(crate) struct AdminArgs {
-    /// How results are printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    pub(crate) output: Format,
-    /// The placement member to ask; any will do
+    pub(crate) output: OutputFormat,
+    /// URL of any placement driver member
     #[arg(
         long = "placement",
         value_name = "URL",
@@ -76,20 +79,20 @@ pub(crate) struct AdminArgs {
     )]
     pub(crate) url: String,
     #[command(flatten)]
-    pub(crate) login: Login,
+    pub(crate) auth: AuthArgs,
 }
 
 impl AdminArgs {
-    /// The placement member.
-    pub(crate) fn api(&self) -> Outcome<Api> {
-        Api::new(&self.url, &self.login)
+    /// Builds a client for the admin API.
+    pub(crate) fn api(&self) -> CliResult<ApiClient> {
+        ApiClient::new(&self.url, &self.auth)
     }
 }
 
-/// What an admin command that starts a long operation takes.
+/// Arguments shared by admin commands that start a long-running operation.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeArgs {
-    /// Return as soon as the operation is planned instead of following it to its end
+    /// Return once the operation is accepted, without waiting for it to finish
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]
@@ -98,48 +101,49 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a local cluster, every member its own process
+    /// Run a local cluster with one process per member
     Up(up::UpArgs),
-    /// Run a placement member, or administer the placement driver
+    /// Run a placement driver member, or manage the members
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Placement(PlacementArgs),
-    /// Run a store, or administer stores
+    /// Run a store, or manage stores
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Store(StoreArgs),
     /// Run a router
     Router(roles::router::RouterArgs),
-    /// Read and write data through a router
+    /// Read, write and watch keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Look at ranges and change them
+    /// Inspect, split, merge and move ranges
     #[command(subcommand)]
     Range(admin::range::RangeCommand),
-    /// Look at planned changes and cancel them
+    /// Inspect and cancel operators (scheduled range changes)
     #[command(subcommand)]
     Operator(admin::operator::OperatorCommand),
-    /// Say what would happen if stores came, left or failed; changes nothing
+    /// Simulate adding, removing or losing stores (dry run)
     Plan(admin::plan::PlanArgs),
-    /// Look at live settings and change them
+    /// Show or change live cluster settings
     #[command(subcommand)]
     Config(admin::config::ConfigCommand),
-    /// Say how the cluster is, and why; the exit code is 8 when it is critical
+    /// Show cluster health; exits with code 8 if it is critical
     Status(AdminArgs),
-    /// Look at the tokens and certificates that let clients in, make and revoke them
+    /// Manage access tokens and client certificate grants
     #[command(subcommand)]
     Token(admin::token::TokenCommand),
-    /// Make the certificates with which processes and clients prove who they are
+    /// Create and inspect TLS certificates
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Ask one process whether it is up
+    /// Check the health of one process
     Probe(probe::ProbeArgs),
-    /// Put load on a router and report what it took; leaves its keys behind
+    /// Benchmark a cluster (overwrites keys and does not clean up)
     ///
-    /// The keys are k and 15 digits, written over whatever they held, and stay when it is over. `holdfast kv delete --start k0 --end k:`
-    /// removes them, and every other key that begins with k and a digit.
+    /// Benchmark keys are `k` followed by 15 digits. Existing values are overwritten, and the keys
+    /// remain after the run. `holdfast kv delete --start k0 --end k:` deletes them, along with
+    /// every other key that starts with `k` and a digit.
     Bench(bench::BenchArgs),
-    /// Print a completion script
+    /// Generate a shell completion script
     Completions {
-        /// The shell to complete for
+        /// Target shell
         shell: Shell,
     },
 }
@@ -150,22 +154,22 @@ impl Default for Command {
     }
 }
 
-/// `holdfast placement`: a role, or a command about it.
+/// Arguments of `holdfast placement`: the server role, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct PlacementArgs {
     #[command(subcommand)]
     pub(crate) command: Option<admin::placement::PlacementCommand>,
     #[command(flatten)]
-    pub(crate) role: roles::placement::RoleArgs,
+    pub(crate) role: roles::placement::PlacementRoleArgs,
 }
 
-/// `holdfast store`: a role, or a command about it.
+/// Arguments of `holdfast store`: the server role, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct StoreArgs {
     #[command(subcommand)]
     pub(crate) command: Option<admin::store::StoreCommand>,
     #[command(flatten)]
-    pub(crate) role: roles::store::RoleArgs,
+    pub(crate) role: roles::store::StoreRoleArgs,
 }
 
 #[cfg(test)]
@@ -175,23 +179,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_data_command_tries_for_as_long_as_it_is_told() {
+    fn timeout_flag_sets_client_timeout() {
         #[derive(Parser)]
-        struct Line {
+        struct TestCli {
             #[command(flatten)]
-            reach: ReachArgs,
+            conn: ConnectionArgs,
         }
-        let timeout = |words: &[&str]| {
-            let line = Line::try_parse_from(words).ok()?;
-            Some(line.reach.options().ok()?.timeout)
+        let timeout = |argv: &[&str]| {
+            let cli = TestCli::try_parse_from(argv).ok()?;
+            Some(cli.conn.options().ok()?.timeout)
         };
-        assert_eq!(timeout(&["kv"]), Some(PATIENCE));
-        assert_eq!(timeout(&["kv", "--timeout", "3"]), Some(Duration::from_secs(3)));
+        assert_eq!(timeout(&["kv"]), Some(DEFAULT_TIMEOUT));
+        assert_eq!(
+            timeout(&["kv", "--timeout", "3"]),
+            Some(Duration::from_secs(3))
+        );
         assert_eq!(timeout(&["kv", "--timeout", "0"]), None);
     }
 }

@@ -1,20 +1,22 @@
-//! `holdfast bench`: load on a router.
+//! `holdfast bench`: the load generator.
 
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use holdfast_bench::{Access, Error, Failure as Cause, LoadArgs, Membership, Routers, Target};
-use holdfast_client::Options;
+use holdfast_bench::{
+    Credentials, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Membership, Target,
+};
+use holdfast_client::ClientOptions;
 
-use crate::api::{Login, absolute};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::api::{AuthArgs, with_default_scheme};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// A router to load; may be given more than once
+    /// Router URL (repeatable)
     #[arg(
         long,
         value_name = "URL",
@@ -22,10 +24,10 @@ pub(crate) struct BenchArgs {
         default_value = "http://127.0.0.1:7400"
     )]
     router: Vec<String>,
-    /// How requests are sent
+    /// Client implementation that sends the requests
     #[arg(long, value_enum, default_value_t)]
-    via: Via,
-    /// RPC addresses of placement members, for --via stores
+    via: Transport,
+    /// RPC addresses of the placement driver members, for --via stores
     #[arg(
         long,
         value_name = "RPC,RPC…",
@@ -33,77 +35,81 @@ pub(crate) struct BenchArgs {
         default_value = "127.0.0.1:7450"
     )]
     placement_rpc: Vec<String>,
-    /// How the report is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
-    output: Format,
+    output: OutputFormat,
     #[command(flatten)]
-    login: Login,
+    auth: AuthArgs,
 }
 
-/// How requests are sent.
+/// Client implementation that sends the requests.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
-enum Via {
-    /// By bare connections, which cost the generator little: what the cluster can do
+enum Transport {
+    /// Raw HTTP connections with minimal client overhead; measures cluster capacity
     #[default]
     Wire,
-    /// By the client crate, with its retries and write-once names: what a program gets
+    /// The client library, with retries and idempotency keys; measures what an application sees
     Client,
-    /// To the stores themselves, by a router inside the generator: what a program gets that embeds one. With TLS it needs a router's
-    /// certificate
+    /// Directly to the stores through an embedded router; with TLS, requires a router certificate
     Stores,
 }
 
-/// Writes the key set, puts the load on and reports what it took.
-pub(crate) fn run(args: BenchArgs) -> Outcome {
-    let workload = args.load.workload().map_err(Failure::usage)?;
+/// Loads the key set, runs the workload and prints the report.
+pub(crate) fn run(args: BenchArgs) -> CliResult {
+    let workload = args.load.workload().map_err(CliError::usage)?;
     let target = args.target()?;
     if !args.load.no_load {
-        let loaded = holdfast_bench::load(&workload, &target).map_err(failure)?;
+        let loaded = holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
         eprintln!("loaded {} keys in {:.1} s", loaded.keys, loaded.seconds);
     }
-    let report = holdfast_bench::run(&workload, &target).map_err(failure)?;
+    let report = holdfast_bench::run(&workload, &target).map_err(to_cli_error)?;
     match args.output {
-        Format::Json => output::json(&report),
-        Format::Table => output::line(report),
+        OutputFormat::Json => output::json(&report),
+        OutputFormat::Table => output::line(report),
     }
 }
 
 impl BenchArgs {
-    fn target(&self) -> Outcome<Target> {
+    fn target(&self) -> CliResult<Target> {
         let target = match self.via {
-            Via::Wire => {
-                let access = Access {
-                    tls: self.login.tls()?.map(Arc::new),
-                    token: self.login.token()?,
+            Transport::Wire => {
+                let credentials = Credentials {
+                    tls: self.auth.tls_config()?.map(Arc::new),
+                    token: self.auth.token()?,
                 };
-                Target::holdfast_as(&self.router, &access)
-                    .map(|target| target.with_clients_per_connection(self.load.clients_per_connection))
+                Target::holdfast_with_access(&self.router, &credentials).map(|target| {
+                    target.with_clients_per_connection(self.load.clients_per_connection)
+                })
             }
-            Via::Client => Target::library(Routers {
-                addresses: self.router.iter().map(|router| absolute(router)).collect(),
-                options: Options {
+            Transport::Client => Target::library(LibraryTarget {
+                addresses: self
+                    .router
+                    .iter()
+                    .map(|router| with_default_scheme(router))
+                    .collect(),
+                options: ClientOptions {
                     http2: self.load.clients_per_connection > 1,
-                    ..self.login.options()?
+                    ..self.auth.client_options()?
                 },
-                sharing: self.load.clients_per_connection,
+                clients_per_connection: self.load.clients_per_connection,
             }),
-            Via::Stores => Ok(Target::Direct(Membership {
-                tls: self.login.files()?,
+            Transport::Stores => Ok(Target::Direct(Membership {
+                tls: self.auth.tls_files()?,
                 ..Membership::new(&self.placement_rpc)
             })),
         };
-        target.map_err(failure)
+        target.map_err(to_cli_error)
     }
 }
 
-fn failure(error: Error) -> Failure {
+fn to_cli_error(error: Error) -> CliError {
     match error {
-        Error::InvalidWorkload(_) | Error::InvalidTarget { .. } => Failure::usage(error),
+        Error::InvalidWorkload(_) | Error::InvalidTarget { .. } => CliError::usage(error),
         Error::Connect {
-            failure: Cause::Connect(_) | Cause::Unavailable,
+            failure: RequestFailure::Connect(_) | RequestFailure::Unavailable,
             ..
-        } => Failure::new(Exit::Unavailable, error),
-        error => Failure::from(anyhow::Error::from(error)),
+        } => CliError::new(ExitKind::Unavailable, error),
+        error => CliError::from(anyhow::Error::from(error)),
     }
 }
 
@@ -114,13 +120,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_router_that_does_not_answer_is_told_apart_from_one_that_refuses() {
+    fn connect_failure_and_rejection_exit_differently() {
         let exit = |failure| {
             let target = "127.0.0.1:7400".to_owned();
-            super::failure(Error::Connect { target, failure }).exit()
+            super::to_cli_error(Error::Connect { target, failure }).kind()
         };
-        let refused = Cause::Connect(ErrorKind::ConnectionRefused);
-        assert_eq!(exit(refused), Exit::Unavailable);
-        assert_eq!(exit(Cause::Status(401)), Exit::Other);
+        let refused = RequestFailure::Connect(ErrorKind::ConnectionRefused);
+        assert_eq!(exit(refused), ExitKind::Unavailable);
+        assert_eq!(exit(RequestFailure::Status(401)), ExitKind::Other);
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast completions SHELL`.
+//! `holdfast completions SHELL`: shell completion scripts.
 
 use std::io::Write;
 
@@ -6,12 +6,12 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use crate::args::Cli;
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 use crate::output;
 
 /// Prints the completion script.
-pub(crate) fn run(shell: Shell) -> Outcome {
+pub(crate) fn run(shell: Shell) -> CliResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut script);
-    output::written(std::io::stdout().write_all(&script))
+    output::check_write(std::io::stdout().write_all(&script))
 }

@@ -1,93 +1,94 @@
-//! How a command ends: its exit code says what a script needs to know.
+//! Command errors and process exit codes.
 
 use std::fmt;
 use std::process::ExitCode;
 
-/// The end of a command.
-pub(crate) type Outcome<T = ()> = Result<T, Failure>;
+/// Result of a command.
+pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
-/// What `holdfast --help` says of [`Exit`].
-pub(crate) const CODES: &str = "Exit codes: 0 done, 1 other, 2 usage, 3 not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, \
-                                7 a store's data is damaged, 8 the cluster is critical";
+/// Summary of [`ExitKind`] printed by `holdfast --help`.
+pub(crate) const EXIT_CODES_HELP: &str = "Exit codes: 0 success, 1 other error, 2 usage error, 3 \
+    not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, 7 store data corrupt, 8 \
+    cluster health critical";
 
-/// The exit codes, fixed: scripts rely on them.
+/// Process exit codes. Scripts depend on these values, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Exit {
-    /// Anything without a code of its own.
+pub(crate) enum ExitKind {
+    /// Any error without a more specific code.
     Other = 1,
-    /// The command line, a parameter or the input is wrong. (Clap uses the same.)
+    /// Invalid command line, parameter or input. Clap uses the same code.
     Usage = 2,
-    /// No such key, range, store or operator.
+    /// The key, range, store or operator does not exist.
     NotFound = 3,
-    /// A condition of the request did not hold.
-    Precondition = 4,
-    /// The cluster can't do it now; nothing was done.
+    /// A precondition of the request failed.
+    PreconditionFailed = 4,
+    /// The cluster is unavailable. The request was not applied.
     Unavailable = 5,
-    /// It may or may not have been done.
+    /// The request may or may not have been applied.
     OutcomeUnknown = 6,
-    /// What a store has on disk is damaged: it is to be rebuilt, not started again as it is.
-    Damaged = 7,
-    /// The cluster was asked how it is, and something in it can't be read or written, or is not what was written.
+    /// A store's on-disk data is corrupt. The store must be rebuilt, not just restarted.
+    Corrupt = 7,
+    /// Cluster health is critical: some data is unreadable, unwritable or inconsistent.
     Critical = 8,
 }
 
-/// Why a command failed.
+/// A command error: an exit code and a message for stderr.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    exit: Exit,
+pub(crate) struct CliError {
+    kind: ExitKind,
     message: String,
 }
 
-impl Failure {
-    /// A failure with its exit code.
-    pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Self {
+impl CliError {
+    /// Creates an error with the given exit code.
+    pub(crate) fn new(kind: ExitKind, message: impl fmt::Display) -> Self {
         Self {
-            exit,
+            kind,
             message: message.to_string(),
         }
     }
 
-    /// The user's mistake.
+    /// Creates a usage error.
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
-        Self::new(Exit::Usage, message)
+        Self::new(ExitKind::Usage, message)
     }
 
-    /// A failure that what was printed tells already.
-    pub(crate) fn told(exit: Exit) -> Self {
-        Self::new(exit, "")
+    /// Creates an error with no message, for a failure that the command has already printed.
+    pub(crate) fn silent(kind: ExitKind) -> Self {
+        Self::new(kind, "")
     }
 
-    /// Whether there is nothing more to say of it.
-    pub(crate) fn is_told(&self) -> bool {
+    /// Returns true if there is no message to print.
+    pub(crate) fn is_silent(&self) -> bool {
         self.message.is_empty()
     }
 
-    /// What kind it is.
-    pub(crate) fn exit(&self) -> Exit {
-        self.exit
+    /// Returns the kind of error.
+    pub(crate) fn kind(&self) -> ExitKind {
+        self.kind
     }
 
-    /// For the process.
+    /// Returns the process exit code.
     pub(crate) fn exit_code(&self) -> ExitCode {
-        ExitCode::from(self.exit as u8)
+        ExitCode::from(self.kind as u8)
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl From<anyhow::Error> for Failure {
+impl From<anyhow::Error> for CliError {
     fn from(error: anyhow::Error) -> Self {
-        Self::new(Exit::Other, format!("{error:#}"))
+        Self::new(ExitKind::Other, format!("{error:#}"))
     }
 }
 
-impl From<std::io::Error> for Failure {
+impl From<std::io::Error> for CliError {
     fn from(error: std::io::Error) -> Self {
-        Self::new(Exit::Other, error)
+        Self::new(ExitKind::Other, error)
     }
 }

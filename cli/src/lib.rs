@@ -1,5 +1,6 @@
-//! The `holdfast` command: a local cluster ([`up`]), the three roles ([`roles`]), data commands through a router ([`kv`])
-//! and administration through the placement driver ([`admin`]).
+//! The `holdfast` command line: the local cluster launcher ([`up`]), the three server roles
+//! ([`roles`]), data commands that go through a router ([`kv`]) and admin commands that go through
+//! the placement driver ([`admin`]).
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -21,50 +22,50 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use crate::args::{Cli, Command};
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 
-/// Runs the program with the process's arguments.
+/// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            if !failure.is_told() {
-                eprintln!("holdfast: {failure}");
+        Err(error) => {
+            if !error.is_silent() {
+                eprintln!("holdfast: {error}");
             }
-            failure.exit_code()
+            error.exit_code()
         }
     }
 }
 
-fn run(cli: Cli) -> Outcome {
+fn run(cli: Cli) -> CliResult {
     match cli.command.unwrap_or_default() {
         Command::Up(args) => up::run(args),
         Command::Placement(args) => match args.command {
-            Some(command) => client(admin::placement::run(command)),
+            Some(command) => run_client(admin::placement::run(command)),
             None => roles::placement::run(args.role),
         },
         Command::Store(args) => match args.command {
-            Some(command) => client(admin::store::run(command)),
+            Some(command) => run_client(admin::store::run(command)),
             None => roles::store::run(args.role),
         },
         Command::Router(args) => roles::router::run(args),
-        Command::Kv(command) => client(kv::run(command)),
-        Command::Range(command) => client(admin::range::run(command)),
-        Command::Operator(command) => client(admin::operator::run(command)),
-        Command::Plan(args) => client(admin::plan::run(args)),
-        Command::Config(command) => client(admin::config::run(command)),
-        Command::Status(args) => client(admin::status::run(args)),
-        Command::Token(command) => client(admin::token::run(command)),
+        Command::Kv(command) => run_client(kv::run(command)),
+        Command::Range(command) => run_client(admin::range::run(command)),
+        Command::Operator(command) => run_client(admin::operator::run(command)),
+        Command::Plan(args) => run_client(admin::plan::run(args)),
+        Command::Config(command) => run_client(admin::config::run(command)),
+        Command::Status(args) => run_client(admin::status::run(args)),
+        Command::Token(command) => run_client(admin::token::run(command)),
         Command::Cert(command) => cert::run(command),
-        Command::Probe(args) => client(probe::run(args)),
+        Command::Probe(args) => run_client(probe::run(args)),
         Command::Bench(args) => bench::run(args),
         Command::Completions { shell } => completions::run(shell),
     }
 }
 
-/// Runs a command that talks to a cluster and ends.
-fn client(command: impl Future<Output = Outcome>) -> Outcome {
+/// Runs a client command to completion on a single-threaded runtime.
+fn run_client(command: impl Future<Output = CliResult>) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -1,4 +1,5 @@
-//! The `holdfast` binary; all of it is in the library, so that tests can run the same program.
+//! The `holdfast` binary. The implementation is in the library so that tests can run the same
+//! program.
 
 use std::process::ExitCode;
 

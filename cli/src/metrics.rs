@@ -1,17 +1,19 @@
-//! The metrics of each role, from the tables of the crates that measure them, and the document that they make:
-//! `docs/reference/metrics.md`, which a test holds to be the same.
+//! Generates the metrics reference, `docs/reference/metrics.md`, from the metric tables of each
+//! crate. A test checks that the committed file is up to date.
 
 use std::fmt::Write as _;
 
 use holdfast_common::raft;
-use holdfast_common::telemetry::catalogue::{EVERY_PROCESS, Label, Metric, OF_THE_PROCESS, Values};
+use holdfast_common::telemetry::catalogue::{
+    COMMON_METRICS, Label, LabelValues, Metric, PROCESS_METRICS,
+};
 use holdfast_common::telemetry::disk;
 
-/// A part of the document: what it is about, and its table.
-type Part = (&'static str, &'static [Metric]);
+/// A section of the reference: its title and its metrics.
+type Section = (&'static str, &'static [Metric]);
 
-const PARTS: [Part; 6] = [
-    ("Every process", EVERY_PROCESS),
+const SECTIONS: [Section; 6] = [
+    ("All processes", COMMON_METRICS),
     ("Router", holdfast_router::metrics::METRICS),
     ("Store", holdfast_store::metrics::METRICS),
     (
@@ -22,35 +24,39 @@ const PARTS: [Part; 6] = [
     ("Placement driver", holdfast_placement::metrics::METRICS),
 ];
 
-const INTRODUCTION: &str = "\
-# Metrics
+const INTRODUCTION: &str = "# Metrics
 
-Every process tells its metrics at `GET /metrics` of its HTTP address, in Prometheus' text format. What is below is made from
-the tables in the code that also describe the metrics to Prometheus, by `just openapi`; a test holds it to the code, and another
-one holds running processes to it.
+Every process exposes metrics in the Prometheus text format at `GET /metrics` on its HTTP address.
+`just reference` generates this page from the metric tables in the code, which also provide the help
+text for Prometheus. Tests check the page against the code and against running processes.
 
-* Names end in their unit, and those of counters in `_total`: seconds, bytes, or numbers of things.
-* Every series exists from the start, at zero, so that nothing in a dashboard is empty because nothing has happened yet. The exceptions
-  are those with a label whose values are known only later, such as the id of another store; their values are said in words.
-* No label names a range or a key: there are too many. Figures of ranges are in the admin API, and the twenty busiest ranges
-  here, by rank. A process has at most 3,000 series.
-* Histograms of seconds have buckets from 0.1 ms to 10 s; those of operators and snapshots from 10 ms to an hour.
-* `holdfast_placement_*` figures of the cluster are told by the leading member and are 0 at the others: take `max` over the members.
+* Names end in their unit (seconds, bytes, or the thing counted). Counters end in `_total`.
+* Every series is initialized to zero at startup, so dashboards are not empty on an idle cluster.
+  The exceptions have a label whose values are only known at run time, such as a peer store's ID.
+  The tables describe those values instead of listing them.
+* To bound cardinality, no label identifies a range or a key. Per-range statistics are in the admin
+  API; the 20 hottest ranges are exported here by rank. A process has at most 3,000 series.
+* Latency histograms have buckets from 0.1 ms to 10 s, or from 10 ms to 1 h for operators and
+  snapshots.
+* Cluster-wide `holdfast_placement_*` metrics are reported by the placement leader and are 0 on
+  followers. Aggregate them with `max`.
 
-The stages of a write, in its order, each a histogram: `holdfast_raft_propose_wait_seconds` → `holdfast_raft_log_append_seconds` (beside
-the replication) → `holdfast_raft_log_commit_seconds` → `holdfast_raft_apply_wait_seconds` → `holdfast_raft_apply_seconds`. The time of a write
-at its leader is that of the first, third, fourth and fifth together.
+Each stage of the write path has a histogram. In order: `holdfast_raft_propose_wait_seconds` →
+`holdfast_raft_log_append_seconds` (concurrent with replication) →
+`holdfast_raft_log_commit_seconds` → `holdfast_raft_apply_wait_seconds` →
+`holdfast_raft_apply_seconds`. Write latency on the leader is the sum of all stages except the log
+append.
 
-Dashboards, recording rules and alerts that use them are in [`grafana/`](../grafana); what to do about an alert is in the
-[runbook](runbook.md).
+Dashboards, recording rules and alerts are in [`grafana/`](../../grafana). The
+[runbook](../operations/runbook.md) explains how to respond to each alert.
 ";
 
-/// The tables of the metrics that a process of this role has.
+/// Returns the tables of all metrics that a process with this role exports.
 ///
 /// # Panics
-/// There is no such role.
-pub fn tables(role: &str) -> Vec<&'static [Metric]> {
-    let own = match role {
+/// Panics if `role` is not `router`, `store` or `placement`.
+pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
+    let role_tables = match role {
         "router" => vec![holdfast_router::metrics::METRICS],
         "store" => vec![
             holdfast_store::metrics::METRICS,
@@ -62,48 +68,60 @@ pub fn tables(role: &str) -> Vec<&'static [Metric]> {
             raft::metrics::METRICS,
             disk::METRICS,
         ],
-        other => panic!("{other} is no role"),
+        other => panic!("unknown role {other}"),
     };
-    [vec![EVERY_PROCESS, OF_THE_PROCESS], own].concat()
+    [vec![COMMON_METRICS, PROCESS_METRICS], role_tables].concat()
 }
 
-/// The document.
-pub fn document() -> String {
+/// Renders the contents of `docs/reference/metrics.md`.
+pub fn render_reference() -> String {
     let mut text = INTRODUCTION.to_owned();
-    for (title, metrics) in PARTS.into_iter().chain([("The process", OF_THE_PROCESS)]) {
+    for (title, metrics) in SECTIONS
+        .into_iter()
+        .chain([("Process resources", PROCESS_METRICS)])
+    {
         let _ = write!(
             text,
-            "\n## {title}\n\n| metric | type | unit | labels | meaning |\n|---|---|---|---|---|\n"
+            "\n## {title}\n\n| metric | type | unit | labels | description \
+             |\n|---|---|---|---|---|\n"
         );
-        metrics.iter().for_each(|metric| row(&mut text, metric));
+        metrics
+            .iter()
+            .for_each(|metric| write_row(&mut text, metric));
     }
     text
 }
 
-fn row(text: &mut String, metric: &Metric) {
-    let labels: Vec<_> = metric.labels.iter().map(label).collect();
+fn write_row(text: &mut String, metric: &Metric) {
+    let labels: Vec<_> = metric.labels.iter().map(format_label).collect();
     let labels = if labels.is_empty() {
         "–".to_owned()
     } else {
         labels.join("; ")
     };
-    let Metric { name, kind, help, .. } = metric;
+    let Metric {
+        name, kind, help, ..
+    } = metric;
     let unit = metric.unit_name();
     let _ = writeln!(text, "| `{name}` | {kind} | {unit} | {labels} | {help} |");
 }
 
-fn label(label: &Label) -> String {
+fn format_label(label: &Label) -> String {
     match label.values {
-        Values::OneOf(values) if values.len() > 12 => {
+        LabelValues::OneOf(values) if values.len() > 12 => {
             let ends = values.first().zip(values.last());
             let (first, last) = ends.unwrap_or((&"", &""));
-            format!("`{}`: {} values, `{first}` to `{last}`", label.name, values.len())
+            format!(
+                "`{}`: {} values, `{first}` to `{last}`",
+                label.name,
+                values.len()
+            )
         }
-        Values::OneOf(values) => {
+        LabelValues::OneOf(values) => {
             let values: Vec<_> = values.iter().map(|value| format!("`{value}`")).collect();
             format!("`{}`: {}", label.name, values.join(", "))
         }
-        Values::Each(what) => format!("`{}`: {what}", label.name),
+        LabelValues::Dynamic(description) => format!("`{}`: {description}", label.name),
     }
 }
 
@@ -116,28 +134,37 @@ mod tests {
     const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
 
     #[test]
-    fn the_committed_document_is_the_present_one() {
+    fn metrics_reference_is_up_to_date() {
         if std::env::var_os("HOLDFAST_BLESS").is_some() {
-            std::fs::write(COMMITTED, document()).expect("a file");
+            std::fs::write(COMMITTED, render_reference()).expect("write the file");
         }
         let committed = std::fs::read_to_string(COMMITTED).unwrap_or_default();
         assert!(
-            committed == document(),
-            "docs/reference/metrics.md is out of date: run `just openapi` and commit it"
+            committed == render_reference(),
+            "docs/reference/metrics.md is out of date: run `just reference` and commit it"
         );
     }
 
     #[test]
-    fn names_are_unique_and_as_prometheus_wants_them() {
-        let all: Vec<_> = PARTS.iter().flat_map(|(_, metrics)| metrics.iter()).collect();
+    fn names_are_unique_and_follow_prometheus_conventions() {
+        let all: Vec<_> = SECTIONS
+            .iter()
+            .flat_map(|(_, metrics)| metrics.iter())
+            .collect();
         let names: BTreeSet<_> = all.iter().map(|metric| metric.name).collect();
         assert_eq!(names.len(), all.len());
         for metric in all {
             let is_counter = metric.kind.to_string() == "counter";
-            assert_eq!(is_counter, metric.name.ends_with("_total"), "{}", metric.name);
+            assert_eq!(
+                is_counter,
+                metric.name.ends_with("_total"),
+                "{}",
+                metric.name
+            );
             assert!(metric.name.starts_with("holdfast_"), "{}", metric.name);
             assert!(metric.help.ends_with('.'), "{}", metric.name);
-            let by_range = |label: &Label| matches!(label.name, "range" | "range_id" | "key" | "le");
+            let by_range =
+                |label: &Label| matches!(label.name, "range" | "range_id" | "key" | "le");
             assert!(!metric.labels.iter().any(by_range), "{}", metric.name);
         }
     }

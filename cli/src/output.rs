@@ -1,47 +1,47 @@
-//! Results on standard output: tables for people, JSON for programs.
+//! Command output on stdout, as a table or as JSON.
 
 use std::io::Write;
 
 use comfy_table::{Table, presets};
 use serde::Serialize;
 
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 
-/// How results are printed.
+/// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
-    /// For people
+pub(crate) enum OutputFormat {
+    /// Human-readable text
     #[default]
     Table,
-    /// For programs: what the API answered
+    /// JSON, as returned by the API
     Json,
 }
 
-/// Prints `value` as JSON, or as the table that `rows` makes of it.
+/// Prints `value` as JSON, or as a table built by `rows`.
 pub(crate) fn print<T: Serialize>(
-    format: Format,
+    format: OutputFormat,
     value: &T,
     header: &[&str],
     rows: impl FnOnce(&T) -> Vec<Vec<String>>,
-) -> Outcome {
+) -> CliResult {
     match format {
-        Format::Json => json(value),
-        Format::Table => line(table(header, rows(value))),
+        OutputFormat::Json => json(value),
+        OutputFormat::Table => line(table(header, rows(value))),
     }
 }
 
 /// Prints `value` as indented JSON.
-pub(crate) fn json<T: Serialize>(value: &T) -> Outcome {
+pub(crate) fn json<T: Serialize>(value: &T) -> CliResult {
     line(serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?)
 }
 
 /// Prints one line.
-pub(crate) fn line(text: impl std::fmt::Display) -> Outcome {
-    written(writeln!(std::io::stdout().lock(), "{text}"))
+pub(crate) fn line(text: impl std::fmt::Display) -> CliResult {
+    check_write(writeln!(std::io::stdout().lock(), "{text}"))
 }
 
-/// What became of writing to standard output. A reader that has gone away (`| head`) ends the command quietly.
-pub(crate) fn written(result: std::io::Result<()>) -> Outcome {
+/// Checks the result of a write to stdout. A broken pipe (`| head`) exits the process with code 0.
+pub(crate) fn check_write(result: std::io::Result<()>) -> CliResult {
     match result {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
         result => Ok(result?),
@@ -50,14 +50,14 @@ pub(crate) fn written(result: std::io::Result<()>) -> Outcome {
 
 fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    // On a terminal, too: keys and addresses that are broken to fit can't be copied.
+    // No borders or wrapping, even on a terminal: wrapped keys and addresses cannot be copied.
     table.load_preset(presets::NOTHING);
     table.set_header(header.iter().map(|title| title.to_string()));
     table.add_rows(rows);
     table.trim_fmt()
 }
 
-/// A number of bytes for people: `1.5 MiB`.
+/// Formats a byte count, for example `1.5 MiB`.
 pub(crate) fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }

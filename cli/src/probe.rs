@@ -1,4 +1,4 @@
-//! `holdfast probe`: whether a process answers, for health checks of containers, where there is no curl.
+//! `holdfast probe`: an HTTP health check for container images that have no curl.
 
 use std::time::Duration;
 
@@ -6,31 +6,36 @@ use clap::Args;
 use holdfast_common::env::clock;
 use reqwest::Method;
 
-use crate::api::{Api, Login};
-use crate::exit::{Exit, Failure, Outcome};
+use crate::api::{ApiClient, AuthArgs};
+use crate::exit::{CliError, CliResult, ExitKind};
 
-/// How long the process has to answer.
-const WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for the probe request.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct ProbeArgs {
-    /// What to ask, such as https://localhost:7410/ready; without a path it is /health
+    /// URL to check, such as https://localhost:7410/ready; the path defaults to /health
     url: String,
     #[command(flatten)]
-    login: Login,
+    auth: AuthArgs,
 }
 
-/// Succeeds if the answer is a good one.
-pub(crate) async fn run(args: ProbeArgs) -> Outcome {
-    let (base, path) = split(&args.url);
-    let api = Api::new(base, &args.login)?;
-    let asked = clock::timeout(WITHIN, api.send(api.request(Method::GET, path))).await;
-    let silent = || Failure::new(Exit::Unavailable, format!("{base} does not answer"));
-    asked.unwrap_or_else(|_| Err(silent())).map(drop)
+/// Succeeds if the response has a 2xx status.
+pub(crate) async fn run(args: ProbeArgs) -> CliResult {
+    let (base, path) = split_url(&args.url);
+    let api = ApiClient::new(base, &args.auth)?;
+    let result = clock::timeout(PROBE_TIMEOUT, api.send(api.request(Method::GET, path))).await;
+    let timed_out = || {
+        CliError::new(
+            ExitKind::Unavailable,
+            format!("request to {base} timed out"),
+        )
+    };
+    result.unwrap_or_else(|_| Err(timed_out())).map(drop)
 }
 
-/// An address and a path.
-fn split(url: &str) -> (&str, &str) {
+/// Splits a URL into its base and its path, which defaults to `/health`.
+fn split_url(url: &str) -> (&str, &str) {
     let host = url.find("://").map_or(0, |at| at + 3);
     match url[host..].find('/') {
         Some(at) => url.split_at(host + at),
@@ -43,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_may_be_left_out() {
-        assert_eq!(split("https://a:1/ready"), ("https://a:1", "/ready"));
-        assert_eq!(split("https://a:1"), ("https://a:1", "/health"));
-        assert_eq!(split("a:1/ready"), ("a:1", "/ready"));
+    fn path_defaults_to_health() {
+        assert_eq!(split_url("https://a:1/ready"), ("https://a:1", "/ready"));
+        assert_eq!(split_url("https://a:1"), ("https://a:1", "/health"));
+        assert_eq!(split_url("a:1/ready"), ("a:1", "/ready"));
     }
 }

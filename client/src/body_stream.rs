@@ -1,4 +1,4 @@
-//! Answers that come bit by bit.
+//! Streaming response bodies with an idle timeout.
 
 use std::time::Duration;
 
@@ -8,55 +8,60 @@ use futures::stream::BoxStream;
 use reqwest::Response;
 
 use crate::error::Error;
-use crate::routers::Routers;
+use crate::routers::RouterSet;
 
-/// An answer that is still coming.
-pub(crate) struct Incoming {
+/// A response body that is being received.
+pub(crate) struct BodyStream {
     body: BoxStream<'static, reqwest::Result<Bytes>>,
-    routers: Routers,
-    /// The place of the router that sends it.
-    place: usize,
+    routers: RouterSet,
+    /// Index of the router that is sending the body.
+    router_index: usize,
 }
 
-impl Incoming {
-    /// What the router at `place` answers.
-    pub(crate) fn of(response: Response, routers: &Routers, place: usize) -> Self {
+impl BodyStream {
+    /// Wraps the response from the router at `router_index`.
+    pub(crate) fn new(response: Response, routers: &RouterSet, router_index: usize) -> Self {
         Self {
             body: response.bytes_stream().boxed(),
             routers: routers.clone(),
-            place,
+            router_index,
         }
     }
 
-    /// What comes next of an answer that says itself where it ends.
+    /// Returns the next chunk of a body whose content marks its own end.
     ///
     /// # Errors
-    /// As [`chunk_or_end`](Self::chunk_or_end), also at the end of the answer: whoever reads on expects more.
-    pub(crate) async fn chunk(&mut self, silence: Duration) -> Result<Bytes, Error> {
-        let chunk = self.chunk_or_end(silence).await?;
-        chunk.ok_or_else(|| cut("it ended too early"))
+    /// Same as [`chunk_or_end`](Self::chunk_or_end). The end of the body is also an error, because
+    /// the caller expects more data.
+    pub(crate) async fn chunk(&mut self, idle_timeout: Duration) -> Result<Bytes, Error> {
+        let chunk = self.chunk_or_end(idle_timeout).await?;
+        chunk.ok_or_else(|| truncated("unexpected end of stream"))
     }
 
-    /// What comes next; none at the end. A connection on which nothing comes for as long as `silence` counts as broken. When one breaks, the
-    /// next router is asked from then on.
+    /// Returns the next chunk, or `None` at the end of the body. A connection that is idle for
+    /// `idle_timeout` counts as broken. After a broken connection, the client fails over to the
+    /// next router.
     ///
     /// # Errors
-    /// [`Error::Unavailable`].
-    pub(crate) async fn chunk_or_end(&mut self, silence: Duration) -> Result<Option<Bytes>, Error> {
-        let why = match tokio::time::timeout(silence, self.body.next()).await {
+    /// Returns [`Error::Unavailable`] if the connection is broken.
+    pub(crate) async fn chunk_or_end(
+        &mut self,
+        idle_timeout: Duration,
+    ) -> Result<Option<Bytes>, Error> {
+        let reason = match tokio::time::timeout(idle_timeout, self.body.next()).await {
             Ok(Some(Ok(chunk))) => return Ok(Some(chunk)),
             Ok(None) => return Ok(None),
             Ok(Some(Err(error))) => error.to_string(),
-            Err(_) => format!("nothing came for {silence:?}"),
+            Err(_) => format!("no data for {idle_timeout:?}"),
         };
-        self.routers.leave(self.place);
-        Err(cut(&why))
+        self.routers.fail_over(self.router_index);
+        Err(truncated(&reason))
     }
 }
 
-/// What is to be said of an answer that is not whole.
-pub(crate) fn cut(why: &str) -> Error {
-    Error::Unavailable(format!("the answer was cut short: {why}"))
+/// Builds the error for an incomplete response.
+pub(crate) fn truncated(reason: &str) -> Error {
+    Error::Unavailable(format!("incomplete response: {reason}"))
 }
 
 #[cfg(test)]
@@ -66,16 +71,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_router_that_falls_silent_is_left() {
-        let routers = Routers::at(vec!["a".to_owned(), "b".to_owned()]);
-        let (place, _) = routers.chosen();
-        let mut incoming = Incoming {
+    async fn idle_timeout_fails_over_to_next_router() {
+        let routers = RouterSet::new(vec!["a".to_owned(), "b".to_owned()]);
+        let (router_index, _) = routers.current();
+        let mut body_stream = BodyStream {
             body: stream::pending().boxed(),
             routers: routers.clone(),
-            place,
+            router_index,
         };
-        let silent = incoming.chunk(Duration::ZERO).await;
-        assert!(matches!(silent, Err(Error::Unavailable(_))), "{silent:?}");
-        assert_ne!(routers.chosen().0, place);
+        let result = body_stream.chunk(Duration::ZERO).await;
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+        assert_ne!(routers.current().0, router_index);
     }
 }

@@ -1,4 +1,4 @@
-//! The client: what it is made of, and reading one key.
+//! The [`Client`] type, its options, and single-key reads.
 
 use std::time::Duration;
 
@@ -7,46 +7,51 @@ use reqwest::header::HeaderMap;
 use reqwest::redirect::Policy;
 use reqwest::{ClientBuilder, Method};
 
-use crate::encoding::{path_of, with};
+use crate::encoding::{append_query, key_path};
 use crate::error::Error;
-use crate::idempotency::Names;
-use crate::routers::Routers;
-use crate::security::{Tls, Token, secured};
+use crate::idempotency::KeyGenerator;
+use crate::routers::RouterSet;
+use crate::security::{TlsOptions, Token, apply_security};
 
-/// How often a connection that requests share is asked whether it lives, and how long it may take to say so.
+/// Interval and timeout of HTTP/2 keepalive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one answer, and of all on a shared connection, that a router may send ahead of their being read.
+/// HTTP/2 flow-control windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// The most that may be asked for, which is a day.
+/// Largest staleness bound that a router accepts (one day).
 const MAX_STALENESS: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How a client behaves.
+/// Configuration of a [`Client`].
 #[derive(Clone, Debug)]
-pub struct Options {
-    /// How long a request is tried, all attempts together; at most a minute of it is given to each. A write that may have been applied is
-    /// repeated for 100 seconds at most: for as long as its range is sure to remember it. A scan or a removal of many keys takes as long as it
-    /// takes: it is given up when for so long nothing comes any more. So is a watch when for so long no router serves it.
+pub struct ClientOptions {
+    /// Total timeout for a request, including retries. Each attempt is limited to one minute.
+    ///
+    /// A write that may have been applied is retried for at most 100 seconds, during which its
+    /// range is guaranteed to retain the idempotency key. For scans and range deletes, this is an
+    /// idle timeout. A watch fails if no router serves it for this long.
     pub timeout: Duration,
-    /// How long a connection may take to be made; at most half of `timeout`.
+    /// Timeout for establishing a connection. Capped at half of `timeout`.
     pub connect_timeout: Duration,
-    /// How long a request is tried while nothing can be connected at all, each router having been asked. This holds until one was there for
-    /// the first time: from then on they are taken to come back, and `timeout` alone counts.
+    /// Timeout for a request when no router accepts a connection. Every router is tried at least
+    /// once. This applies only until the client first reaches a router. After that, routers are
+    /// expected to come back and only `timeout` applies.
     pub unreachable_timeout: Duration,
-    /// Speak HTTP/2 to an `http` address from the first byte on, so that all requests of this client and its clones share a
-    /// connection, which takes both sides less than half the processor time. Every router understands it; a proxy in between may not. To an
-    /// `https` address it is spoken whatever this says, if the other end agrees. Watches and exports have connections of their own in any
-    /// case.
+    /// Use HTTP/2 with prior knowledge for `http` addresses, so that this client and its clones
+    /// multiplex all requests over one connection. This more than halves CPU usage on both sides.
+    /// All routers support it, but a proxy may not.
+    ///
+    /// For `https` addresses, HTTP/2 is negotiated regardless of this setting. Watches and exports
+    /// always use dedicated connections.
     pub http2: bool,
-    /// Whom to believe and what to show; without it there is no `https`.
-    pub tls: Option<Tls>,
-    /// What proves who asks, with every request.
+    /// Trusted CAs and an optional client certificate. Required for `https`.
+    pub tls: Option<TlsOptions>,
+    /// Bearer token sent with every request.
     pub token: Option<Token>,
 }
 
-impl Default for Options {
+impl Default for ClientOptions {
     fn default() -> Self {
         Self {
             timeout: Duration::from_secs(30),
@@ -59,62 +64,67 @@ impl Default for Options {
     }
 }
 
-/// A client of one or several routers. Cheap to clone.
+/// A Holdfast client that connects to one or more routers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pub(crate) routers: Routers,
+    pub(crate) routers: RouterSet,
     pub(crate) http: reqwest::Client,
-    /// For watches and exports. A router takes a number of requests at a time on a connection, and each of these would be one for as long as it lasts.
-    pub(crate) apart: reqwest::Client,
-    pub(crate) options: Options,
-    pub(crate) names: Names,
+    /// HTTP/1 client for watches and exports. Routers limit the concurrent requests per connection,
+    /// and each long-lived stream would hold one of those slots.
+    pub(crate) streaming_http: reqwest::Client,
+    pub(crate) options: ClientOptions,
+    pub(crate) key_generator: KeyGenerator,
 }
 
-/// A record.
+/// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its value.
+    /// The value.
     pub value: Bytes,
-    /// The write that made it.
+    /// Revision of the last write to the key.
     pub revision: u64,
-    /// When it ceases to exist, milliseconds since the Unix epoch; none if it does not. Batches and transactions do not tell.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL. Always
+    /// `None` in batch and transaction results.
     pub expires_ms: Option<u64>,
 }
 
 impl Client {
-    /// A client of the router at `address`, for example `http://127.0.0.1:7400`.
+    /// Creates a client with default options for the router at `address`, for example
+    /// `http://127.0.0.1:7400`.
     ///
     /// # Errors
-    /// [`Error::Address`].
+    /// Returns [`Error::InvalidAddress`] if the address is not an HTTP URL.
     pub fn new(address: &str) -> Result<Self, Error> {
-        Self::with(address, Options::default())
+        Self::with_options(address, ClientOptions::default())
     }
 
-    /// A client of one router that behaves as `options` say.
+    /// Creates a client with the given options for one router.
     ///
     /// # Errors
-    /// [`Error::Address`] and [`Error::Credentials`].
-    pub fn with(address: &str, options: Options) -> Result<Self, Error> {
+    /// Returns [`Error::InvalidAddress`] or [`Error::InvalidCredentials`].
+    pub fn with_options(address: &str, options: ClientOptions) -> Result<Self, Error> {
         Self::with_routers([address], options)
     }
 
-    /// A client that knows several routers of a cluster, at least one. It stays with one of them, at first any, and goes on to the next
-    /// when that can't be reached, loses a connection or can't serve.
+    /// Creates a client for one or more routers of the same cluster. The client picks a router at
+    /// random and keeps using it. It fails over to the next one if that router is unreachable,
+    /// drops a connection or is unavailable.
     ///
     /// # Errors
-    /// [`Error::Address`] and [`Error::Credentials`].
+    /// Returns [`Error::InvalidAddress`] or [`Error::InvalidCredentials`].
     pub fn with_routers<A: AsRef<str>>(
         addresses: impl IntoIterator<Item = A>,
-        mut options: Options,
+        mut options: ClientOptions,
     ) -> Result<Self, Error> {
-        // A write that is cut off while it connects would count as sent.
+        // The connect timeout must fire first. A write that hits the request timeout while
+        // connecting would be treated as possibly sent.
         options.connect_timeout = options.connect_timeout.min(options.timeout / 2);
         let addresses = addresses
             .into_iter()
-            .map(|address| checked(address.as_ref(), &options))
+            .map(|address| validate_address(address.as_ref(), &options))
             .collect::<Result<Vec<_>, _>>()?;
         if addresses.is_empty() {
-            return Err(Error::Address(String::new()));
+            return Err(Error::InvalidAddress(String::new()));
         }
         let mut http = reqwest::Client::builder()
             .http2_keep_alive_interval(PING_INTERVAL)
@@ -125,23 +135,25 @@ impl Client {
             http = http.http2_prior_knowledge();
         }
         Ok(Self {
-            routers: Routers::at(addresses),
-            http: built(http, &options)?,
-            apart: built(reqwest::Client::builder().http1_only(), &options)?,
+            routers: RouterSet::new(addresses),
+            http: build_http_client(http, &options)?,
+            streaming_http: build_http_client(reqwest::Client::builder().http1_only(), &options)?,
             options,
-            names: Names::fresh(),
+            key_generator: KeyGenerator::new(),
         })
     }
 
-    /// Reads a record: everything that was acknowledged before is seen.
+    /// Reads a key, returning `None` if it does not exist. The read is linearizable: it sees every
+    /// write acknowledged before it started.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>, Error> {
-        self.read(&path_of(key.as_ref())).await
+        self.read(&key_path(key.as_ref())).await
     }
 
-    /// Reads what any replica has, which may lag behind by up to `max_staleness`.
+    /// Reads a key from any replica. The value may be stale by up to `max_staleness`, which is
+    /// capped at one day.
     ///
     /// # Errors
     /// See [`Error`].
@@ -150,43 +162,51 @@ impl Client {
         key: impl AsRef<[u8]>,
         max_staleness: Duration,
     ) -> Result<Option<Record>, Error> {
-        let most = max_staleness.min(MAX_STALENESS).as_millis();
-        let parameters = format!("consistency=stale&max_staleness={most}");
-        self.read(&with(&path_of(key.as_ref()), &parameters)).await
+        let staleness_ms = max_staleness.min(MAX_STALENESS).as_millis();
+        let parameters = format!("consistency=stale&max_staleness={staleness_ms}");
+        self.read(&append_query(&key_path(key.as_ref()), &parameters))
+            .await
     }
 
     async fn read(&self, path: &str) -> Result<Option<Record>, Error> {
-        match self.send(Method::GET, path, HeaderMap::new(), Bytes::new()).await {
-            Ok(answer) => Ok(Some(Record {
-                revision: answer.revision()?,
-                expires_ms: answer.expires_ms(),
-                value: answer.body,
+        match self
+            .send(Method::GET, path, HeaderMap::new(), Bytes::new())
+            .await
+        {
+            Ok(response) => Ok(Some(Record {
+                revision: response.revision()?,
+                expires_ms: response.expires_ms(),
+                value: response.body,
             })),
-            Err(Error::Refused(problem)) if problem.code == "not_found" => Ok(None),
+            Err(Error::Rejected(problem)) if problem.code == "not_found" => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-/// What makes connections as the options say.
-fn built(http: ClientBuilder, options: &Options) -> Result<reqwest::Client, Error> {
-    // No router sends anybody elsewhere. Whoever is in front of it and does would have a removal become a question, which is answered well.
+/// Builds an HTTP client from the options.
+fn build_http_client(
+    http: ClientBuilder,
+    options: &ClientOptions,
+) -> Result<reqwest::Client, Error> {
+    // Routers never redirect. A redirect from a proxy could turn a DELETE into a GET, whose success
+    // would be mistaken for the delete's.
     let http = http.redirect(Policy::none());
     let http = http.connect_timeout(options.connect_timeout).no_proxy();
-    let http = secured(http, options.tls.as_ref(), options.token.as_ref())?;
+    let http = apply_security(http, options.tls.as_ref(), options.token.as_ref())?;
     http.build()
-        .map_err(|error| Error::Credentials(error.to_string()))
+        .map_err(|error| Error::InvalidCredentials(error.to_string()))
 }
 
-/// An address that a client with these options can speak to, without a slash at its end.
-fn checked(address: &str, options: &Options) -> Result<String, Error> {
+/// Checks that the address is usable with these options, and returns it without trailing slashes.
+fn validate_address(address: &str, options: &ClientOptions) -> Result<String, Error> {
     let base = address.trim_end_matches('/');
     if !base.starts_with("http://") && !base.starts_with("https://") {
-        return Err(Error::Address(address.to_owned()));
+        return Err(Error::InvalidAddress(address.to_owned()));
     }
     if base.starts_with("https://") && options.tls.is_none() {
-        let missing = "https needs the authority that signed the router's certificate";
-        return Err(Error::Credentials(missing.to_owned()));
+        let message = "https requires the CA that signed the router's certificate";
+        return Err(Error::InvalidCredentials(message.to_owned()));
     }
     Ok(base.to_owned())
 }
@@ -198,60 +218,80 @@ mod tests {
 
     use super::*;
     use crate::Scan;
-    use crate::mock_router::{FakeRouter, reply};
+    use crate::mock_router::{MockRouter, reply};
 
-    /// What a client with these options says first, when it reads a key and when it watches.
-    async fn first_words(options: Options, watches: bool) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = format!("http://{}", listener.local_addr().expect("bound"));
-        let client = Client::with(&address, options).expect("an address");
-        let asking = tokio::spawn(async move {
-            match watches {
-                true => client.watch(Scan::everything()).await.map(drop),
+    /// Returns the first bytes that a client with these options sends for a get or a watch.
+    async fn first_request_bytes(options: ClientOptions, use_watch: bool) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+        let address = format!(
+            "http://{}",
+            listener.local_addr().expect("get the local address")
+        );
+        let client = Client::with_options(&address, options).expect("create the client");
+        let request_task = tokio::spawn(async move {
+            match use_watch {
+                true => client.watch(Scan::all()).await.map(drop),
                 false => client.get("k").await.map(drop),
             }
         });
-        let (mut socket, _) = listener.accept().await.expect("a connection");
-        let mut said = [0; 14];
-        socket.read_exact(&mut said).await.expect("a request");
-        asking.abort();
-        String::from_utf8_lossy(&said).into_owned()
+        let (mut socket, _) = listener.accept().await.expect("accept a connection");
+        let mut buffer = [0; 14];
+        socket
+            .read_exact(&mut buffer)
+            .await
+            .expect("read the request");
+        request_task.abort();
+        String::from_utf8_lossy(&buffer).into_owned()
     }
 
     #[tokio::test]
-    async fn http2_is_spoken_to_those_who_ask_for_it() {
-        assert_eq!(first_words(Options::default(), false).await, "GET /v1/kv/k?t");
-        let http2 = Options {
+    async fn http2_is_opt_in_and_not_used_for_watches() {
+        assert_eq!(
+            first_request_bytes(ClientOptions::default(), false).await,
+            "GET /v1/kv/k?t"
+        );
+        let http2 = ClientOptions {
             http2: true,
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        assert_eq!(first_words(http2.clone(), false).await, "PRI * HTTP/2.0");
-        assert_eq!(first_words(http2, true).await, "GET /v1/watch?");
+        assert_eq!(
+            first_request_bytes(http2.clone(), false).await,
+            "PRI * HTTP/2.0"
+        );
+        assert_eq!(first_request_bytes(http2, true).await, "GET /v1/watch?");
     }
 
     #[tokio::test]
-    async fn a_record_tells_when_it_ceases_to_exist() {
-        let (lasting, passing) = ("ETag: \"7\"\r\n", "ETag: \"8\"\r\nHoldfast-Expires-Ms: 1700\r\n");
-        let router = FakeRouter::start(vec![reply(200, lasting, "v"), reply(200, passing, "v")]).await;
-        let client = Client::new(&router.address).expect("an address");
+    async fn get_returns_expiry() {
+        let (no_ttl, with_ttl) = (
+            "ETag: \"7\"\r\n",
+            "ETag: \"8\"\r\nHoldfast-Expires-Ms: 1700\r\n",
+        );
+        let router =
+            MockRouter::start(vec![reply(200, no_ttl, "v"), reply(200, with_ttl, "v")]).await;
+        let client = Client::new(&router.address).expect("create the client");
         for (revision, expires_ms) in [(7, None), (8, Some(1_700))] {
             let record = Record {
                 value: "v".into(),
                 revision,
                 expires_ms,
             };
-            assert_eq!(client.get("k").await.expect("an answer"), Some(record));
+            assert_eq!(
+                client.get("k").await.expect("request succeeds"),
+                Some(record)
+            );
         }
     }
 
     #[test]
-    fn a_client_needs_addresses_that_are_some() {
-        let with = |addresses: &[&str]| Client::with_routers(addresses, Options::default());
-        assert!(with(&["http://a:1", "http://b:1/"]).is_ok());
-        assert!(matches!(with(&[]), Err(Error::Address(_))));
+    fn addresses_are_validated() {
+        let connect =
+            |addresses: &[&str]| Client::with_routers(addresses, ClientOptions::default());
+        assert!(connect(&["http://a:1", "http://b:1/"]).is_ok());
+        assert!(matches!(connect(&[]), Err(Error::InvalidAddress(_))));
         assert!(matches!(
-            with(&["http://a:1", "b:1"]),
-            Err(Error::Address(address)) if address == "b:1"
+            connect(&["http://a:1", "b:1"]),
+            Err(Error::InvalidAddress(address)) if address == "b:1"
         ));
     }
 }

@@ -1,4 +1,4 @@
-//! Removing many keys, with progress.
+//! Range deletes with progress reporting.
 
 use futures::{Stream, stream};
 use reqwest::Method;
@@ -6,114 +6,125 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::lines::Lines;
-use crate::retry::Patience;
+use crate::lines::NdjsonStream;
+use crate::retry::StreamBackoff;
 use crate::scan::Scan;
 
 impl Client {
-    /// Removes every key that `which` selects (its direction and its limit do not count), as a stream of how many are gone so
-    /// far. The router removes page by page, each page at once; a key that is written meanwhile may be removed or stay. When a
-    /// connection breaks the removal goes on with what is left, and what a lost answer told of is then missing in the count.
+    /// Deletes every key that `scan` selects and streams the running count of deleted keys. The
+    /// scan's direction and limit are ignored.
     ///
-    /// A stream that is dropped stops the removal after the page that is under way, and so does an error, which is the last
-    /// item: what is removed by then stays removed. So once a router has begun it is [`Error::OutcomeUnknown`], whatever the reason;
-    /// any other error means that no key was removed.
+    /// The router deletes one page at a time, each atomically. A key written concurrently may or
+    /// may not be deleted. If the connection breaks, the delete resumes with the remaining keys,
+    /// and the count omits keys whose progress report was lost.
+    ///
+    /// Dropping the stream stops the delete after the current page. So does an error, which is the
+    /// last item. Deleted keys are not restored, so once a router has started the delete, every
+    /// error is [`Error::OutcomeUnknown`]. Any other error means that no key was deleted.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
     /// use futures::TryStreamExt;
     /// use holdfast_client::Scan;
     ///
-    /// let mut removal = std::pin::pin!(client.delete_all(Scan::prefix("sessions/")));
-    /// while let Some(removed) = removal.try_next().await? {
-    ///     println!("{removed} sessions are gone");
+    /// let mut progress = std::pin::pin!(client.delete_range(Scan::prefix("sessions/")));
+    /// while let Some(deleted) = progress.try_next().await? {
+    ///     println!("{deleted} sessions deleted");
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub fn delete_all(&self, which: Scan) -> impl Stream<Item = Result<u64, Error>> + Send + use<> {
-        let removing = Removing {
+    pub fn delete_range(
+        &self,
+        scan: Scan,
+    ) -> impl Stream<Item = Result<u64, Error>> + Send + use<> {
+        let state = DeleteRangeState {
             client: self.clone(),
-            // The API removes everything for those alone who say so.
-            path: format!("/v1/kv?{}", which.named()),
+            // The API deletes all keys only if given an explicit empty prefix.
+            path: format!("/v1/kv?{}", scan.span_query()),
             lines: None,
-            patience: Patience::of(self.options.timeout),
-            before: 0,
-            removed: 0,
-            begun: false,
+            backoff: StreamBackoff::new(self.options.timeout),
+            deleted_earlier: 0,
+            deleted: 0,
+            started: false,
             finished: false,
         };
-        stream::try_unfold(removing, |mut removing| async move {
-            let next = removing.next().await;
-            let next = next.map_err(|error| removing.meaning(error))?;
-            Ok(next.map(|removed| (removed, removing)))
+        stream::try_unfold(state, |mut state| async move {
+            let next = state.next().await;
+            let next = next.map_err(|error| state.classify_error(error))?;
+            Ok(next.map(|deleted| (deleted, state)))
         })
     }
 }
 
-/// A removal under way.
-struct Removing {
+/// State of a running range delete.
+struct DeleteRangeState {
     client: Client,
     path: String,
-    lines: Option<Lines>,
-    patience: Patience,
-    /// Removed by requests that broke off.
-    before: u64,
-    /// Removed by all.
-    removed: u64,
-    /// Whether a router has begun: keys may be gone then, also some that none has told of.
-    begun: bool,
+    lines: Option<NdjsonStream>,
+    backoff: StreamBackoff,
+    /// Number of keys deleted by earlier, interrupted requests.
+    deleted_earlier: u64,
+    /// Total number of keys deleted.
+    deleted: u64,
+    /// True once a router has started the delete. From then on, keys may be deleted without having
+    /// been reported.
+    started: bool,
     finished: bool,
 }
 
-impl Removing {
+impl DeleteRangeState {
     async fn next(&mut self) -> Result<Option<u64>, Error> {
         while !self.finished {
             let lines = match &mut self.lines {
                 Some(lines) => lines,
                 None => {
-                    self.before = self.removed;
-                    let opened = self.client.lines(Method::DELETE, &self.path).await?;
-                    self.begun = true;
+                    self.deleted_earlier = self.deleted;
+                    let opened = self.client.open_ndjson(Method::DELETE, &self.path).await?;
+                    self.started = true;
                     self.lines.insert(opened)
                 }
             };
             match lines.next().await {
                 Ok(line) => {
-                    let before = self.removed;
-                    let removed = self.take(&line)?;
-                    // Ahead of a range that can't be reached the router tells of nothing removed, each time it is asked.
-                    if removed > before {
-                        self.patience.renew();
+                    let previous = self.deleted;
+                    let deleted = self.record_progress(&line)?;
+                    // Only real progress resets the backoff. If the next range is unreachable, the
+                    // router reports zero deletions on every retry.
+                    if deleted > previous {
+                        self.backoff.reset();
                     }
-                    return Ok(Some(removed));
+                    return Ok(Some(deleted));
                 }
                 Err(error) => {
                     self.lines = None;
-                    self.patience.pause(error).await?;
+                    self.backoff.wait(error).await?;
                 }
             }
         }
         Ok(None)
     }
 
-    /// What an error means for all of the removal. Once that has begun, none may say that nothing was applied.
-    fn meaning(&self, error: Error) -> Error {
-        let why = match error {
-            error if !self.begun => return error,
-            Error::Unavailable(why) | Error::OutcomeUnknown(why) => why,
+    /// Converts an error into the result of the whole delete. Once the delete has started, no error
+    /// may imply that nothing was applied.
+    fn classify_error(&self, error: Error) -> Error {
+        let reason = match error {
+            error if !self.started => return error,
+            Error::Unavailable(reason) | Error::OutcomeUnknown(reason) => reason,
             error => error.to_string(),
         };
-        Error::OutcomeUnknown(why)
+        Error::OutcomeUnknown(reason)
     }
 
-    /// How many are gone, as a line says.
-    fn take(&mut self, line: &Value) -> Result<u64, Error> {
-        let removed = line["deleted"].as_u64();
-        let removed = removed.ok_or_else(|| Error::Nonsense("a removal without a count".to_owned()))?;
-        self.removed = self.before + removed;
+    /// Records a progress line and returns the total number of deleted keys.
+    fn record_progress(&mut self, line: &Value) -> Result<u64, Error> {
+        let deleted = line["deleted"].as_u64();
+        let deleted = deleted.ok_or_else(|| {
+            Error::InvalidResponse("progress line has no `deleted` count".to_owned())
+        })?;
+        self.deleted = self.deleted_earlier + deleted;
         self.finished = line.get("next_cursor").is_some_and(Value::is_null);
-        Ok(self.removed)
+        Ok(self.deleted)
     }
 }
 
@@ -124,56 +135,66 @@ mod tests {
     use futures::TryStreamExt;
 
     use super::*;
-    use crate::Options;
-    use crate::mock_router::{FakeRouter, cut, reply};
+    use crate::ClientOptions;
+    use crate::mock_router::{MockRouter, reply, truncated_reply};
 
     #[tokio::test]
-    async fn everything_is_removed_for_those_who_say_so() {
+    async fn delete_all_keys_sends_explicit_empty_prefix() {
         let done = "{\"deleted\":3,\"next_cursor\":null}\n";
-        let router = FakeRouter::start(vec![reply(200, "", done)]).await;
-        let client = Client::new(&router.address).expect("an address");
-        for (which, path) in [
-            (Scan::everything(), "DELETE /v1/kv?prefix= "),
+        let router = MockRouter::start(vec![reply(200, "", done)]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        for (scan, path) in [
+            (Scan::all(), "DELETE /v1/kv?prefix= "),
             (Scan::prefix("a"), "DELETE /v1/kv?prefix=a "),
         ] {
-            let told: Vec<u64> = client.delete_all(which).try_collect().await.expect("a removal");
-            assert_eq!(told, [3]);
-            let asked = router.asked();
+            let counts: Vec<u64> = client
+                .delete_range(scan)
+                .try_collect()
+                .await
+                .expect("delete succeeds");
+            assert_eq!(counts, [3]);
+            let requests = router.requests();
             assert!(
-                asked.last().is_some_and(|last| last.starts_with(path)),
-                "{asked:?}"
+                requests.last().is_some_and(|last| last.starts_with(path)),
+                "{requests:?}"
             );
         }
     }
 
     #[tokio::test]
-    async fn a_removal_that_gets_no_further_ends() {
-        let router = FakeRouter::start(vec![cut(200, "", "{\"deleted\":0}\n")]).await;
-        let options = Options {
+    async fn delete_without_progress_times_out() {
+        let router = MockRouter::start(vec![truncated_reply(200, "", "{\"deleted\":0}\n")]).await;
+        let options = ClientOptions {
             timeout: Duration::from_millis(400),
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let client = Client::with(&router.address, options).expect("an address");
-        let removal = client.delete_all(Scan::everything()).try_collect::<Vec<u64>>();
-        let ended = tokio::time::timeout(Duration::from_secs(60), removal).await;
-        assert!(ended.expect("an end").is_err());
+        let client = Client::with_options(&router.address, options).expect("create the client");
+        let counts = client.delete_range(Scan::all()).try_collect::<Vec<u64>>();
+        let result = tokio::time::timeout(Duration::from_secs(60), counts).await;
+        assert!(result.expect("stream ends before the timeout").is_err());
     }
 
     #[tokio::test]
-    async fn once_it_has_begun_no_error_says_that_every_key_is_there() {
-        let ended = async |replies: Vec<String>| {
-            let router = FakeRouter::start(replies).await;
-            let client = Client::new(&router.address).expect("an address");
-            let removal = client.delete_all(Scan::everything());
-            removal.try_collect::<Vec<u64>>().await
+    async fn errors_after_start_are_outcome_unknown() {
+        let run = async |replies: Vec<String>| {
+            let router = MockRouter::start(replies).await;
+            let client = Client::new(&router.address).expect("create the client");
+            let counts = client.delete_range(Scan::all());
+            counts.try_collect::<Vec<u64>>().await
         };
-        let (refused, unable) = (reply(403, "", ""), reply(503, "Retry-After: 60\r\n", ""));
-        let begun = reply(200, "", "{\"deleted\":3}\n");
-        let never_begun = ended(vec![refused.clone()]).await;
-        assert!(matches!(never_begun, Err(Error::Refused(_))), "{never_begun:?}");
-        for later in [refused, unable] {
-            let stopped = ended(vec![begun.clone(), later]).await;
-            assert!(matches!(stopped, Err(Error::OutcomeUnknown(_))), "{stopped:?}");
+        let (rejected, unavailable) = (reply(403, "", ""), reply(503, "Retry-After: 60\r\n", ""));
+        let started = reply(200, "", "{\"deleted\":3}\n");
+        let never_started = run(vec![rejected.clone()]).await;
+        assert!(
+            matches!(never_started, Err(Error::Rejected(_))),
+            "{never_started:?}"
+        );
+        for second_reply in [rejected, unavailable] {
+            let result = run(vec![started.clone(), second_reply]).await;
+            assert!(
+                matches!(result, Err(Error::OutcomeUnknown(_))),
+                "{result:?}"
+            );
         }
     }
 }

@@ -1,84 +1,87 @@
-//! What can go wrong.
+//! Client errors.
 
 use serde::Deserialize;
 
-/// Why a request failed. But for [`Error::OutcomeUnknown`] nothing was applied.
+/// Error returned by a request. Except for [`Error::OutcomeUnknown`], the request was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The address is not one.
-    #[error("{0:?} is not the address of a router")]
-    Address(String),
-    /// The token or the certificates can't be used, or `https` is asked for and nobody is believed.
+    /// The router address is missing or is not an HTTP URL.
+    #[error("invalid router address {0:?}")]
+    InvalidAddress(String),
+    /// The token or the certificates are invalid, or `https` is used without a trusted CA.
     #[error("{0}")]
-    Credentials(String),
-    /// The cluster refused, and repeating the request changes nothing.
+    InvalidCredentials(String),
+    /// The cluster rejected the request. Retrying will not help.
     #[error("{0}")]
-    Refused(Problem),
-    /// No router answered in time, or none could serve.
+    Rejected(Problem),
+    /// No router responded in time or was able to serve the request.
     #[error("unavailable: {0}")]
     Unavailable(String),
-    /// A write may or may not have been applied: read before deciding.
-    #[error("the outcome of the write is not known: {0}")]
+    /// The write may or may not have been applied. Read the key to find out.
+    #[error("write outcome unknown: {0}")]
     OutcomeUnknown(String),
-    /// An answer can't be read: is this a router of this version?
-    #[error("an answer that makes no sense: {0}")]
-    Nonsense(String),
+    /// The response could not be parsed. The server may not be a router of a compatible version.
+    #[error("invalid response: {0}")]
+    InvalidResponse(String),
 }
 
 impl Error {
-    /// Whether a condition did not hold.
-    pub fn is_precondition(&self) -> bool {
-        matches!(self, Self::Refused(problem) if problem.status == 412)
+    /// Returns true if a condition of the request did not hold (412).
+    pub fn is_precondition_failed(&self) -> bool {
+        matches!(self, Self::Rejected(problem) if problem.status == 412)
     }
 
-    /// The same of a request that changes something. A good answer that can't be read tells that it was carried out, perhaps, and not that
-    /// it was not.
-    pub(crate) fn of_write(self) -> Self {
+    /// Adjusts the error for a write. After an unparsable 2xx response, the write may have been
+    /// applied, so the error becomes [`Error::OutcomeUnknown`].
+    pub(crate) fn for_write(self) -> Self {
         match self {
-            Self::Nonsense(why) => Self::OutcomeUnknown(format!("an answer that makes no sense: {why}")),
+            Self::InvalidResponse(reason) => {
+                Self::OutcomeUnknown(format!("invalid response: {reason}"))
+            }
             other => other,
         }
     }
 
-    /// Whether a watch can't go on without a gap, since what has changed after its token is forgotten: the keys are to be read anew.
+    /// Returns true if a watch cannot resume because the events after its cursor are no longer
+    /// retained (410). The caller must read the keys again.
     pub fn is_compacted(&self) -> bool {
-        matches!(self, Self::Refused(problem) if problem.status == 410)
+        matches!(self, Self::Rejected(problem) if problem.status == 410)
     }
 
-    /// The revision that the key has, where a condition did not hold: what the next compare-and-set may go by. None if there is no
-    /// such record, or if the condition was on a value.
-    pub fn present_revision(&self) -> Option<u64> {
+    /// Returns the key's current revision after a failed condition, for use in the next
+    /// compare-and-set. Returns `None` if the key does not exist or the condition was on its value.
+    pub fn current_revision(&self) -> Option<u64> {
         match self {
-            Self::Refused(problem) => problem.present_revision,
+            Self::Rejected(problem) => problem.current_revision,
             _ => None,
         }
     }
 
-    /// What is to be said where a condition did not hold, and no router says it.
-    pub(crate) fn unmet(why: String) -> Self {
-        Self::Refused(Problem {
+    /// Builds a 412 error for a failed condition that the client detected itself.
+    pub(crate) fn precondition_failed(reason: String) -> Self {
+        Self::Rejected(Problem {
             status: 412,
             code: "precondition_failed".to_owned(),
-            detail: why,
+            detail: reason,
             request_id: String::new(),
-            present_revision: None,
+            current_revision: None,
         })
     }
 }
 
-/// What a router says of an error (RFC 9457).
+/// An error response from a router (RFC 9457 problem details).
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[error("{code}: {detail}")]
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// What went wrong; a closed list (`docs/guide/http-api.md`).
+    /// Machine-readable error code, from the fixed list in `docs/guide/http-api.md`.
     pub code: String,
-    /// What went wrong with this request, for people.
+    /// Human-readable description of the error.
     pub detail: String,
-    /// By which the router's logs know the request.
+    /// ID of the request in the router's logs.
     pub request_id: String,
-    /// The revision that the key has, where a condition on its revision or existence did not hold and there is a record.
+    /// The key's current revision, if the key exists and a revision or existence condition failed.
     #[serde(skip)]
-    pub present_revision: Option<u64>,
+    pub current_revision: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Exports: all rows of one moment, as a stream that is whole or ends with an error.
+//! Snapshot exports: a consistent stream of rows that either completes or ends with an error.
 
 use std::time::Duration;
 
@@ -7,31 +7,34 @@ use futures::stream::{self, Stream, TryStreamExt};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::body_stream::{Incoming, cut};
+use crate::body_stream::{BodyStream, truncated};
 use crate::client::Client;
 use crate::encoding;
 use crate::error::Error;
 use crate::lines::LineBuffer;
 use crate::scan::Scan;
 
-/// A row of an export.
+/// A row returned by an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exported {
-    /// Its key.
+pub struct ExportItem {
+    /// The key.
     pub key: Bytes,
-    /// Its value.
+    /// The value.
     pub value: Bytes,
-    /// When it ceases to exist, milliseconds since the Unix epoch; none if it does not.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
     pub expires_ms: Option<u64>,
 }
 
 impl Client {
-    /// Reads the rows that `which` selects (its direction and its limit do not count) as they were at one moment, in order, as a stream that
-    /// is read as fast as it is polled. The moment lies between the first poll and the first row; writes wait for some milliseconds then, and
-    /// stores keep the tables of that moment until the stream ends or is dropped.
+    /// Streams a consistent snapshot of the keys that `scan` selects, in key order. The scan's
+    /// direction and limit are ignored. Rows are read only as fast as the stream is polled.
     ///
-    /// A router is asked again until it begins. Nobody can go on with a moment that has passed: when a connection breaks afterwards, the stream
-    /// ends with [`Error::Unavailable`], and what came is to be thrown away.
+    /// The snapshot is taken between the first poll and the first row, which pauses writes for a
+    /// few milliseconds. Stores retain the snapshot's SSTs until the stream ends or is dropped.
+    ///
+    /// The request is retried until the export starts, but a started export cannot be resumed. If
+    /// the connection then breaks, the stream ends with [`Error::Unavailable`] and the caller must
+    /// discard the rows it received.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -43,54 +46,63 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn export(&self, which: Scan) -> impl Stream<Item = Result<Exported, Error>> + Send + use<> {
+    pub fn export(
+        &self,
+        scan: Scan,
+    ) -> impl Stream<Item = Result<ExportItem, Error>> + Send + use<> {
         let client = self.clone();
-        let begun = async move {
-            let path = format!("/v1/export?{}", which.named());
-            let opened = client.open(&client.apart, Method::GET, &path, "application/x-ndjson");
-            let taking = Taking {
-                incoming: opened.await?,
-                arrived: LineBuffer::default(),
-                silence: client.options.timeout,
+        let start = async move {
+            let path = format!("/v1/export?{}", scan.span_query());
+            let opened = client.open_stream(
+                &client.streaming_http,
+                Method::GET,
+                &path,
+                "application/x-ndjson",
+            );
+            let state = ExportState {
+                body: opened.await?,
+                buffer: LineBuffer::default(),
+                idle_timeout: client.options.timeout,
             };
-            Ok::<_, Error>(stream::try_unfold(taking, |mut taking| async move {
-                let next = taking.next().await?;
-                Ok::<_, Error>(next.map(|row| (row, taking)))
+            Ok::<_, Error>(stream::try_unfold(state, |mut state| async move {
+                let next = state.next().await?;
+                Ok::<_, Error>(next.map(|row| (row, state)))
             }))
         };
-        stream::once(begun).try_flatten()
+        stream::once(start).try_flatten()
     }
 }
 
-/// An export under way.
-struct Taking {
-    incoming: Incoming,
-    arrived: LineBuffer,
-    /// How long nothing may come.
-    silence: Duration,
+/// State of a running export.
+struct ExportState {
+    body: BodyStream,
+    buffer: LineBuffer,
+    /// Maximum time to wait for the next chunk.
+    idle_timeout: Duration,
 }
 
-impl Taking {
-    async fn next(&mut self) -> Result<Option<Exported>, Error> {
+impl ExportState {
+    async fn next(&mut self) -> Result<Option<ExportItem>, Error> {
         loop {
-            if let Some(line) = self.arrived.line()? {
-                return row(&line).map(Some);
+            if let Some(line) = self.buffer.next_line()? {
+                return parse_item(&line).map(Some);
             }
-            match self.incoming.chunk_or_end(self.silence).await? {
-                Some(chunk) => self.arrived.push(&chunk),
-                None if self.arrived.is_empty() => return Ok(None),
-                None => return Err(cut("it ended within a row")),
+            match self.body.chunk_or_end(self.idle_timeout).await? {
+                Some(chunk) => self.buffer.push(&chunk),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Err(truncated("stream ended in the middle of a row")),
             }
         }
     }
 }
 
-fn row(line: &[u8]) -> Result<Exported, Error> {
-    let line: Value = serde_json::from_slice(line).map_err(|error| Error::Nonsense(error.to_string()))?;
-    let missing = |name: &str| Error::Nonsense(format!("a row without a {name}"));
-    Ok(Exported {
-        key: encoding::take(&line, "key")?.ok_or_else(|| missing("key"))?,
-        value: encoding::take(&line, "value")?.ok_or_else(|| missing("value"))?,
+fn parse_item(line: &[u8]) -> Result<ExportItem, Error> {
+    let line: Value =
+        serde_json::from_slice(line).map_err(|error| Error::InvalidResponse(error.to_string()))?;
+    let missing = |name: &str| Error::InvalidResponse(format!("row has no {name}"));
+    Ok(ExportItem {
+        key: encoding::get_bytes(&line, "key")?.ok_or_else(|| missing("key"))?,
+        value: encoding::get_bytes(&line, "value")?.ok_or_else(|| missing("value"))?,
         expires_ms: line["expires_ms"].as_u64(),
     })
 }
@@ -98,39 +110,44 @@ fn row(line: &[u8]) -> Result<Exported, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_router::{FakeRouter, cut, reply};
+    use crate::mock_router::{MockRouter, reply, truncated_reply};
 
-    const ROWS: &str =
-        "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n{\"key_base64\":\"/w==\",\"value\":\"\"}\n";
+    const ROWS: &str = "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n{\"key_base64\":\"/w==\",\"value\":\"\"}\n";
 
-    async fn export(replies: Vec<String>) -> (Result<Vec<Exported>, Error>, Vec<String>) {
-        let router = FakeRouter::start(replies).await;
-        let client = Client::new(&router.address).expect("an address");
+    async fn export(replies: Vec<String>) -> (Result<Vec<ExportItem>, Error>, Vec<String>) {
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
         let rows = client.export(Scan::prefix("a/")).try_collect().await;
-        (rows, router.asked())
+        (rows, router.requests())
     }
 
     #[tokio::test]
-    async fn an_export_that_comes_to_its_end_is_whole() {
-        let (rows, asked) = export(vec![reply(503, "", ""), reply(200, "", ROWS)]).await;
-        let row = |key: &'static [u8], value: &'static str, expires_ms| Exported {
+    async fn export_retries_then_returns_all_rows() {
+        let (rows, requests) = export(vec![reply(503, "", ""), reply(200, "", ROWS)]).await;
+        let row = |key: &'static [u8], value: &'static str, expires_ms| ExportItem {
             key: key.into(),
             value: value.into(),
             expires_ms,
         };
         let expected = vec![row(b"a", "1", Some(1_700)), row(b"\xff", "", None)];
-        assert_eq!(rows.expect("an export"), expected);
+        assert_eq!(rows.expect("export succeeds"), expected);
         let path = "GET /v1/export?prefix=a%2F ";
-        assert!(asked.iter().all(|asked| asked.starts_with(path)), "{asked:?}");
+        assert!(
+            requests.iter().all(|requests| requests.starts_with(path)),
+            "{requests:?}"
+        );
     }
 
     #[tokio::test]
-    async fn an_export_that_broke_off_is_none() {
-        // Within the answer, and by an answer that is whole and yet ends within a row.
-        for broken in [cut(200, "", ROWS), reply(200, "", &ROWS[..ROWS.len() - 1])] {
-            let (rows, asked) = export(vec![broken, reply(200, "", ROWS)]).await;
+    async fn truncated_export_fails_without_retry() {
+        // A broken connection, and a complete response whose last row is truncated.
+        for truncated in [
+            truncated_reply(200, "", ROWS),
+            reply(200, "", &ROWS[..ROWS.len() - 1]),
+        ] {
+            let (rows, requests) = export(vec![truncated, reply(200, "", ROWS)]).await;
             assert!(matches!(rows, Err(Error::Unavailable(_))), "{rows:?}");
-            assert_eq!(asked.len(), 1, "another moment would not go on with it");
+            assert_eq!(requests.len(), 1, "a retry would read a different snapshot");
         }
     }
 }

@@ -1,95 +1,99 @@
-//! Names for writes: `PREFIX/NUMBER`, and below which number everything is done.
+//! Generates idempotency keys of the form `PREFIX/NUMBER` and tracks their completion watermark.
 //!
-//! A range remembers a name, so that the write can be repeated. By the second it learns what it need not remember any more;
-//! without that, a client that writes a lot would fill its memory (`Idempotency-Done` in `docs/guide/http-api.md`).
+//! A range retains a write's idempotency key so that the write can be retried. The watermark
+//! (`Idempotency-Done` in `docs/guide/http-api.md`) lets the range drop the keys of completed
+//! writes. Without it, a busy client would fill the range's memory.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Sequences of numbers side by side. A write that takes long holds up what its own sequence is done with, and no other.
+/// Number of independent sequences. A slow write holds back only the watermark of its own sequence.
 const SEQUENCES: usize = 16;
 
-/// What a client names its writes by.
+/// A client's source of idempotency keys.
 #[derive(Clone)]
-pub(crate) struct Names(Arc<[Mutex<Sequence>]>);
+pub(crate) struct KeyGenerator(Arc<[Mutex<KeySequence>]>);
 
-struct Sequence {
-    /// Nobody else has it.
+struct KeySequence {
+    /// Random prefix, unique to this sequence.
     prefix: String,
     next: u64,
-    /// Numbers of writes under way.
-    open: BTreeSet<u64>,
+    /// Numbers of in-flight writes.
+    in_flight: BTreeSet<u64>,
 }
 
-/// The name of a write, which may be sent under it until this is dropped.
-pub(crate) struct Named {
-    names: Names,
+/// An idempotency key in use. The write may be sent or retried with it until the guard is dropped.
+pub(crate) struct KeyGuard {
+    generator: KeyGenerator,
     sequence: usize,
     number: u64,
-    /// The name.
+    /// Value of the `Idempotency-Key` header.
     pub(crate) key: String,
-    /// Every smaller number of its sequence is done.
-    pub(crate) done: u64,
+    /// Watermark: all writes with smaller numbers in this sequence are complete.
+    pub(crate) done_below: u64,
 }
 
-impl Names {
-    /// Names that nobody else has.
-    pub(crate) fn fresh() -> Self {
-        let fresh = |_| {
-            Mutex::new(Sequence {
+impl KeyGenerator {
+    /// Creates a generator with random prefixes.
+    pub(crate) fn new() -> Self {
+        let new_sequence = |_| {
+            Mutex::new(KeySequence {
                 prefix: format!("{:032x}", rand::random::<u128>()),
                 next: 1,
-                open: BTreeSet::new(),
+                in_flight: BTreeSet::new(),
             })
         };
-        Self((0..SEQUENCES).map(fresh).collect())
+        Self((0..SEQUENCES).map(new_sequence).collect())
     }
 
-    /// A name for a write that is about to be sent.
-    pub(crate) fn name(&self) -> Named {
-        let width = |index: &usize| self.with(*index, |sequence| sequence.next - sequence.done());
-        // A number by chance would do, too, but for a sequence that is held up.
+    /// Allocates a key for a write that is about to be sent.
+    pub(crate) fn next_key(&self) -> KeyGuard {
+        let width = |index: &usize| {
+            self.with_sequence(*index, |sequence| sequence.next - sequence.done_below())
+        };
+        // Pick the sequence with the smallest window. A purely random choice could pick one that a
+        // slow write is holding back.
         let start = rand::random_range(0..SEQUENCES);
-        let around = (0..SEQUENCES).map(|offset| (start + offset) % SEQUENCES);
-        let narrowest = around.min_by_key(width).unwrap_or(start);
-        self.with(narrowest, |sequence| {
+        let candidates = (0..SEQUENCES).map(|offset| (start + offset) % SEQUENCES);
+        let narrowest = candidates.min_by_key(width).unwrap_or(start);
+        self.with_sequence(narrowest, |sequence| {
             let number = sequence.next;
             sequence.next += 1;
-            sequence.open.insert(number);
-            Named {
-                names: self.clone(),
+            sequence.in_flight.insert(number);
+            KeyGuard {
+                generator: self.clone(),
                 sequence: narrowest,
                 number,
                 key: format!("{}/{number}", sequence.prefix),
-                done: sequence.done(),
+                done_below: sequence.done_below(),
             }
         })
     }
 
-    fn with<T>(&self, index: usize, look: impl FnOnce(&mut Sequence) -> T) -> T {
-        // What is done under the lock can't panic half-way.
-        look(&mut self.0[index].lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_sequence<T>(&self, index: usize, f: impl FnOnce(&mut KeySequence) -> T) -> T {
+        // Poisoning is harmless: no update under this lock can panic halfway.
+        f(&mut self.0[index].lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Sequence {
-    fn done(&self) -> u64 {
-        self.open.first().copied().unwrap_or(self.next)
+impl KeySequence {
+    fn done_below(&self) -> u64 {
+        self.in_flight.first().copied().unwrap_or(self.next)
     }
 }
 
-impl Drop for Named {
+impl Drop for KeyGuard {
     fn drop(&mut self) {
         let number = self.number;
-        self.names
-            .with(self.sequence, |sequence| sequence.open.remove(&number));
+        self.generator
+            .with_sequence(self.sequence, |sequence| sequence.in_flight.remove(&number));
     }
 }
 
-impl fmt::Debug for Names {
+impl fmt::Debug for KeyGenerator {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Names")
+        formatter.write_str("KeyGenerator")
     }
 }
 
@@ -100,35 +104,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_under_way_is_never_said_to_be_done() {
-        let names = Names::fresh();
-        let mut open: Vec<Named> = Vec::new();
-        let mut all = std::collections::HashSet::new();
+    fn watermark_never_passes_in_flight_write() {
+        let generator = KeyGenerator::new();
+        let mut in_flight: Vec<KeyGuard> = Vec::new();
+        let mut seen = std::collections::HashSet::new();
         for step in 0..2_000 {
-            let named = names.name();
-            assert!(all.insert(named.key.clone()), "a name is given once");
-            assert!((1..=named.number).contains(&named.done));
-            let same = open.iter().filter(|other| other.sequence == named.sequence);
-            for other in same {
-                assert!(named.done <= other.number);
+            let guard = generator.next_key();
+            assert!(seen.insert(guard.key.clone()), "keys are unique");
+            assert!((1..=guard.number).contains(&guard.done_below));
+            let same_sequence = in_flight
+                .iter()
+                .filter(|other| other.sequence == guard.sequence);
+            for other in same_sequence {
+                assert!(guard.done_below <= other.number);
             }
-            open.push(named);
-            if open.len() > 40 {
-                open.swap_remove(step * 7 % open.len());
+            in_flight.push(guard);
+            if in_flight.len() > 40 {
+                in_flight.swap_remove(step * 7 % in_flight.len());
             }
         }
     }
 
     #[test]
-    fn a_write_that_takes_long_holds_up_few_others() {
-        let names = Names::fresh();
-        let slow = names.name();
-        let mut behind: HashMap<usize, u64> = HashMap::new();
+    fn slow_write_does_not_hold_back_other_sequences() {
+        let generator = KeyGenerator::new();
+        let slow = generator.next_key();
+        let mut lag: HashMap<usize, u64> = HashMap::new();
         for _ in 0..1_000 {
-            let named = names.name();
-            behind.insert(named.sequence, named.number - named.done);
+            let guard = generator.next_key();
+            lag.insert(guard.sequence, guard.number - guard.done_below);
         }
-        assert_eq!(behind.get(&slow.sequence), None, "the others are chosen");
-        assert!(behind.values().all(|behind| *behind == 0));
+        assert_eq!(
+            lag.get(&slow.sequence),
+            None,
+            "the blocked sequence is avoided"
+        );
+        assert!(lag.values().all(|lag| *lag == 0));
     }
 }

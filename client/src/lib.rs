@@ -1,49 +1,49 @@
-//! A client of Holdfast.
+//! Rust client for Holdfast.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), holdfast_client::Error> {
 //! use holdfast_client::{Client, Condition};
 //!
 //! let client = Client::new("http://127.0.0.1:7400")?;
-//! let written = client.put("greeting", "hello").await?;
-//! let record = client.get("greeting").await?.expect("it was written");
-//! assert_eq!((&record.value[..], record.revision), (&b"hello"[..], written.revision));
+//! let response = client.put("greeting", "hello").await?;
+//! let record = client.get("greeting").await?.expect("key exists");
+//! assert_eq!((&record.value[..], record.revision), (&b"hello"[..], response.revision));
 //!
-//! // Compare-and-set: only if nobody was faster.
-//! let outcome = client
+//! // Compare-and-set: fails if another client has changed the key.
+//! let result = client
 //!     .write("greeting", "hello again")
 //!     .only_if(Condition::Revision(record.revision))
 //!     .send()
 //!     .await;
-//! if let Err(error) = outcome {
-//!     assert!(error.is_precondition());
-//!     println!("by now it has revision {:?}", error.present_revision());
+//! if let Err(error) = result {
+//!     assert!(error.is_precondition_failed());
+//!     println!("current revision: {:?}", error.current_revision());
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Several routers
+//! # Router failover and batches
 //! ```no_run
 //! # async fn example() -> Result<(), holdfast_client::Error> {
-//! use holdfast_client::{Client, Condition, Operation, Options};
+//! use holdfast_client::{Client, ClientOptions, Condition, Operation};
 //!
+//! // If one router fails, the client switches to the other.
 //! let routers = ["http://10.0.0.1:7400", "http://10.0.0.2:7400"];
-//! let client = Client::with_routers(routers, Options::default())?;
-//! // One of them may end now.
+//! let client = Client::with_routers(routers, ClientOptions::default())?;
 //! let lock = Operation::put("lock", "mine").ttl(60).only_if(Condition::Absent);
-//! let outcomes = client.batch(&[lock, Operation::get("greeting")]).await?;
-//! println!("{outcomes:?}");
+//! let results = client.batch(&[lock, Operation::get("greeting")]).await?;
+//! println!("{results:?}");
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Reading, deciding and writing as one
+//! # Read-modify-write transactions
 //! ```no_run
 //! # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
 //! use holdfast_client::Error;
 //!
-//! let has_moved = client
+//! let moved = client
 //!     .transact(async |txn| {
 //!         let Some(value) = txn.get("draft/7").await? else {
 //!             return Ok(false);
@@ -53,51 +53,54 @@
 //!         Ok::<_, Error>(true)
 //!     })
 //!     .await?;
-//! println!("{has_moved}");
+//! println!("{moved}");
 //! # Ok(())
 //! # }
 //! ```
-//! [`Client::transact`] does all of it again where another client was faster.
+//! [`Client::transact`] reruns the closure if it conflicts with another client.
 //!
-//! # Being told of changes
+//! # Watching keys
 //! ```no_run
 //! # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
 //! use futures::TryStreamExt;
-//! use holdfast_client::{News, Scan};
+//! use holdfast_client::{Scan, WatchEventKind};
 //!
-//! let mut changes = client.watch(Scan::prefix("user/")).await?;
-//! while let Some(change) = changes.try_next().await? {
-//!     match change.news {
-//!         News::Put { value, .. } => println!("{:?} has {} bytes now", change.key, value.len()),
-//!         News::Deleted | News::Expired => println!("{:?} is gone", change.key),
+//! let mut events = client.watch(Scan::prefix("user/")).await?;
+//! while let Some(event) = events.try_next().await? {
+//!     match event.kind {
+//!         WatchEventKind::Put { value, .. } => println!("put {:?}: {value:?}", event.key),
+//!         WatchEventKind::Deleted | WatchEventKind::Expired => println!("removed {:?}", event.key),
 //!     }
 //! }
 //! # Ok(())
 //! # }
 //! ```
-//! [`Client::watch`] says what may be relied on, and how a cache is kept up to date.
+//! [`Client::watch`] describes the guarantees and shows how to keep a cache up to date.
 //!
-//! # A cluster that asks who you are
+//! # TLS and authentication
 //! ```no_run
 //! # fn example(token: &str) -> Result<(), Box<dyn std::error::Error>> {
-//! use holdfast_client::{Client, Options, Tls, Token};
+//! use holdfast_client::{Client, ClientOptions, TlsOptions, Token};
 //!
-//! let options = Options {
-//!     tls: Some(Tls::trusting(std::fs::read("pki/ca.pem")?)),
+//! let options = ClientOptions {
+//!     tls: Some(TlsOptions::from_ca(std::fs::read("pki/ca.pem")?)),
 //!     token: Some(Token::new(token)?),
-//!     ..Options::default()
+//!     ..ClientOptions::default()
 //! };
-//! let client = Client::with("https://kv.example.com:7400", options)?;
+//! let client = Client::with_options("https://kv.example.com:7400", options)?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # What is repeated
-//! A request that was not applied, as the router says or because nothing was connected, is sent again after a pause, until the
-//! client's time for it is over ([`Options::timeout`]). A *write* whose answer was lost, or which the router calls unknown (504),
-//! is repeated too: each carries an `Idempotency-Key`, under which it is applied once. What stays unknown when the time is
-//! over, or because a repetition is refused, is [`Error::OutcomeUnknown`]; every other error means that nothing was applied.
-//! Redirections are not followed.
+//! # Retries
+//! If the connection could not be established, or the router reports a transient error and did not
+//! apply the request, the client retries with backoff until [`ClientOptions::timeout`]. It also
+//! retries a *write* whose response was lost or whose outcome the router reports as unknown (504).
+//! This is safe because each write carries an `Idempotency-Key` and is applied at most once.
+//!
+//! If the outcome is still unknown at the timeout, or a retry is rejected, the error is
+//! [`Error::OutcomeUnknown`]. Every other error means that nothing was applied. Redirects are not
+//! followed.
 #![forbid(unsafe_code)]
 
 mod body_stream;
@@ -121,12 +124,12 @@ mod transact;
 mod watch;
 mod write;
 
-pub use self::client::{Client, Options, Record};
+pub use self::client::{Client, ClientOptions, Record};
 pub use self::error::{Error, Problem};
-pub use self::export::Exported;
-pub use self::operations::{Condition, Operation, Outcome, Transacted, Txn};
-pub use self::scan::{Item, Scan};
-pub use self::security::{Tls, Token};
-pub use self::transact::Attempt;
-pub use self::watch::{Change, Changes, News};
-pub use self::write::{Write, Written};
+pub use self::export::ExportItem;
+pub use self::operations::{Condition, Operation, OperationResult, Txn, TxnResponse};
+pub use self::scan::{Scan, ScanItem};
+pub use self::security::{TlsOptions, Token};
+pub use self::transact::Transaction;
+pub use self::watch::{WatchEvent, WatchEventKind, WatchStream};
+pub use self::write::{PutBuilder, PutResponse};

@@ -1,4 +1,4 @@
-//! Lines, as they arrive; and answers that are lines of JSON: a scan's rows, a removal's progress.
+//! Incremental line splitting, and NDJSON response streams for scans and range deletes.
 
 use std::time::Duration;
 
@@ -6,80 +6,86 @@ use bytes::{Buf, BytesMut};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::body_stream::{Incoming, cut};
+use crate::body_stream::{BodyStream, truncated};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Bytes after which a line is given up. A value of 8 MiB takes 48 when each of its bytes is escaped.
+/// Maximum line length. An 8 MiB value takes 48 MiB if every byte is escaped.
 pub(crate) const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// An answer in lines of JSON that is still coming.
-pub(crate) struct Lines {
-    incoming: Incoming,
-    arrived: LineBuffer,
-    /// How long nothing may come.
-    silence: Duration,
+/// An NDJSON response that is being received.
+pub(crate) struct NdjsonStream {
+    body: BodyStream,
+    buffer: LineBuffer,
+    /// Maximum time to wait for the next chunk.
+    idle_timeout: Duration,
 }
 
 impl Client {
-    /// Sends a request that may be repeated, and whose answer comes as lines; see [`Client::open`].
-    pub(crate) async fn lines(&self, method: Method, path: &str) -> Result<Lines, Error> {
-        let opened = self.open(&self.http, method, path, "application/x-ndjson");
-        Ok(Lines {
-            incoming: opened.await?,
-            arrived: LineBuffer::default(),
-            silence: self.options.timeout,
+    /// Sends an idempotent request that returns NDJSON. See [`Client::open_stream`].
+    pub(crate) async fn open_ndjson(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<NdjsonStream, Error> {
+        let opened = self.open_stream(&self.http, method, path, "application/x-ndjson");
+        Ok(NdjsonStream {
+            body: opened.await?,
+            buffer: LineBuffer::default(),
+            idle_timeout: self.options.timeout,
         })
     }
 }
 
-impl Lines {
-    /// The next line. The last one says that it is the last, so that an answer which ends without it was cut short; one that
-    /// names an error is that error.
+impl NdjsonStream {
+    /// Returns the next line. The last line marks itself as such, so a body that ends without it is
+    /// truncated. A line with an `error` field is returned as an error.
     pub(crate) async fn next(&mut self) -> Result<Value, Error> {
         loop {
-            if let Some(line) = self.arrived.line()? {
-                let line: Value =
-                    serde_json::from_slice(&line).map_err(|error| Error::Nonsense(error.to_string()))?;
+            if let Some(line) = self.buffer.next_line()? {
+                let line: Value = serde_json::from_slice(&line)
+                    .map_err(|error| Error::InvalidResponse(error.to_string()))?;
                 return match line.get("error") {
                     None => Ok(line),
-                    Some(error) => Err(cut(error["detail"]
-                        .as_str()
-                        .unwrap_or("the router gave no reason"))),
+                    Some(error) => Err(truncated(
+                        error["detail"]
+                            .as_str()
+                            .unwrap_or("unspecified router error"),
+                    )),
                 };
             }
-            let chunk = self.incoming.chunk(self.silence).await?;
-            self.arrived.push(&chunk);
+            let chunk = self.body.chunk(self.idle_timeout).await?;
+            self.buffer.push(&chunk);
         }
     }
 }
 
-/// What has arrived, cut anywhere, and was not taken as a line yet.
+/// Buffers input, which may be split at any byte, and yields complete lines.
 #[derive(Default)]
 pub(crate) struct LineBuffer {
     buffer: BytesMut,
-    /// So much of the buffer is known to have no end of a line.
+    /// Length of the buffer prefix that is known to contain no newline.
     searched: usize,
 }
 
 impl LineBuffer {
-    /// Adds what comes next.
+    /// Appends a chunk of input.
     pub(crate) fn push(&mut self, chunk: &[u8]) {
         self.buffer.extend_from_slice(chunk);
     }
 
-    /// Whether everything was taken.
+    /// Returns true if all input was consumed.
     pub(crate) fn is_empty(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// Takes the next line, without its end, if all of it is there.
+    /// Returns the next complete line, without its newline, if there is one.
     ///
     /// # Errors
-    /// It has more than [`MAX_LINE_BYTES`] and no end.
-    pub(crate) fn line(&mut self) -> Result<Option<BytesMut>, Error> {
-        let unseen = &self.buffer[self.searched..];
-        if let Some(end) = unseen.iter().position(|byte| *byte == b'\n') {
+    /// Fails if more than [`MAX_LINE_BYTES`] are buffered without a newline.
+    pub(crate) fn next_line(&mut self) -> Result<Option<BytesMut>, Error> {
+        let unsearched = &self.buffer[self.searched..];
+        if let Some(end) = unsearched.iter().position(|byte| *byte == b'\n') {
             let line = self.buffer.split_to(self.searched + end);
             self.buffer.advance(1);
             self.searched = 0;
@@ -87,7 +93,9 @@ impl LineBuffer {
         }
         self.searched = self.buffer.len();
         if self.searched > MAX_LINE_BYTES {
-            return Err(Error::Nonsense("a line without an end".to_owned()));
+            return Err(Error::InvalidResponse(
+                "line exceeds the size limit".to_owned(),
+            ));
         }
         Ok(None)
     }
@@ -98,13 +106,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_without_an_end_is_given_up() {
-        let mut endless = LineBuffer {
+    fn oversized_line_is_rejected() {
+        let mut oversized = LineBuffer {
             buffer: BytesMut::zeroed(MAX_LINE_BYTES),
             searched: MAX_LINE_BYTES,
         };
-        assert!(matches!(endless.line(), Ok(None)));
-        endless.push(b"x");
-        assert!(endless.line().is_err());
+        assert!(matches!(oversized.next_line(), Ok(None)));
+        oversized.push(b"x");
+        assert!(oversized.next_line().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! A router for tests, which says what it is told to.
+//! A mock router for tests, which returns scripted responses.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,44 +6,51 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// It runs until it is dropped.
-pub(crate) struct FakeRouter {
+/// A mock router that runs until it is dropped.
+pub(crate) struct MockRouter {
     pub(crate) address: String,
-    asked: Arc<Mutex<Vec<String>>>,
-    serving: JoinHandle<()>,
+    requests: Arc<Mutex<Vec<String>>>,
+    task: JoinHandle<()>,
 }
 
-/// An answer of this status, with these headers, each with its line end.
+/// Builds a raw HTTP response. Each header in `headers` must end with CRLF.
 pub(crate) fn reply(status: u16, headers: &str, body: &str) -> String {
-    answer(status, headers, body, body.len())
+    http_response(status, headers, body, body.len())
 }
 
-/// The same, but the connection breaks before all of the body has come.
-pub(crate) fn cut(status: u16, headers: &str, body: &str) -> String {
-    answer(status, headers, body, body.len() + 1)
+/// Like [`reply`], but the connection closes before the body is complete.
+pub(crate) fn truncated_reply(status: u16, headers: &str, body: &str) -> String {
+    http_response(status, headers, body, body.len() + 1)
 }
 
-fn answer(status: u16, headers: &str, body: &str, length: usize) -> String {
-    format!("HTTP/1.1 {status} Said\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}")
+fn http_response(status: u16, headers: &str, body: &str, length: usize) -> String {
+    format!(
+        "HTTP/1.1 {status} Mock\r\n{headers}Content-Length: {length}\r\nConnection: \
+         close\r\n\r\n{body}"
+    )
 }
 
-impl FakeRouter {
-    /// Answers each request with the next of `replies`, and those behind them with the last. An empty one hangs up.
+impl MockRouter {
+    /// Starts a router that sends `replies` in order and then repeats the last one. An empty reply
+    /// closes the connection without a response.
     pub(crate) async fn start(replies: Vec<String>) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = format!("http://{}", listener.local_addr().expect("bound"));
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let heard = asked.clone();
-        let serving = tokio::spawn(async move {
-            let mut turn = 0;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind a port");
+        let address = format!(
+            "http://{}",
+            listener.local_addr().expect("get the local address")
+        );
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let received = requests.clone();
+        let task = tokio::spawn(async move {
+            let mut index = 0;
             while let Ok((mut socket, _)) = listener.accept().await {
-                let Some(request) = hear(&mut socket).await else {
+                let Some(request) = read_request(&mut socket).await else {
                     continue;
                 };
-                heard.lock().expect("no panic").push(request);
-                let reply = replies.get(turn).or(replies.last());
-                turn += 1;
-                // Whoever does not wait for it does not hear it.
+                received.lock().expect("lock is not poisoned").push(request);
+                let reply = replies.get(index).or(replies.last());
+                index += 1;
+                // The client may have disconnected.
                 let _ = socket
                     .write_all(reply.map_or("", String::as_str).as_bytes())
                     .await;
@@ -51,37 +58,44 @@ impl FakeRouter {
         });
         Self {
             address,
-            asked,
-            serving,
+            requests,
+            task,
         }
     }
 
-    /// The requests so far, with their bodies.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        self.asked.lock().expect("no panic").clone()
+    /// Returns the requests received so far, including their bodies.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("lock is not poisoned").clone()
     }
 }
 
-impl Drop for FakeRouter {
+impl Drop for MockRouter {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }
 
-/// A whole request, if one comes.
-async fn hear(socket: &mut TcpStream) -> Option<String> {
+/// Reads a complete request, or returns `None` if the connection closes first.
+async fn read_request(socket: &mut TcpStream) -> Option<String> {
     let mut text = String::new();
     let mut chunk = [0; 4096];
     loop {
         if let Some((head, body)) = text.split_once("\r\n\r\n") {
-            let length = head
-                .lines()
-                .find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+            let length = head.lines().find_map(|line| {
+                line.to_lowercase()
+                    .strip_prefix("content-length: ")?
+                    .parse()
+                    .ok()
+            });
             if body.len() >= length.unwrap_or(0) {
                 return Some(text);
             }
         }
-        let count = socket.read(&mut chunk).await.ok().filter(|count| *count > 0)?;
+        let count = socket
+            .read(&mut chunk)
+            .await
+            .ok()
+            .filter(|count| *count > 0)?;
         text.push_str(&String::from_utf8_lossy(&chunk[..count]));
     }
 }

@@ -1,4 +1,4 @@
-//! Several operations at once: batches and transactions.
+//! Multi-key requests: batches and transactions.
 
 use bytes::Bytes;
 use reqwest::Method;
@@ -7,23 +7,23 @@ use serde_json::{Map, Value, json};
 use crate::client::{Client, Record};
 use crate::encoding;
 use crate::error::{Error, Problem};
-use crate::write::Name;
+use crate::write::IdempotencyMode;
 
-/// What must hold of a record.
+/// A precondition on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// There is none.
+    /// The key does not exist.
     Absent,
-    /// There is one.
+    /// The key exists.
     Exists,
-    /// It has this revision.
+    /// The key has this revision.
     Revision(u64),
-    /// It has this value.
+    /// The key has this value.
     Value(Bytes),
 }
 
 impl Condition {
-    fn json(&self) -> Map<String, Value> {
+    fn to_json(&self) -> Map<String, Value> {
         let mut json = Map::new();
         match self {
             Self::Absent => drop(json.insert("exists".to_owned(), false.into())),
@@ -31,24 +31,24 @@ impl Condition {
             Self::Revision(revision) => {
                 json.insert("revision_equals".to_owned(), revision.to_string().into());
             }
-            Self::Value(value) => encoding::put(&mut json, "value_equals", value),
+            Self::Value(value) => encoding::put_bytes(&mut json, "value_equals", value),
         }
         json
     }
 }
 
-/// An operation of a batch or a transaction.
+/// An operation in a batch or a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     key: Bytes,
-    kind: Kind,
+    kind: OperationKind,
     ttl: Option<u64>,
     condition: Option<Condition>,
 }
 
-/// What an operation does.
+/// Type of an operation, with the value for a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Kind {
+enum OperationKind {
     Get,
     Put(Bytes),
     Delete,
@@ -57,20 +57,20 @@ enum Kind {
 impl Operation {
     /// Reads `key`.
     pub fn get(key: impl Into<Bytes>) -> Self {
-        Self::of(key.into(), Kind::Get)
+        Self::new(key.into(), OperationKind::Get)
     }
 
-    /// Writes `value` under `key`.
+    /// Sets `key` to `value`.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::of(key.into(), Kind::Put(value.into()))
+        Self::new(key.into(), OperationKind::Put(value.into()))
     }
 
-    /// Removes what is under `key`.
+    /// Deletes `key`.
     pub fn delete(key: impl Into<Bytes>) -> Self {
-        Self::of(key.into(), Kind::Delete)
+        Self::new(key.into(), OperationKind::Delete)
     }
 
-    fn of(key: Bytes, kind: Kind) -> Self {
+    fn new(key: Bytes, kind: OperationKind) -> Self {
         Self {
             key,
             kind,
@@ -79,98 +79,113 @@ impl Operation {
         }
     }
 
-    /// Lets the record that a put writes cease to exist after so many seconds, 1 or more.
+    /// Sets the TTL of a put, in seconds (at least 1).
     #[must_use]
     pub fn ttl(mut self, seconds: u64) -> Self {
         self.ttl = Some(seconds);
         self
     }
 
-    /// Writes or removes only if this holds. For batches: the conditions of a transaction are its own ([`Txn::when`]).
+    /// Makes a put or delete conditional. Only for batches: a transaction takes its conditions from
+    /// [`Txn::when`].
     #[must_use]
     pub fn only_if(mut self, condition: Condition) -> Self {
         self.condition = Some(condition);
         self
     }
 
-    /// As the API reads it. What does not fit, as a time to live of a read, is for the router to refuse.
-    fn json(&self) -> Value {
-        let mut members = Map::new();
-        encoding::put(&mut members, "key", &self.key);
+    /// Encodes the operation for the API. The router rejects invalid combinations, such as a TTL on
+    /// a get.
+    fn to_json(&self) -> Value {
+        let mut fields = Map::new();
+        encoding::put_bytes(&mut fields, "key", &self.key);
         let name = match &self.kind {
-            Kind::Get => "get",
-            Kind::Put(value) => {
-                encoding::put(&mut members, "value", value);
+            OperationKind::Get => "get",
+            OperationKind::Put(value) => {
+                encoding::put_bytes(&mut fields, "value", value);
                 "put"
             }
-            Kind::Delete => "delete",
+            OperationKind::Delete => "delete",
         };
         if let Some(seconds) = self.ttl {
-            members.insert("ttl".to_owned(), seconds.into());
+            fields.insert("ttl".to_owned(), seconds.into());
         }
         if let Some(condition) = &self.condition {
-            members.insert("if".to_owned(), Value::Object(condition.json()));
+            fields.insert("if".to_owned(), Value::Object(condition.to_json()));
         }
-        json!({ name: members })
+        json!({ name: fields })
     }
 }
 
-/// What became of an operation.
+/// Result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// What was read; none if there is no such record.
+pub enum OperationResult {
+    /// The record that was read, or `None` if the key does not exist.
     Read(Option<Record>),
-    /// It was written, with this revision. Of a transaction it may be none: see [`Transacted::revision`].
+    /// The put was applied at this revision. In a transaction the revision may be `None`: see
+    /// [`TxnResponse::revision`].
     Written(Option<u64>),
-    /// There is no record any more.
+    /// The key was deleted or did not exist.
     Deleted,
-    /// It was refused, and not applied; but with status 504, `outcome_unknown`, it may have been.
-    Refused(Problem),
+    /// The operation was rejected and not applied. The exception is status 504 (`outcome_unknown`),
+    /// where it may have been applied.
+    Rejected(Problem),
 }
 
-impl Outcome {
-    /// What a result says of an operation. `unsure` tells that the same may have been done before, and the answer lost.
-    fn of(operation: &Operation, result: &Value, unsure: bool) -> Result<Self, Error> {
+impl OperationResult {
+    /// Parses the result of `operation`. `maybe_applied` is true if an earlier attempt, whose
+    /// response was lost, may have been applied.
+    fn parse(operation: &Operation, result: &Value, maybe_applied: bool) -> Result<Self, Error> {
         let status = result["status"].as_u64().unwrap_or_default();
         match (&operation.kind, status) {
-            (Kind::Get, 200) => Ok(Self::Read(Some(Record {
-                value: encoding::take(result, "value")?
-                    .ok_or_else(|| Error::Nonsense("a value is missing".to_owned()))?,
+            (OperationKind::Get, 200) => Ok(Self::Read(Some(Record {
+                value: encoding::get_bytes(result, "value")?
+                    .ok_or_else(|| Error::InvalidResponse("missing value".to_owned()))?,
                 revision: encoding::revision(result)?,
                 expires_ms: None,
             }))),
-            (Kind::Get, 404) => Ok(Self::Read(None)),
-            (Kind::Put(_), 200..=299) => Ok(Self::Written(encoding::revision_if_any(result)?)),
-            (Kind::Delete, 200..=299) => Ok(Self::Deleted),
+            (OperationKind::Get, 404) => Ok(Self::Read(None)),
+            (OperationKind::Put(_), 200..=299) => {
+                Ok(Self::Written(encoding::optional_revision(result)?))
+            }
+            (OperationKind::Delete, 200..=299) => Ok(Self::Deleted),
             (kind, _) => {
                 let problem = serde_json::from_value::<Problem>(result["error"].clone());
                 let problem = Problem {
-                    present_revision: encoding::revision(result).ok(),
-                    ..problem.map_err(|error| Error::Nonsense(error.to_string()))?
+                    current_revision: encoding::revision(result).ok(),
+                    ..problem.map_err(|error| Error::InvalidResponse(error.to_string()))?
                 };
-                // That a condition does not hold is said by the range, which remembers the first attempt.
-                let is_known = !unsure || matches!(kind, Kind::Get) || problem.status == 412;
-                Ok(Self::Refused(if is_known { problem } else { unknown(problem) }))
+                // A 412 is definitive: it comes from the range, which would have deduplicated an
+                // applied first attempt.
+                let is_definitive =
+                    !maybe_applied || matches!(kind, OperationKind::Get) || problem.status == 412;
+                Ok(Self::Rejected(if is_definitive {
+                    problem
+                } else {
+                    to_outcome_unknown(problem)
+                }))
             }
         }
     }
 }
 
-/// What is to be said of a write that was refused the last time, and may have been applied before.
-fn unknown(last: Problem) -> Problem {
+/// Converts the rejection of a write's last attempt into `outcome_unknown`, because an earlier
+/// attempt may have been applied.
+fn to_outcome_unknown(rejection: Problem) -> Problem {
     Problem {
         status: 504,
         code: "outcome_unknown".to_owned(),
         detail: format!(
-            "an earlier attempt may have been applied; the last was refused: {}",
-            last.detail
+            "an earlier attempt may have been applied; the last attempt was rejected: {}",
+            rejection.detail
         ),
-        ..last
+        ..rejection
     }
 }
 
-/// A transaction: what is done at one moment if conditions hold, and if they do not. Its keys may lie anywhere. Where they lie in several
-/// ranges it takes longer, and other requests for them wait meanwhile.
+/// An atomic if/then/else transaction, like etcd's `Txn`. Its keys may be in any ranges. A
+/// transaction that spans several ranges is slower and blocks other requests for its keys while it
+/// runs.
 ///
 /// ```no_run
 /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -181,9 +196,9 @@ fn unknown(last: Problem) -> Problem {
 ///     .then(Operation::put("account/1", "0"))
 ///     .then(Operation::put("account/2", "10"))
 ///     .otherwise(Operation::get("account/1"));
-/// let done = client.txn(&txn).await?;
-/// if !done.succeeded {
-///     println!("the account has {:?}", done.outcomes[0]);
+/// let response = client.txn(&txn).await?;
+/// if !response.succeeded {
+///     println!("current balance: {:?}", response.results[0]);
 /// }
 /// # Ok(())
 /// # }
@@ -196,7 +211,7 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// An empty transaction.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
@@ -208,27 +223,32 @@ impl Txn {
         self
     }
 
-    /// Adds what is done if all conditions hold. A key stands at most once in a branch.
+    /// Adds an operation to run if all conditions hold. A key may appear at most once per branch.
     #[must_use]
     pub fn then(mut self, operation: Operation) -> Self {
         self.then.push(operation);
         self
     }
 
-    /// Adds what is done if one does not.
+    /// Adds an operation to run if any condition fails.
     #[must_use]
     pub fn otherwise(mut self, operation: Operation) -> Self {
         self.otherwise.push(operation);
         self
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let conditions = self.conditions.iter().map(|(key, condition)| {
-            let mut json = condition.json();
-            encoding::put(&mut json, "key", key);
+            let mut json = condition.to_json();
+            encoding::put_bytes(&mut json, "key", key);
             Value::Object(json)
         });
-        let branch = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Vec<_>>();
+        let branch = |operations: &[Operation]| {
+            operations
+                .iter()
+                .map(Operation::to_json)
+                .collect::<Vec<_>>()
+        };
         json!({
             "if": conditions.collect::<Vec<_>>(),
             "then": branch(&self.then),
@@ -237,84 +257,108 @@ impl Txn {
     }
 }
 
-/// What became of a transaction.
+/// Result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transacted {
-    /// Whether the conditions held.
+pub struct TxnResponse {
+    /// True if all conditions held.
     pub succeeded: bool,
-    /// The largest revision that the transaction has given or seen. Each record that it wrote has its own, which is this one where all keys
-    /// lie in one range. None if it can't be told, though all is done: over several ranges, when the answer had to be asked for again, or
-    /// one of them could not be reached in time.
+    /// Highest revision that the transaction wrote or read. Each written key has its own revision,
+    /// which equals this one if all keys are in one range.
+    ///
+    /// `None` if a cross-range transaction completed but its revision is unknown, because the
+    /// request was retried or one of the ranges was not reached in time.
     pub revision: Option<u64>,
-    /// One for each operation of the branch taken.
-    pub outcomes: Vec<Outcome>,
+    /// One result per operation of the branch that ran.
+    pub results: Vec<OperationResult>,
 }
 
-impl Transacted {
-    /// What an answer says of a transaction. For `unsure` see [`Outcome::of`].
-    fn of(txn: &Txn, answer: &Value, unsure: bool) -> Result<Self, Error> {
-        let succeeded = answer["succeeded"]
-            .as_bool()
-            .ok_or_else(|| Error::Nonsense("a transaction without an outcome".to_owned()))?;
+impl TxnResponse {
+    /// Parses the response to `txn`. See [`OperationResult::parse`] for `maybe_applied`.
+    fn parse(txn: &Txn, response: &Value, maybe_applied: bool) -> Result<Self, Error> {
+        let succeeded = response["succeeded"].as_bool().ok_or_else(|| {
+            Error::InvalidResponse("transaction response has no `succeeded` field".to_owned())
+        })?;
         let branch = if succeeded { &txn.then } else { &txn.otherwise };
         Ok(Self {
             succeeded,
-            revision: encoding::revision_if_any(answer)?,
-            outcomes: outcomes(branch, answer, unsure)?,
+            revision: encoding::optional_revision(response)?,
+            results: parse_results(branch, response, maybe_applied)?,
         })
     }
 }
 
 impl Client {
-    /// Carries out operations, at most 1,024, each by itself; those of one key in their order.
+    /// Executes up to 1,024 operations independently, not atomically. Operations on the same key
+    /// run in order.
     ///
     /// # Errors
-    /// See [`Error`]: the batch as a whole. What became of each operation is its [`Outcome`].
-    pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<Outcome>, Error> {
-        let ops: Vec<Value> = operations.iter().map(Operation::json).collect();
-        let (answer, unsure) = self
-            .post("/v1/batch", &json!({ "ops": ops }), &Name::Fresh)
+    /// Returns an [`Error`] if the batch as a whole fails. Each operation has its own
+    /// [`OperationResult`].
+    pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<OperationResult>, Error> {
+        let ops: Vec<Value> = operations.iter().map(Operation::to_json).collect();
+        let (response, maybe_applied) = self
+            .post(
+                "/v1/batch",
+                &json!({ "ops": ops }),
+                &IdempotencyMode::Generated,
+            )
             .await?;
-        outcomes(operations, &answer, unsure).map_err(Error::of_write)
+        parse_results(operations, &response, maybe_applied).map_err(Error::for_write)
     }
 
-    /// Carries out a transaction.
+    /// Executes a transaction.
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn txn(&self, txn: &Txn) -> Result<Transacted, Error> {
-        self.txn_named(txn, &Name::Fresh).await
+    pub async fn txn(&self, txn: &Txn) -> Result<TxnResponse, Error> {
+        self.txn_with_key(txn, &IdempotencyMode::Generated).await
     }
 
-    /// Carries out a transaction under a name.
-    pub(crate) async fn txn_named(&self, txn: &Txn, name: &Name) -> Result<Transacted, Error> {
-        let (answer, unsure) = self.post("/v1/txn", &txn.json(), name).await?;
-        Transacted::of(txn, &answer, unsure).map_err(Error::of_write)
+    /// Executes a transaction with the given idempotency mode.
+    pub(crate) async fn txn_with_key(
+        &self,
+        txn: &Txn,
+        idempotency: &IdempotencyMode,
+    ) -> Result<TxnResponse, Error> {
+        let (response, maybe_applied) = self.post("/v1/txn", &txn.to_json(), idempotency).await?;
+        TxnResponse::parse(txn, &response, maybe_applied).map_err(Error::for_write)
     }
 
-    /// Sends operations. With the answer comes whether they may have been carried out before, and the answer lost.
-    async fn post(&self, path: &str, json: &Value, name: &Name) -> Result<(Value, bool), Error> {
-        let (headers, _name) = self.named(name);
-        let answer = self
+    /// Posts a JSON request. Returns the response, and true if an earlier attempt may have been
+    /// applied.
+    async fn post(
+        &self,
+        path: &str,
+        json: &Value,
+        idempotency: &IdempotencyMode,
+    ) -> Result<(Value, bool), Error> {
+        let (headers, _key_guard) = self.idempotency_headers(idempotency);
+        let response = self
             .send(Method::POST, path, headers, json.to_string().into())
             .await?;
-        let json = serde_json::from_slice(&answer.body);
-        let json = json.map_err(|error| Error::Nonsense(error.to_string()).of_write())?;
-        Ok((json, answer.unsure))
+        let json = serde_json::from_slice(&response.body);
+        let json = json.map_err(|error| Error::InvalidResponse(error.to_string()).for_write())?;
+        Ok((json, response.maybe_applied))
     }
 }
 
-fn outcomes(operations: &[Operation], answer: &Value, unsure: bool) -> Result<Vec<Outcome>, Error> {
-    let results = answer["results"]
+fn parse_results(
+    operations: &[Operation],
+    response: &Value,
+    maybe_applied: bool,
+) -> Result<Vec<OperationResult>, Error> {
+    let results = response["results"]
         .as_array()
         .map(Vec::as_slice)
         .unwrap_or_default();
     if results.len() != operations.len() {
-        return Err(Error::Nonsense("not one result for each operation".to_owned()));
+        return Err(Error::InvalidResponse(
+            "number of results does not match number of operations".to_owned(),
+        ));
     }
     let pairs = operations.iter().zip(results);
     pairs
-        .map(|(operation, result)| Outcome::of(operation, result, unsure))
+        .map(|(operation, result)| OperationResult::parse(operation, result, maybe_applied))
         .collect()
 }
 
@@ -323,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_are_written_as_the_api_reads_them() {
+    fn operations_encode_to_api_json() {
         let txn = Txn::new()
             .when("a", Condition::Absent)
             .when(&b"\xff"[..], Condition::Value(Bytes::from_static(b"\x80")))
@@ -340,16 +384,16 @@ mod tests {
             "then": [{"put": {"key": "a", "value": "1", "ttl": 60}}],
             "else": [{"get": {"key": "a"}}, {"delete": {"key": "b"}}],
         });
-        assert_eq!(txn.json(), expected);
+        assert_eq!(txn.to_json(), expected);
         let conditional = Operation::delete("a").only_if(Condition::Revision(7));
         let expected = json!({"delete": {"key": "a", "if": {"revision_equals": "7"}}});
-        assert_eq!(conditional.json(), expected);
+        assert_eq!(conditional.to_json(), expected);
     }
 
     #[test]
-    fn results_are_told_apart() {
-        let of = |operation: &Operation, result: Value| {
-            Outcome::of(operation, &result, false).expect("an outcome")
+    fn results_are_parsed_by_status() {
+        let parse = |operation: &Operation, result: Value| {
+            OperationResult::parse(operation, &result, false).expect("parse the result")
         };
         let (get, put) = (Operation::get("a"), Operation::put("a", "1"));
         let record = Record {
@@ -358,35 +402,50 @@ mod tests {
             expires_ms: None,
         };
         assert_eq!(
-            of(&get, json!({"status": 200, "value": "1", "revision": "7"})),
-            Outcome::Read(Some(record))
+            parse(&get, json!({"status": 200, "value": "1", "revision": "7"})),
+            OperationResult::Read(Some(record))
         );
-        assert_eq!(of(&get, json!({"status": 404, "error": {}})), Outcome::Read(None));
         assert_eq!(
-            of(&put, json!({"status": 201, "revision": "7"})),
-            Outcome::Written(Some(7))
+            parse(&get, json!({"status": 404, "error": {}})),
+            OperationResult::Read(None)
         );
-        let error = json!({"status": 412, "code": "precondition_failed", "detail": "d", "request_id": "r"});
+        assert_eq!(
+            parse(&put, json!({"status": 201, "revision": "7"})),
+            OperationResult::Written(Some(7))
+        );
+        let error =
+            json!({"status": 412, "code": "precondition_failed", "detail": "d", "request_id": "r"});
         assert!(matches!(
-            of(&put, json!({"status": 412, "revision": "9", "error": error})),
-            Outcome::Refused(problem) if problem.present_revision == Some(9)
+            parse(&put, json!({"status": 412, "revision": "9", "error": error})),
+            OperationResult::Rejected(problem) if problem.current_revision == Some(9)
         ));
-        assert_eq!(of(&put, json!({"status": 200})), Outcome::Written(None));
-        assert!(Outcome::of(&put, &json!({"status": 200, "revision": "x"}), false).is_err());
+        assert_eq!(
+            parse(&put, json!({"status": 200})),
+            OperationResult::Written(None)
+        );
+        assert!(
+            OperationResult::parse(&put, &json!({"status": 200, "revision": "x"}), false).is_err()
+        );
     }
 
     #[test]
-    fn what_may_have_been_done_before_is_not_called_refused() {
+    fn rejection_after_lost_attempt_is_outcome_unknown() {
         let (get, put) = (Operation::get("a"), Operation::put("a", "1"));
-        let told = |operation: &Operation, status: u16, unsure: bool| {
+        let status_of = |operation: &Operation, status: u16, maybe_applied: bool| {
             let error = json!({"status": status, "code": "c", "detail": "d", "request_id": "r"});
             let result = json!({"status": status, "error": error});
-            match Outcome::of(operation, &result, unsure) {
-                Ok(Outcome::Refused(problem)) => problem.status,
+            match OperationResult::parse(operation, &result, maybe_applied) {
+                Ok(OperationResult::Rejected(problem)) => problem.status,
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!((told(&put, 507, false), told(&put, 507, true)), (507, 504));
-        assert_eq!((told(&put, 412, true), told(&get, 503, true)), (412, 503));
+        assert_eq!(
+            (status_of(&put, 507, false), status_of(&put, 507, true)),
+            (507, 504)
+        );
+        assert_eq!(
+            (status_of(&put, 412, true), status_of(&get, 503, true)),
+            (412, 503)
+        );
     }
 }

@@ -1,8 +1,11 @@
-//! Whether a request is sent again: one pure function, [`decide`]; and how long a stream that breaks is taken up again.
+//! Retry policy: [`decide`], a pure function for single requests, and [`StreamBackoff`] for
+//! reconnecting streams.
 //!
-//! A write whose answer was lost may have been applied. It is sent again under its name, by which the range tells a repetition, and answers
-//! with what became of the first. Nobody else knows that: what a later attempt is refused for says nothing of an earlier one. So once a write
-//! is unsure, only its range's word ends it well; else its outcome is unknown.
+//! A write whose response was lost may have been applied. The client retries it with the same
+//! idempotency key, so the range detects the duplicate and returns the original result. Only the
+//! range has that information: any other rejection of a retry says nothing about earlier attempts.
+//! Once a write may have been applied, only a response from its range is definitive. Otherwise its
+//! outcome is unknown.
 
 use std::time::Duration;
 
@@ -10,138 +13,154 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 
-/// The pause after a first attempt; it doubles, and up to as much again is added at random.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
+/// Backoff after the first attempt. It doubles with each attempt, plus up to 100% jitter.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The longest pause, before chance is added.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum backoff, before jitter.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// What another attempt needs at least. With less it would be cut off, and a write that was not applied would be called unknown.
-const SHORTEST_ATTEMPT: Duration = Duration::from_millis(250);
+/// Minimum time left for another attempt to start. A shorter attempt would time out, and a write
+/// that was not applied would be reported as unknown.
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(250);
 
-/// What an answer has to arrive in, if the attempt is not too short for that.
-const ARRIVAL: Duration = Duration::from_millis(100);
+/// Time reserved for the response to reach the client, if the attempt is long enough to allow it.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
-/// How an attempt ended.
+/// Outcome of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
-    /// With an answer of this status.
-    Answered(u16),
-    /// Nothing was connected, so nothing was sent.
-    Unconnected,
-    /// It broke off after something was sent.
-    Lost,
+pub(crate) enum AttemptOutcome {
+    /// The router responded with this HTTP status.
+    Status(u16),
+    /// No connection was established, so nothing was sent.
+    ConnectFailed,
+    /// The connection failed or timed out after the request may have been sent.
+    ResponseLost,
 }
 
-/// What to do after an attempt.
+/// Action to take after an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
-    /// Take the answer.
-    Take,
-    /// Send it again after a pause.
-    Again(Duration),
-    /// Give up. Of a write that is unsure nobody knows the outcome; else nothing was applied.
+pub(crate) enum BackoffDecision {
+    /// Return the response to the caller.
+    Return,
+    /// Retry after this delay.
+    Retry(Duration),
+    /// Stop retrying. If a write may have been applied, its outcome is unknown. Otherwise nothing
+    /// was applied.
     GiveUp,
 }
 
-/// Decides what follows attempt number `attempts`. `retry_after` is what the answer says, `left` the time that is left,
-/// and `unsure` whether this or an earlier attempt of a write may have been applied.
+/// Decides what to do after attempt number `attempts`. `retry_after` is the response's
+/// `Retry-After`, `remaining` is the time until the deadline, and `maybe_applied` is true if this
+/// or an earlier attempt of a write may have been applied.
 pub(crate) fn decide(
-    ended: Ended,
+    outcome: AttemptOutcome,
     attempts: u32,
     retry_after: Option<Duration>,
-    left: Duration,
-    unsure: bool,
-) -> Decision {
-    match ended {
-        Ended::Answered(200..=299 | 412) => return Decision::Take,
-        Ended::Unconnected | Ended::Lost => {}
-        Ended::Answered(status) if passes(status) => {}
-        Ended::Answered(507) if unsure => {}
-        Ended::Answered(_) if unsure => return Decision::GiveUp,
-        Ended::Answered(_) => return Decision::Take,
+    remaining: Duration,
+    maybe_applied: bool,
+) -> BackoffDecision {
+    match outcome {
+        AttemptOutcome::Status(200..=299 | 412) => return BackoffDecision::Return,
+        AttemptOutcome::ConnectFailed | AttemptOutcome::ResponseLost => {}
+        AttemptOutcome::Status(status) if is_retryable(status) => {}
+        AttemptOutcome::Status(507) if maybe_applied => {}
+        AttemptOutcome::Status(_) if maybe_applied => return BackoffDecision::GiveUp,
+        AttemptOutcome::Status(_) => return BackoffDecision::Return,
     }
-    let doubled = FIRST_PAUSE * (1 << attempts.saturating_sub(1).min(10));
-    let pause = doubled.min(LONGEST_PAUSE).max(retry_after.unwrap_or_default());
-    if pause.saturating_add(SHORTEST_ATTEMPT) <= left {
-        Decision::Again(pause)
+    let doubled = INITIAL_BACKOFF * (1 << attempts.saturating_sub(1).min(10));
+    let delay = doubled
+        .min(MAX_BACKOFF)
+        .max(retry_after.unwrap_or_default());
+    if delay.saturating_add(MIN_ATTEMPT_TIME) <= remaining {
+        BackoffDecision::Retry(delay)
     } else {
-        Decision::GiveUp
+        BackoffDecision::GiveUp
     }
 }
 
-/// Whether what is refused with this status may be granted later.
-pub(crate) fn passes(status: u16) -> bool {
+/// Returns true if the status indicates a transient error.
+pub(crate) fn is_retryable(status: u16) -> bool {
     matches!(status, 408 | 429 | 502..=504)
 }
 
-/// Whether a write whose attempt ended so may have been applied.
-pub(crate) fn may_have_applied(ended: Ended) -> bool {
-    matches!(ended, Ended::Lost | Ended::Answered(502 | 504))
-}
-
-/// Whether another router had better be asked next.
-pub(crate) fn points_elsewhere(ended: Ended) -> bool {
+/// Returns true if a write attempt with this outcome may have been applied.
+pub(crate) fn may_have_applied(outcome: AttemptOutcome) -> bool {
     matches!(
-        ended,
-        Ended::Lost | Ended::Unconnected | Ended::Answered(502..=504)
+        outcome,
+        AttemptOutcome::ResponseLost | AttemptOutcome::Status(502 | 504)
     )
 }
 
-/// How long a router is told to try, milliseconds, in an attempt that may take `limit`: a little less, so that what it says in the end still
-/// arrives.
+/// Returns true if the next attempt should use another router.
+pub(crate) fn should_fail_over(outcome: AttemptOutcome) -> bool {
+    matches!(
+        outcome,
+        AttemptOutcome::ResponseLost
+            | AttemptOutcome::ConnectFailed
+            | AttemptOutcome::Status(502..=504)
+    )
+}
+
+/// Returns the router-side timeout, in milliseconds, for an attempt limited to `limit`. It is
+/// slightly shorter, so that the router's final response still arrives in time.
 pub(crate) fn timeout_ms(limit: Duration) -> u128 {
-    let spare = (limit / 10).max(ARRIVAL.min(limit / 2));
-    (limit - spare).as_millis().clamp(1, 60_000)
+    let margin = (limit / 10).max(RESPONSE_MARGIN.min(limit / 2));
+    (limit - margin).as_millis().clamp(1, 60_000)
 }
 
-/// Waits for `pause` and up to as much again, but leaves time for another attempt.
-pub(crate) async fn wait(pause: Duration, left: Duration) {
-    let pause = pause.mul_f64(rand::random_range(1.0..2.0));
-    tokio::time::sleep(pause.min(left.saturating_sub(SHORTEST_ATTEMPT))).await;
+/// Sleeps for `delay` plus up to 100% jitter, leaving enough time for another attempt.
+pub(crate) async fn sleep_with_jitter(delay: Duration, remaining: Duration) {
+    let delay = delay.mul_f64(rand::random_range(1.0..2.0));
+    tokio::time::sleep(delay.min(remaining.saturating_sub(MIN_ATTEMPT_TIME))).await;
 }
 
-/// How long a stream that breaks is taken up again without bringing anything.
+/// Backoff for reconnecting a stream. Gives up after `timeout` without progress.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct StreamBackoff {
     timeout: Duration,
-    /// Breaks since the stream last brought something, and when the first of them was.
-    breaks: u32,
-    since: Option<Instant>,
+    /// Number of failures since the last progress, and the time of the first one.
+    failures: u32,
+    failing_since: Option<Instant>,
 }
 
-impl Patience {
-    /// For so long.
-    pub(crate) fn of(timeout: Duration) -> Self {
+impl StreamBackoff {
+    /// Creates a backoff that gives up after `timeout` without progress.
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
             timeout,
-            breaks: 0,
-            since: None,
+            failures: 0,
+            failing_since: None,
         }
     }
 
-    /// The stream has brought something.
-    pub(crate) fn renew(&mut self) {
-        (self.breaks, self.since) = (0, None);
+    /// Resets the backoff after the stream made progress.
+    pub(crate) fn reset(&mut self) {
+        (self.failures, self.failing_since) = (0, None);
     }
 
-    /// Waits before the stream is taken up again after it has broken, longer each time.
+    /// Waits, with exponential backoff, before a broken stream is reconnected.
     ///
     /// # Errors
-    /// `error` itself, when that is pointless, or was done for long enough.
-    pub(crate) async fn pause(&mut self, error: Error) -> Result<(), Error> {
+    /// Returns `error` if it is not retryable or the timeout has elapsed.
+    pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
         if !matches!(error, Error::Unavailable(_)) {
             return Err(error);
         }
-        self.breaks += 1;
-        let since = self.since.get_or_insert_with(Instant::now);
-        let left = self.timeout.saturating_sub(since.elapsed());
-        match decide(Ended::Lost, self.breaks, None, left, false) {
-            Decision::Again(pause) => {
-                wait(pause, left).await;
+        self.failures += 1;
+        let since = self.failing_since.get_or_insert_with(Instant::now);
+        let remaining = self.timeout.saturating_sub(since.elapsed());
+        match decide(
+            AttemptOutcome::ResponseLost,
+            self.failures,
+            None,
+            remaining,
+            false,
+        ) {
+            BackoffDecision::Retry(delay) => {
+                sleep_with_jitter(delay, remaining).await;
                 Ok(())
             }
-            Decision::Take | Decision::GiveUp => Err(error),
+            BackoffDecision::Return | BackoffDecision::GiveUp => Err(error),
         }
     }
 }
@@ -153,63 +172,89 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn what_is_final_is_taken_and_what_passes_is_repeated() {
+    fn only_transient_errors_are_retried() {
         for status in [200, 201, 204, 304, 400, 404, 412, 413, 422, 500, 501, 507] {
             assert_eq!(
-                decide(Ended::Answered(status), 1, None, MINUTE, false),
-                Decision::Take,
+                decide(AttemptOutcome::Status(status), 1, None, MINUTE, false),
+                BackoffDecision::Return,
                 "{status}"
             );
         }
-        for ended in [
-            Ended::Answered(408),
-            Ended::Answered(429),
-            Ended::Answered(503),
-            Ended::Answered(504),
-            Ended::Unconnected,
-            Ended::Lost,
+        for outcome in [
+            AttemptOutcome::Status(408),
+            AttemptOutcome::Status(429),
+            AttemptOutcome::Status(503),
+            AttemptOutcome::Status(504),
+            AttemptOutcome::ConnectFailed,
+            AttemptOutcome::ResponseLost,
         ] {
             assert_eq!(
-                decide(ended, 1, None, MINUTE, false),
-                Decision::Again(FIRST_PAUSE),
-                "{ended:?}"
+                decide(outcome, 1, None, MINUTE, false),
+                BackoffDecision::Retry(INITIAL_BACKOFF),
+                "{outcome:?}"
             );
             assert_eq!(
-                decide(ended, 60, None, MINUTE, false),
-                Decision::Again(LONGEST_PAUSE)
+                decide(outcome, 60, None, MINUTE, false),
+                BackoffDecision::Retry(MAX_BACKOFF)
             );
         }
-        let after = Duration::from_secs(3);
+        let retry_after = Duration::from_secs(3);
         assert_eq!(
-            decide(Ended::Answered(503), 1, Some(after), MINUTE, false),
-            Decision::Again(after)
+            decide(
+                AttemptOutcome::Status(503),
+                1,
+                Some(retry_after),
+                MINUTE,
+                false
+            ),
+            BackoffDecision::Retry(retry_after)
         );
     }
 
     #[test]
-    fn of_a_write_that_may_be_applied_only_its_range_knows_more() {
-        let unsure = |status| decide(Ended::Answered(status), 2, None, MINUTE, true);
+    fn maybe_applied_write_needs_response_from_range() {
+        let maybe_applied = |status| decide(AttemptOutcome::Status(status), 2, None, MINUTE, true);
         for status in [200, 201, 204, 412] {
-            assert_eq!(unsure(status), Decision::Take, "{status}");
+            assert_eq!(maybe_applied(status), BackoffDecision::Return, "{status}");
         }
         for status in [408, 429, 503, 504, 507] {
-            assert!(matches!(unsure(status), Decision::Again(_)), "{status}");
+            assert!(
+                matches!(maybe_applied(status), BackoffDecision::Retry(_)),
+                "{status}"
+            );
         }
         for status in [400, 401, 403, 404, 413, 422, 500, 501] {
-            assert_eq!(unsure(status), Decision::GiveUp, "{status}");
+            assert_eq!(maybe_applied(status), BackoffDecision::GiveUp, "{status}");
         }
-        assert!(may_have_applied(Ended::Lost) && may_have_applied(Ended::Answered(504)));
-        assert!(!may_have_applied(Ended::Unconnected) && !may_have_applied(Ended::Answered(503)));
+        assert!(
+            may_have_applied(AttemptOutcome::ResponseLost)
+                && may_have_applied(AttemptOutcome::Status(504))
+        );
+        assert!(
+            !may_have_applied(AttemptOutcome::ConnectFailed)
+                && !may_have_applied(AttemptOutcome::Status(503))
+        );
     }
 
     #[test]
-    fn no_attempt_begins_that_could_not_be_answered() {
-        let with = |left| decide(Ended::Answered(503), 1, None, left, false);
-        assert_eq!(with(Duration::ZERO), Decision::GiveUp);
-        assert_eq!(with(FIRST_PAUSE), Decision::GiveUp);
-        assert_eq!(with(FIRST_PAUSE + SHORTEST_ATTEMPT), Decision::Again(FIRST_PAUSE));
+    fn no_attempt_starts_without_time_to_finish() {
+        let decide_with =
+            |remaining| decide(AttemptOutcome::Status(503), 1, None, remaining, false);
+        assert_eq!(decide_with(Duration::ZERO), BackoffDecision::GiveUp);
+        assert_eq!(decide_with(INITIAL_BACKOFF), BackoffDecision::GiveUp);
+        assert_eq!(
+            decide_with(INITIAL_BACKOFF + MIN_ATTEMPT_TIME),
+            BackoffDecision::Retry(INITIAL_BACKOFF)
+        );
         assert_eq!(timeout_ms(Duration::from_secs(30)), 27_000);
-        assert_eq!(timeout_ms(SHORTEST_ATTEMPT), 150, "a refusal has time to arrive");
-        assert_eq!((timeout_ms(Duration::ZERO), timeout_ms(2 * MINUTE)), (1, 60_000));
+        assert_eq!(
+            timeout_ms(MIN_ATTEMPT_TIME),
+            150,
+            "leaves time for the response to arrive"
+        );
+        assert_eq!(
+            (timeout_ms(Duration::ZERO), timeout_ms(2 * MINUTE)),
+            (1, 60_000)
+        );
     }
 }

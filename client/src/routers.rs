@@ -1,60 +1,63 @@
-//! The routers that a client knows. It stays with one as long as that serves, so that its connections last.
+//! Router selection and failover. The client stays with one router while it works, so that
+//! connections are reused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Their addresses, and which of them is asked. Clones choose together.
+/// Router addresses and the current choice, which clones share.
 #[derive(Clone, Debug)]
-pub(crate) struct Routers(Arc<Known>);
+pub(crate) struct RouterSet(Arc<RouterSetInner>);
 
 #[derive(Debug)]
-struct Known {
-    /// At least one.
+struct RouterSetInner {
+    /// Never empty.
     addresses: Vec<String>,
-    chosen: AtomicUsize,
-    /// Whether any of them was ever connected.
+    current: AtomicUsize,
+    /// True once the client has connected to any router.
     reached: AtomicBool,
 }
 
-impl Routers {
-    /// Routers at these addresses, at least one. Which is asked first is left to chance, so that many clients spread over all.
-    pub(crate) fn at(addresses: Vec<String>) -> Self {
-        let chosen = AtomicUsize::new(rand::random_range(0..addresses.len().max(1)));
-        Self(Arc::new(Known {
+impl RouterSet {
+    /// Creates a set from one or more addresses. The first router is picked at random to spread
+    /// clients across routers.
+    pub(crate) fn new(addresses: Vec<String>) -> Self {
+        let current = AtomicUsize::new(rand::random_range(0..addresses.len().max(1)));
+        Self(Arc::new(RouterSetInner {
             addresses,
-            chosen,
+            current,
             reached: AtomicBool::new(false),
         }))
     }
 
-    /// How many there are.
+    /// Returns the number of routers.
     pub(crate) fn count(&self) -> u32 {
         u32::try_from(self.0.addresses.len()).unwrap_or(u32::MAX)
     }
 
-    /// The one to ask: its place and its address.
-    pub(crate) fn chosen(&self) -> (usize, &str) {
-        let place = self.0.chosen.load(Ordering::Relaxed);
-        (place, &self.0.addresses[place])
+    /// Returns the index and address of the current router.
+    pub(crate) fn current(&self) -> (usize, &str) {
+        let index = self.0.current.load(Ordering::Relaxed);
+        (index, &self.0.addresses[index])
     }
 
-    /// Has the next one asked instead of the one at `place`. Of many requests that fail there together, the first alone moves on.
-    pub(crate) fn leave(&self, place: usize) {
-        let next = (place + 1) % self.0.addresses.len();
-        let chosen = &self.0.chosen;
-        let _ = chosen.compare_exchange(place, next, Ordering::Relaxed, Ordering::Relaxed);
+    /// Switches from the router at `index` to the next one. If several requests fail on the same
+    /// router, only the first one advances the choice.
+    pub(crate) fn fail_over(&self, index: usize) {
+        let next = (index + 1) % self.0.addresses.len();
+        let current = &self.0.current;
+        let _ = current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Notes that one of them is there.
-    pub(crate) fn note_reached(&self) {
-        // Written once: every request reads what lies beside it.
-        if !self.were_reached() {
+    /// Records that a router was reached.
+    pub(crate) fn mark_reached(&self) {
+        // Write only once: every request reads the adjacent fields, which share the cache line.
+        if !self.ever_reached() {
             self.0.reached.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether any of them was ever there.
-    pub(crate) fn were_reached(&self) -> bool {
+    /// Returns true if any router was ever reached.
+    pub(crate) fn ever_reached(&self) -> bool {
         self.0.reached.load(Ordering::Relaxed)
     }
 }
@@ -64,14 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_fail_together_move_on_once() {
-        let routers = Routers::at(vec!["a".to_owned(), "b".to_owned(), "c".to_owned()]);
-        let (first, _) = routers.chosen();
-        routers.leave(first);
-        routers.clone().leave(first);
-        assert_eq!(routers.chosen().0, (first + 1) % 3);
-        let alone = Routers::at(vec!["a".to_owned()]);
-        alone.leave(0);
-        assert_eq!(alone.chosen(), (0, "a"));
+    fn concurrent_failures_fail_over_once() {
+        let routers = RouterSet::new(vec!["a".to_owned(), "b".to_owned(), "c".to_owned()]);
+        let (first, _) = routers.current();
+        routers.fail_over(first);
+        routers.clone().fail_over(first);
+        assert_eq!(routers.current().0, (first + 1) % 3);
+        let single = RouterSet::new(vec!["a".to_owned()]);
+        single.fail_over(0);
+        assert_eq!(single.current(), (0, "a"));
     }
 }

@@ -1,4 +1,4 @@
-//! Scans, as streams: items as the router sends them, going on behind the last one when a connection breaks.
+//! Streaming scans. After a broken connection, a scan resumes after the last row it received.
 
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -7,15 +7,15 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::encoding;
-use crate::encoding::escaped;
+use crate::encoding::url_encode;
 use crate::error::Error;
-use crate::lines::Lines;
-use crate::retry::Patience;
+use crate::lines::NdjsonStream;
+use crate::retry::StreamBackoff;
 
-/// Rows asked for at a time; they come as a stream.
+/// Maximum number of rows per request. The response is streamed.
 const MAX_ROWS: u64 = 1_000_000;
 
-/// Which keys are read, and how.
+/// A key range and scan options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     prefix: Option<Bytes>,
@@ -26,26 +26,26 @@ pub struct Scan {
     limit: Option<u64>,
 }
 
-/// A row of a scan.
+/// A row returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
-    /// Its key.
+pub struct ScanItem {
+    /// The key.
     pub key: Bytes,
-    /// Its value; empty when only keys were asked for.
+    /// The value, or empty for a keys-only scan.
     pub value: Bytes,
-    /// Its revision.
+    /// Revision of the last write to the key.
     pub revision: u64,
-    /// When it ceases to exist, milliseconds since the Unix epoch; none if it does not.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
     pub expires_ms: Option<u64>,
 }
 
 impl Scan {
-    /// Every key.
-    pub fn everything() -> Self {
+    /// Selects all keys.
+    pub fn all() -> Self {
         Self::default()
     }
 
-    /// Every key that begins with `prefix`.
+    /// Selects the keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         Self {
             prefix: Some(prefix.into()),
@@ -53,7 +53,7 @@ impl Scan {
         }
     }
 
-    /// Every key from `start` up to `end`, which is left out.
+    /// Selects the keys from `start` (inclusive) to `end` (exclusive).
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self {
             start: Some(start.into()),
@@ -62,39 +62,41 @@ impl Scan {
         }
     }
 
-    /// From the last key to the first.
+    /// Scans in descending key order.
     #[must_use]
     pub fn reverse(mut self) -> Self {
         self.reverse = true;
         self
     }
 
-    /// Leaves the values out.
+    /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// No more than so many rows.
+    /// Returns at most `rows` rows.
     #[must_use]
     pub fn limit(mut self, rows: u64) -> Self {
         self.limit = Some(rows);
         self
     }
 
-    /// Sets both bounds to what is given; what is not given is not bounded.
+    /// Sets the start (inclusive) and end (exclusive) keys. `None` means unbounded.
     #[must_use]
     pub fn bounds(mut self, start: Option<Bytes>, end: Option<Bytes>) -> Self {
         (self.start, self.end) = (start, end);
         self
     }
 
-    /// Which keys, as parameters of a request, each behind a `&`.
-    fn span(&self) -> String {
+    /// Encodes the key range as query parameters, each preceded by `&`.
+    fn span_params(&self) -> String {
         let bound = |name: &str, bytes: &Option<Bytes>| {
             let bytes = bytes.as_ref();
-            bytes.map_or_else(String::new, |bytes| format!("&{name}={}", escaped(bytes)))
+            bytes.map_or_else(String::new, |bytes| {
+                format!("&{name}={}", url_encode(bytes))
+            })
         };
         [
             bound("prefix", &self.prefix),
@@ -104,14 +106,18 @@ impl Scan {
         .concat()
     }
 
-    /// Which keys, as parameters that say so also when it is every key. There is at least one.
-    pub(crate) fn named(&self) -> String {
-        let span = self.span();
-        span.strip_prefix('&').unwrap_or("prefix=").to_owned()
+    /// Encodes the key range as a non-empty query string. All keys are selected with an explicit
+    /// `prefix=`.
+    pub(crate) fn span_query(&self) -> String {
+        let span_params = self.span_params();
+        span_params
+            .strip_prefix('&')
+            .unwrap_or("prefix=")
+            .to_owned()
     }
 
-    /// All of it, as parameters, each behind a `&`.
-    fn parameters(&self) -> String {
+    /// Encodes the key range and the options as query parameters, each preceded by `&`.
+    fn query_params(&self) -> String {
         let flag = |name: &str, set: bool| {
             if set {
                 format!("&{name}=true")
@@ -120,43 +126,46 @@ impl Scan {
             }
         };
         [
-            self.span(),
+            self.span_params(),
             flag("reverse", self.reverse),
             flag("keys_only", self.keys_only),
         ]
         .concat()
     }
 
-    /// What is left behind `last`.
-    fn behind(&self, last: &Bytes) -> Self {
-        let mut rest = self.clone();
+    /// Returns the part of the scan that remains after the key `last`.
+    fn resume_after(&self, last: &Bytes) -> Self {
+        let mut remaining = self.clone();
         let next = || Bytes::from([&last[..], &[0]].concat());
-        if let Some(prefix) = rest.prefix.take() {
-            rest.start = Some(prefix.clone());
-            rest.end = after_prefix(&prefix);
+        if let Some(prefix) = remaining.prefix.take() {
+            remaining.start = Some(prefix.clone());
+            remaining.end = prefix_end(&prefix);
         }
-        rest.limit = self.limit.map(|rows| rows.saturating_sub(1));
+        remaining.limit = self.limit.map(|rows| rows.saturating_sub(1));
         if self.reverse {
-            rest.end = Some(last.clone());
+            remaining.end = Some(last.clone());
         } else {
-            rest.start = Some(next());
+            remaining.start = Some(next());
         }
-        rest
+        remaining
     }
 }
 
-/// The first key behind all that begin with `prefix`, if there is one.
-fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
-    let kept = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=kept].to_vec();
-    end[kept] += 1;
+/// Returns the smallest key greater than all keys that start with `prefix`, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+    let last_index = prefix.iter().rposition(|byte| *byte != 0xff)?;
+    let mut end = prefix[..=last_index].to_vec();
+    end[last_index] += 1;
     Some(end.into())
 }
 
 impl Client {
-    /// Reads rows in order, as a stream that is read as fast as it is polled. It crosses ranges, and goes on when they change
-    /// and when a connection breaks, until nothing has come for [`Options::timeout`](crate::Options::timeout); each page of it is
-    /// linearizable, the whole is not a snapshot. It ends after the first error.
+    /// Streams rows in key order. Rows are read only as fast as the stream is polled.
+    ///
+    /// The scan crosses range boundaries and survives range changes and broken connections. It
+    /// fails after [`ClientOptions::timeout`](crate::ClientOptions::timeout) without progress, and
+    /// ends after the first error. Each page is linearizable, but the scan as a whole is not a
+    /// snapshot.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -170,89 +179,91 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<Item, Error>> + Send + use<> {
-        let reading = Reading {
+    pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<ScanItem, Error>> + Send + use<> {
+        let state = ScanState {
             client: self.clone(),
-            rest: scan,
+            remaining: scan,
             lines: None,
             cursor: None,
-            patience: Patience::of(self.options.timeout),
+            backoff: StreamBackoff::new(self.options.timeout),
             finished: false,
         };
-        stream::try_unfold(reading, |mut reading| async move {
-            let next = reading.next().await?;
-            Ok(next.map(|item| (item, reading)))
+        stream::try_unfold(state, |mut state| async move {
+            let next = state.next().await?;
+            Ok(next.map(|item| (item, state)))
         })
     }
 }
 
-/// A scan under way.
-struct Reading {
+/// State of a running scan.
+struct ScanState {
     client: Client,
-    rest: Scan,
-    lines: Option<Lines>,
-    /// Where the router said to go on.
+    remaining: Scan,
+    lines: Option<NdjsonStream>,
+    /// Cursor for the next page, as returned by the router.
     cursor: Option<String>,
-    patience: Patience,
+    backoff: StreamBackoff,
     finished: bool,
 }
 
-impl Reading {
-    async fn next(&mut self) -> Result<Option<Item>, Error> {
-        while !self.finished && self.rest.limit != Some(0) {
+impl ScanState {
+    async fn next(&mut self) -> Result<Option<ScanItem>, Error> {
+        while !self.finished && self.remaining.limit != Some(0) {
             let lines = match &mut self.lines {
                 Some(lines) => lines,
                 None => {
-                    let opened = self.client.lines(Method::GET, &self.path()).await?;
+                    let opened = self.client.open_ndjson(Method::GET, &self.path()).await?;
                     self.lines.insert(opened)
                 }
             };
             match lines.next().await {
                 Ok(line) => {
-                    self.patience.renew();
-                    if let Some(item) = self.take(&line)? {
+                    self.backoff.reset();
+                    if let Some(item) = self.process_line(&line)? {
                         return Ok(Some(item));
                     }
                 }
                 Err(error) => {
                     (self.lines, self.cursor) = (None, None);
-                    self.patience.pause(error).await?;
+                    self.backoff.wait(error).await?;
                 }
             }
         }
         Ok(None)
     }
 
-    /// What is left, as a request.
+    /// Returns the request path for the rest of the scan.
     fn path(&self) -> String {
-        let limit = self.rest.limit.unwrap_or(MAX_ROWS).min(MAX_ROWS);
+        let limit = self.remaining.limit.unwrap_or(MAX_ROWS).min(MAX_ROWS);
         match &self.cursor {
-            Some(cursor) if self.rest.keys_only => {
+            Some(cursor) if self.remaining.keys_only => {
                 format!("/v1/kv?limit={limit}&keys_only=true&cursor={cursor}")
             }
             Some(cursor) => format!("/v1/kv?limit={limit}&cursor={cursor}"),
-            None => format!("/v1/kv?limit={limit}{}", self.rest.parameters()),
+            None => format!("/v1/kv?limit={limit}{}", self.remaining.query_params()),
         }
     }
 
-    /// The item of a line, or none if that is the last one, which says where to go on.
-    fn take(&mut self, line: &Value) -> Result<Option<Item>, Error> {
+    /// Returns the row in `line`, or `None` for the last line of a page, which carries the next
+    /// cursor.
+    fn process_line(&mut self, line: &Value) -> Result<Option<ScanItem>, Error> {
         if let Some(cursor) = line.get("next_cursor") {
             self.cursor = cursor.as_str().map(str::to_owned);
             self.finished = self.cursor.is_none();
             self.lines = None;
             return Ok(None);
         }
-        let item = item(line)?;
-        self.rest = self.rest.behind(&item.key);
+        let item = parse_item(line)?;
+        self.remaining = self.remaining.resume_after(&item.key);
         Ok(Some(item))
     }
 }
 
-fn item(line: &Value) -> Result<Item, Error> {
-    Ok(Item {
-        key: encoding::take(line, "key")?.ok_or_else(|| Error::Nonsense("a row without a key".to_owned()))?,
-        value: encoding::take(line, "value")?.unwrap_or_default(),
+fn parse_item(line: &Value) -> Result<ScanItem, Error> {
+    Ok(ScanItem {
+        key: encoding::get_bytes(line, "key")?
+            .ok_or_else(|| Error::InvalidResponse("row has no key".to_owned()))?,
+        value: encoding::get_bytes(line, "value")?.unwrap_or_default(),
         revision: encoding::revision(line)?,
         expires_ms: line["expires_ms"].as_u64(),
     })
@@ -263,23 +274,24 @@ mod tests {
     use futures::TryStreamExt;
 
     use super::*;
-    use crate::mock_router::{FakeRouter, cut, reply};
+    use crate::mock_router::{MockRouter, reply, truncated_reply};
 
     #[tokio::test]
-    async fn a_scan_survives_more_breaks_than_a_few() {
+    async fn scan_survives_repeated_disconnects() {
         let first = "{\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\"}\n";
         let last = "{\"key\":\"b\",\"value\":\"2\",\"revision\":\"8\",\"expires_ms\":1700}\n{\"next_cursor\":null}\n";
-        let mut replies = vec![cut(200, "", first)];
-        // Without a word, as a router that restarts; and with a refusal, as one that has no map yet.
-        replies.extend((0..4).map(|_| cut(200, "", "")));
+        let mut replies = vec![truncated_reply(200, "", first)];
+        // Disconnects without data, like a restarting router, then a 503, like a router that has no
+        // range map yet.
+        replies.extend((0..4).map(|_| truncated_reply(200, "", "")));
         replies.extend([reply(503, "", ""), reply(200, "", last)]);
-        let router = FakeRouter::start(replies).await;
-        let client = Client::new(&router.address).expect("an address");
-        let items: Vec<Item> = client
-            .scan(Scan::everything())
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let items: Vec<ScanItem> = client
+            .scan(Scan::all())
             .try_collect()
             .await
-            .expect("a scan");
+            .expect("scan succeeds");
         assert_eq!(
             items
                 .iter()
@@ -287,23 +299,31 @@ mod tests {
                 .collect::<Vec<_>>(),
             [(&b"a"[..], None), (&b"b"[..], Some(1_700))]
         );
-        let asked = router.asked();
-        let resumed = asked.last().is_some_and(|last| last.contains("&start=a%00 "));
-        assert!(resumed, "it goes on behind the first: {asked:?}");
+        let requests = router.requests();
+        let resumed = requests
+            .last()
+            .is_some_and(|last| last.contains("&start=a%00 "));
+        assert!(resumed, "scan resumes after the first key: {requests:?}");
     }
 
     #[test]
-    fn a_scan_that_broke_goes_on_behind_its_last_row() {
+    fn scan_resumes_after_last_row() {
         let last = Bytes::from_static(b"user/5");
-        let rest = Scan::prefix("user/").behind(&last);
-        assert_eq!(rest.parameters(), "&start=user%2F5%00&end=user0");
-        let rest = Scan::prefix("user/").reverse().behind(&last);
-        assert_eq!(rest.parameters(), "&start=user%2F&end=user%2F5&reverse=true");
-        let rest = Scan::everything().keys_only().behind(&last);
-        assert_eq!(rest.parameters(), "&start=user%2F5%00&keys_only=true");
-        let few = Scan::everything().limit(2).behind(&last).behind(&last);
-        assert_eq!(few.limit, Some(0));
-        assert_eq!(after_prefix(b"\xff\xff"), None);
-        assert_eq!(after_prefix(b"a\xff").as_deref(), Some(&b"b"[..]));
+        let remaining = Scan::prefix("user/").resume_after(&last);
+        assert_eq!(remaining.query_params(), "&start=user%2F5%00&end=user0");
+        let remaining = Scan::prefix("user/").reverse().resume_after(&last);
+        assert_eq!(
+            remaining.query_params(),
+            "&start=user%2F&end=user%2F5&reverse=true"
+        );
+        let remaining = Scan::all().keys_only().resume_after(&last);
+        assert_eq!(
+            remaining.query_params(),
+            "&start=user%2F5%00&keys_only=true"
+        );
+        let limited = Scan::all().limit(2).resume_after(&last).resume_after(&last);
+        assert_eq!(limited.limit, Some(0));
+        assert_eq!(prefix_end(b"\xff\xff"), None);
+        assert_eq!(prefix_end(b"a\xff").as_deref(), Some(&b"b"[..]));
     }
 }

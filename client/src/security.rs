@@ -1,4 +1,4 @@
-//! Whom a client believes, and how it proves who it is.
+//! TLS options and bearer tokens.
 
 use std::fmt;
 
@@ -7,25 +7,26 @@ use reqwest::{Certificate, ClientBuilder, Identity};
 
 use crate::error::Error;
 
-/// What `https://` needs: PEM, as `holdfast cert` makes it.
+/// TLS options for `https://` addresses. Certificates and keys are PEM, as `holdfast cert` creates
+/// them.
 #[derive(Clone)]
-pub struct Tls {
+pub struct TlsOptions {
     ca: Vec<u8>,
     identity: Option<Vec<u8>>,
 }
 
-impl Tls {
-    /// Believes routers whose certificates were signed by one of these authorities, and nobody else.
-    pub fn trusting(ca: impl Into<Vec<u8>>) -> Self {
+impl TlsOptions {
+    /// Trusts only routers whose certificates were signed by a CA in this PEM bundle.
+    pub fn from_ca(ca: impl Into<Vec<u8>>) -> Self {
         Self {
             ca: ca.into(),
             identity: None,
         }
     }
 
-    /// Shows a client certificate; `key` is its private key.
+    /// Sets the client certificate and its private key.
     #[must_use]
-    pub fn showing(mut self, certificate: &[u8], key: &[u8]) -> Self {
+    pub fn with_identity(mut self, certificate: &[u8], key: &[u8]) -> Self {
         self.identity = Some([certificate, b"\n", key].concat());
         self
     }
@@ -34,8 +35,8 @@ impl Tls {
         let mut builder = builder
             .use_rustls_tls()
             .min_tls_version(reqwest::tls::Version::TLS_1_3);
-        for authority in Certificate::from_pem_bundle(&self.ca)? {
-            builder = builder.add_root_certificate(authority);
+        for ca in Certificate::from_pem_bundle(&self.ca)? {
+            builder = builder.add_root_certificate(ca);
         }
         Ok(match &self.identity {
             Some(identity) => builder.identity(Identity::from_pem(identity)?),
@@ -44,12 +45,12 @@ impl Tls {
     }
 }
 
-// A key is in it.
-impl fmt::Debug for Tls {
+// Omits the private key.
+impl fmt::Debug for TlsOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shows = self.identity.is_some();
-        f.debug_struct("Tls")
-            .field("shows_certificate", &shows)
+        let has_identity = self.identity.is_some();
+        f.debug_struct("TlsOptions")
+            .field("has_identity", &has_identity)
             .finish_non_exhaustive()
     }
 }
@@ -59,14 +60,16 @@ impl fmt::Debug for Tls {
 pub struct Token(HeaderValue);
 
 impl Token {
-    /// The token as it was shown when it was made.
+    /// Wraps a token as printed by `holdfast token create`.
     ///
     /// # Errors
-    /// [`Error::Credentials`]: it has characters that no token has.
+    /// Returns [`Error::InvalidCredentials`] if the token contains characters that are invalid in
+    /// an HTTP header.
     pub fn new(token: &str) -> Result<Self, Error> {
         let value = HeaderValue::from_str(&format!("Bearer {}", token.trim()));
-        let mut value =
-            value.map_err(|_| Error::Credentials("the token has characters that no token has".to_owned()))?;
+        let mut value = value.map_err(|_| {
+            Error::InvalidCredentials("token contains invalid characters".to_owned())
+        })?;
         value.set_sensitive(true);
         Ok(Self(value))
     }
@@ -78,10 +81,10 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A builder that believes and proves what it is told to.
-pub(crate) fn secured(
+/// Applies the TLS options and the token to an HTTP client builder.
+pub(crate) fn apply_security(
     mut builder: ClientBuilder,
-    tls: Option<&Tls>,
+    tls: Option<&TlsOptions>,
     token: Option<&Token>,
 ) -> Result<ClientBuilder, Error> {
     if let Some(Token(value)) = token {
@@ -90,7 +93,7 @@ pub(crate) fn secured(
     match tls {
         Some(tls) => tls
             .apply(builder)
-            .map_err(|error| Error::Credentials(format!("the certificates can't be used: {error}"))),
+            .map_err(|error| Error::InvalidCredentials(format!("invalid certificates: {error}"))),
         None => Ok(builder),
     }
 }
@@ -98,32 +101,38 @@ pub(crate) fn secured(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Client, Options};
+    use crate::{Client, ClientOptions};
 
     #[test]
-    fn secrets_are_in_no_debug_output() {
-        let tls = Tls::trusting("canary").showing(b"canary", b"canary");
-        let options = Options {
+    fn debug_output_omits_secrets() {
+        let tls = TlsOptions::from_ca("canary").with_identity(b"canary", b"canary");
+        let options = ClientOptions {
             tls: Some(tls),
-            token: Some(Token::new("hf_canary").expect("a token")),
-            ..Options::default()
+            token: Some(Token::new("hf_canary").expect("token is valid")),
+            ..ClientOptions::default()
         };
         assert!(!format!("{options:?}").contains("canary"), "{options:?}");
     }
 
     #[test]
-    fn what_can_not_be_used_is_refused_before_anything_is_sent() {
-        assert!(matches!(Token::new("hf_a\nb"), Err(Error::Credentials(_))));
-        let with = |tls| Options {
-            tls,
-            ..Options::default()
-        };
-        let bad = with(Some(Tls::trusting("-----BEGIN CERTIFICATE-----\n*")));
+    fn invalid_credentials_are_rejected_before_sending() {
         assert!(matches!(
-            Client::with("https://localhost:1", bad),
-            Err(Error::Credentials(_))
+            Token::new("hf_a\nb"),
+            Err(Error::InvalidCredentials(_))
         ));
-        let none = Client::with("https://localhost:1", with(None));
-        assert!(matches!(none, Err(Error::Credentials(_))), "nobody is believed");
+        let options_with = |tls| ClientOptions {
+            tls,
+            ..ClientOptions::default()
+        };
+        let invalid = options_with(Some(TlsOptions::from_ca("-----BEGIN CERTIFICATE-----\n*")));
+        assert!(matches!(
+            Client::with_options("https://localhost:1", invalid),
+            Err(Error::InvalidCredentials(_))
+        ));
+        let without_ca = Client::with_options("https://localhost:1", options_with(None));
+        assert!(
+            matches!(without_ca, Err(Error::InvalidCredentials(_))),
+            "https requires a CA"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! How requests are sent: again and again, until an answer is final or the time is over. [`retry`] decides.
+//! The request loop: sends a request until it gets a final response or times out. [`retry`] defines
+//! the policy.
 
 use std::time::Duration;
 
@@ -7,307 +8,340 @@ use reqwest::header::{ACCEPT, ETAG, HeaderMap, HeaderName, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use tokio::time::Instant;
 
-use crate::body_stream::Incoming;
+use crate::body_stream::BodyStream;
 use crate::client::Client;
 use crate::error::{Error, Problem};
-use crate::retry::{self, Decision, Ended};
+use crate::retry::{self, AttemptOutcome, BackoffDecision};
 
-/// The most that one attempt is given.
-const LONGEST_ATTEMPT: Duration = Duration::from_secs(60);
+/// Maximum duration of one attempt.
+const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(60);
 
-/// What an attempt is given once it is connected, if there is so much, however many other routers there are.
-const FAIR_ATTEMPT: Duration = Duration::from_secs(1);
+/// Minimum time that an attempt gets after connecting when there are other routers to try, provided
+/// that the deadline allows it.
+const MIN_FAILOVER_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
-/// How long a write is repeated once it may have been applied. A range remembers its name for two minutes at least; after that it would apply
-/// it again.
-const REMEMBERED: Duration = Duration::from_secs(100);
+/// Maximum time to retry a write that may have been applied. A range retains an idempotency key for
+/// at least two minutes. After that, it would apply the write again.
+const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(100);
 
-/// What hyper says of an answer that is no HTTP. A router that wants TLS turns a plain request away so, and has taken nothing.
-const NO_HTTP: &str = "invalid HTTP version parsed";
+/// hyper's error for a response that is not HTTP. A TLS-only router rejects a plaintext request
+/// this way, without processing it.
+const NOT_HTTP_ERROR: &str = "invalid HTTP version parsed";
 
 const EXPIRES_MS: HeaderName = HeaderName::from_static("holdfast-expires-ms");
 
-/// A good answer, whole.
+/// A successful response with its complete body.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct BufferedResponse {
     pub(crate) status: StatusCode,
     headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// Whether an earlier attempt of the write may have been applied. A refusal within the answer then speaks of the last attempt only.
-    pub(crate) unsure: bool,
+    /// True if an earlier attempt of this write may have been applied. Per-operation rejections in
+    /// the body then describe only the last attempt.
+    pub(crate) maybe_applied: bool,
 }
 
-impl Answer {
-    /// The revision that it is about.
+impl BufferedResponse {
+    /// Returns the revision from the `ETag` header.
     ///
     /// # Errors
-    /// It names none.
+    /// Fails if the header is missing or invalid.
     pub(crate) fn revision(&self) -> Result<u64, Error> {
-        revision(&self.headers).ok_or_else(|| Error::Nonsense("the answer has no revision".to_owned()))
+        revision(&self.headers).ok_or_else(|| Error::InvalidResponse("missing revision".to_owned()))
     }
 
-    /// When the record ceases to exist, if it does.
+    /// Returns the record's expiry time, if it has a TTL.
     pub(crate) fn expires_ms(&self) -> Option<u64> {
         self.headers.get(EXPIRES_MS)?.to_str().ok()?.parse().ok()
     }
 }
 
 impl Client {
-    /// Sends a request until it has an answer that is final, and returns that if it is a good one.
+    /// Sends a request with retries and returns the response if it is successful.
     pub(crate) async fn send(
         &self,
         method: Method,
         path: &str,
         headers: HeaderMap,
         body: Bytes,
-    ) -> Result<Answer, Error> {
-        let writes = !matches!(method, Method::GET | Method::HEAD);
-        let mut course = Course::begin(self, writes);
-        let joint = if path.contains('?') { '&' } else { '?' };
+    ) -> Result<BufferedResponse, Error> {
+        let is_write = !matches!(method, Method::GET | Method::HEAD);
+        let mut retries = RequestRetries::new(self, is_write);
+        let separator = if path.contains('?') { '&' } else { '?' };
         loop {
-            let limit = course.limit();
-            let asked = self.routers.chosen();
-            let told = retry::timeout_ms(limit);
+            let limit = retries.start_attempt();
+            let router = self.routers.current();
+            let timeout_ms = retry::timeout_ms(limit);
             let request = self
                 .http
                 .request(
                     method.clone(),
-                    format!("{}{path}{joint}timeout_ms={told}", asked.1),
+                    format!("{}{path}{separator}timeout_ms={timeout_ms}", router.1),
                 )
                 .headers(headers.clone())
                 .body(body.clone())
                 .timeout(limit);
-            match whole(request).await {
-                Ok(answer) => {
-                    self.routers.note_reached();
-                    return Ok(Answer {
-                        unsure: course.unsure_since.is_some(),
-                        ..answer
+            match send_once_buffered(request).await {
+                Ok(response) => {
+                    self.routers.mark_reached();
+                    return Ok(BufferedResponse {
+                        maybe_applied: retries.maybe_applied_since.is_some(),
+                        ..response
                     });
                 }
-                Err(setback) => course.go_on(setback, asked).await?,
+                Err(attempt_error) => retries.backoff_or_fail(attempt_error, router).await?,
             }
         }
     }
 
-    /// Sends a request that may be repeated until it is answered by a stream, of the media type `accept`, over a connection of `http`.
-    pub(crate) async fn open(
+    /// Sends an idempotent request through `http`, with retries, and returns its streaming body of
+    /// media type `accept`.
+    pub(crate) async fn open_stream(
         &self,
         http: &reqwest::Client,
         method: Method,
         path: &str,
         accept: &str,
-    ) -> Result<Incoming, Error> {
-        let mut course = Course::begin(self, method == Method::DELETE);
+    ) -> Result<BodyStream, Error> {
+        let mut retries = RequestRetries::new(self, method == Method::DELETE);
         loop {
-            let asked = self.routers.chosen();
+            let router = self.routers.current();
             let request = http
-                .request(method.clone(), format!("{}{path}", asked.1))
+                .request(method.clone(), format!("{}{path}", router.1))
                 .header(ACCEPT, accept);
-            // Not the request's own timeout: that would end the stream, too.
-            let answer = tokio::time::timeout(course.limit(), begun(request)).await;
-            match answer.unwrap_or(Err(Setback::Silence)) {
+            // reqwest's request timeout would also cover the body and end the stream.
+            let response = tokio::time::timeout(retries.start_attempt(), send_once(request)).await;
+            match response.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(response) => {
-                    self.routers.note_reached();
-                    return Ok(Incoming::of(response, &self.routers, asked.0));
+                    self.routers.mark_reached();
+                    return Ok(BodyStream::new(response, &self.routers, router.0));
                 }
-                Err(setback) => {
-                    // How many streams there may be is each router's own bound.
-                    if setback.ended() == Ended::Answered(429) {
-                        self.routers.leave(asked.0);
+                Err(attempt_error) => {
+                    // The limit on streams is per router, so another router may have capacity.
+                    if attempt_error.outcome() == AttemptOutcome::Status(429) {
+                        self.routers.fail_over(router.0);
                     }
-                    course.go_on(setback, asked).await?;
+                    retries.backoff_or_fail(attempt_error, router).await?;
                 }
             }
         }
     }
 }
 
-/// Why an attempt brought no good answer.
-enum Setback {
-    /// A router refused; with when to come back, if it said so.
-    Refusal(Problem, Option<Duration>),
-    /// Nothing was connected, or the connection broke before the answer was whole.
-    Break(reqwest::Error),
-    /// No answer began in time.
-    Silence,
+/// Error from one attempt.
+enum AttemptError {
+    /// The router rejected the request, with an optional `Retry-After`.
+    Rejected(Problem, Option<Duration>),
+    /// The connection could not be established, or broke before the response was complete.
+    Transport(reqwest::Error),
+    /// The response headers did not arrive in time.
+    Timeout,
 }
 
-impl Setback {
-    fn ended(&self) -> Ended {
+impl AttemptError {
+    fn outcome(&self) -> AttemptOutcome {
         match self {
-            Self::Refusal(problem, _) => Ended::Answered(problem.status),
-            Self::Break(error) if error.is_connect() || innermost(error) == NO_HTTP => Ended::Unconnected,
-            Self::Break(_) | Self::Silence => Ended::Lost,
+            Self::Rejected(problem, _) => AttemptOutcome::Status(problem.status),
+            Self::Transport(error) if error.is_connect() || root_cause(error) == NOT_HTTP_ERROR => {
+                AttemptOutcome::ConnectFailed
+            }
+            Self::Transport(_) | Self::Timeout => AttemptOutcome::ResponseLost,
         }
     }
 
     fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refusal(_, after) => *after,
-            Self::Break(_) | Self::Silence => None,
+            Self::Rejected(_, retry_delay) => *retry_delay,
+            Self::Transport(_) | Self::Timeout => None,
         }
     }
 }
 
-/// A request under way.
-struct Course<'a> {
+/// Retry state of one request.
+struct RequestRetries<'a> {
     client: &'a Client,
-    begun: Instant,
+    started: Instant,
     attempts: u32,
-    /// Whether it changes anything.
-    writes: bool,
-    /// When the present attempt began.
-    asked_at: Instant,
-    /// When the first attempt began that may have been applied, if there is one.
-    unsure_since: Option<Instant>,
-    /// Why the cluster said that it could not, the last time that it said anything.
-    told: Option<String>,
+    /// True if the request modifies data.
+    is_write: bool,
+    /// Start time of the current attempt.
+    attempt_started: Instant,
+    /// Start time of the first attempt that may have been applied, if any.
+    maybe_applied_since: Option<Instant>,
+    /// Detail of the most recent rejection from the cluster.
+    last_rejection: Option<String>,
 }
 
-impl<'a> Course<'a> {
-    fn begin(client: &'a Client, writes: bool) -> Self {
-        let begun = Instant::now();
+impl<'a> RequestRetries<'a> {
+    fn new(client: &'a Client, is_write: bool) -> Self {
+        let started = Instant::now();
         Self {
             client,
-            begun,
+            started,
             attempts: 0,
-            writes,
-            asked_at: begun,
-            unsure_since: None,
-            told: None,
+            is_write,
+            attempt_started: started,
+            maybe_applied_since: None,
+            last_rejection: None,
         }
     }
 
-    /// The time that is left for everything.
-    fn left(&self) -> Duration {
-        let left = self.client.options.timeout.saturating_sub(self.begun.elapsed());
-        let remembered = |since: Instant| REMEMBERED.saturating_sub(since.elapsed());
-        self.unsure_since
-            .map_or(left, |since| left.min(remembered(since)))
+    /// Returns the time until the request's deadline.
+    fn remaining(&self) -> Duration {
+        let remaining = self
+            .client
+            .options
+            .timeout
+            .saturating_sub(self.started.elapsed());
+        let window_remaining = |since: Instant| IDEMPOTENCY_WINDOW.saturating_sub(since.elapsed());
+        self.maybe_applied_since
+            .map_or(remaining, |since| remaining.min(window_remaining(since)))
     }
 
-    /// The time that is left for trying again after an attempt that ended so.
-    fn patience(&self, ended: Ended) -> Duration {
-        if ended != Ended::Unconnected || self.attempts < self.client.routers.count() {
-            return self.left();
+    /// Returns the time available for retries after an attempt with this outcome.
+    fn retry_budget(&self, outcome: AttemptOutcome) -> Duration {
+        if outcome != AttemptOutcome::ConnectFailed || self.attempts < self.client.routers.count() {
+            return self.remaining();
         }
         let options = &self.client.options;
-        // Cut off while it connects, a write would count as sent.
-        let room = self.left().saturating_sub(options.connect_timeout);
-        if self.client.routers.were_reached() {
-            return room;
+        // Reserve the connect timeout. A write that hits the request timeout while connecting would
+        // be treated as possibly sent.
+        let budget = self.remaining().saturating_sub(options.connect_timeout);
+        if self.client.routers.ever_reached() {
+            return budget;
         }
-        room.min(options.unreachable_timeout.saturating_sub(self.begun.elapsed()))
+        budget.min(
+            options
+                .unreachable_timeout
+                .saturating_sub(self.started.elapsed()),
+        )
     }
 
-    /// How long the attempt may take that begins now. A router that is silent does not get all the time, if there are others.
-    fn limit(&mut self) -> Duration {
-        self.asked_at = Instant::now();
-        let left = self.left();
-        let fair = self.client.options.connect_timeout.saturating_add(FAIR_ATTEMPT);
+    /// Starts an attempt and returns its timeout. With several routers, an unresponsive one does
+    /// not get all the remaining time.
+    fn start_attempt(&mut self) -> Duration {
+        self.attempt_started = Instant::now();
+        let remaining = self.remaining();
+        let floor = self
+            .client
+            .options
+            .connect_timeout
+            .saturating_add(MIN_FAILOVER_ATTEMPT_TIME);
         let share = match self.client.routers.count() {
-            1 => left,
-            _ => (left / 2).max(fair).min(left),
+            1 => remaining,
+            _ => (remaining / 2).max(floor).min(remaining),
         };
-        share.min(LONGEST_ATTEMPT)
+        share.min(MAX_ATTEMPT_TIME)
     }
 
-    /// Waits until it is time for another attempt, after one with the router that was `asked`.
+    /// Records a failed attempt on `router` and waits until the next attempt is due.
     ///
     /// # Errors
-    /// There is none.
-    async fn go_on(&mut self, setback: Setback, asked: (usize, &str)) -> Result<(), Error> {
-        let ended = setback.ended();
+    /// Returns the request's final error if it must not be retried.
+    async fn backoff_or_fail(
+        &mut self,
+        attempt_error: AttemptError,
+        router: (usize, &str),
+    ) -> Result<(), Error> {
+        let outcome = attempt_error.outcome();
         self.attempts += 1;
-        if ended != Ended::Unconnected {
-            self.client.routers.note_reached();
+        if outcome != AttemptOutcome::ConnectFailed {
+            self.client.routers.mark_reached();
         }
-        if self.writes && retry::may_have_applied(ended) {
-            self.unsure_since.get_or_insert(self.asked_at);
+        if self.is_write && retry::may_have_applied(outcome) {
+            self.maybe_applied_since.get_or_insert(self.attempt_started);
         }
-        let unsure = self.unsure_since.is_some();
-        if retry::points_elsewhere(ended) {
-            self.client.routers.leave(asked.0);
+        let maybe_applied = self.maybe_applied_since.is_some();
+        if retry::should_fail_over(outcome) {
+            self.client.routers.fail_over(router.0);
         }
-        let left = self.patience(ended);
-        let decision = retry::decide(ended, self.attempts, setback.retry_after(), left, unsure);
-        let why = match setback {
-            Setback::Refusal(problem, _) if decision == Decision::Take => {
-                return Err(Error::Refused(problem));
+        let remaining = self.retry_budget(outcome);
+        let decision = retry::decide(
+            outcome,
+            self.attempts,
+            attempt_error.retry_after(),
+            remaining,
+            maybe_applied,
+        );
+        let reason = match attempt_error {
+            AttemptError::Rejected(problem, _) if decision == BackoffDecision::Return => {
+                return Err(Error::Rejected(problem));
             }
-            Setback::Refusal(problem, _) => self.told.insert(problem.detail).clone(),
-            // What the cluster said tells more than that the time was over.
-            Setback::Break(error) if error.is_timeout() => {
-                let silent = || reason(asked.1, &error);
-                self.told.clone().unwrap_or_else(silent)
+            AttemptError::Rejected(problem, _) => {
+                self.last_rejection.insert(problem.detail).clone()
             }
-            Setback::Break(error) => reason(asked.1, &error),
-            Setback::Silence => {
-                let silent = || format!("{} did not answer in time", asked.1);
-                self.told.clone().unwrap_or_else(silent)
+            // An earlier rejection is more informative than a timeout.
+            AttemptError::Transport(error) if error.is_timeout() => {
+                let timeout_reason = || describe_error(router.1, &error);
+                self.last_rejection.clone().unwrap_or_else(timeout_reason)
+            }
+            AttemptError::Transport(error) => describe_error(router.1, &error),
+            AttemptError::Timeout => {
+                let timeout_reason = || format!("request to {} timed out", router.1);
+                self.last_rejection.clone().unwrap_or_else(timeout_reason)
             }
         };
-        if let Decision::Again(pause) = decision {
-            retry::wait(pause, left).await;
-            if !self.left().is_zero() {
+        if let BackoffDecision::Retry(delay) = decision {
+            retry::sleep_with_jitter(delay, remaining).await;
+            if !self.remaining().is_zero() {
                 return Ok(());
             }
         }
-        Err(if unsure {
-            Error::OutcomeUnknown(why)
+        Err(if maybe_applied {
+            Error::OutcomeUnknown(reason)
         } else {
-            Error::Unavailable(why)
+            Error::Unavailable(reason)
         })
     }
 }
 
-/// Sends a request once, until a good answer begins.
-async fn begun(request: RequestBuilder) -> Result<Response, Setback> {
-    let response = request.send().await.map_err(Setback::Break)?;
+/// Sends a request once and waits for the headers of a successful response.
+async fn send_once(request: RequestBuilder) -> Result<Response, AttemptError> {
+    let response = request.send().await.map_err(AttemptError::Transport)?;
     if response.status().is_success() {
         Ok(response)
     } else {
-        Err(refusal(response).await)
+        Err(parse_rejection(response).await)
     }
 }
 
-/// Sends a request once, and reads a good answer to its end.
-async fn whole(request: RequestBuilder) -> Result<Answer, Setback> {
-    let mut response = begun(request).await?;
+/// Sends a request once and reads the complete body of a successful response.
+async fn send_once_buffered(request: RequestBuilder) -> Result<BufferedResponse, AttemptError> {
+    let mut response = send_once(request).await?;
     let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
-    let body = response.bytes().await.map_err(Setback::Break)?;
-    Ok(Answer {
+    let body = response.bytes().await.map_err(AttemptError::Transport)?;
+    Ok(BufferedResponse {
         status,
         headers,
         body,
-        unsure: false,
+        maybe_applied: false,
     })
 }
 
-/// What a router refuses for. Its status alone says enough, should the rest not arrive.
-async fn refusal(response: Response) -> Setback {
+/// Parses an error response. If the body does not arrive, the status alone is used.
+async fn parse_rejection(response: Response) -> AttemptError {
     let status = response.status().as_u16();
-    let after = retry_after(response.headers());
-    let present_revision = revision(response.headers());
+    let retry_delay = retry_after(response.headers());
+    let current_revision = revision(response.headers());
     let text = response.bytes().await.unwrap_or_default();
-    let told = serde_json::from_slice::<Problem>(&text);
-    // Proxies say 503, too, when they have lost a router that may have the request. A router says why, or nothing at all.
-    let by_proxy = status == 503 && told.is_err() && !text.is_empty();
-    let problem = told.unwrap_or_else(|_| Problem {
+    let parsed = serde_json::from_slice::<Problem>(&text);
+    // A proxy also returns 503 when it loses a router that may have received the request. A
+    // router's 503 has a problem document or an empty body.
+    let from_proxy = status == 503 && parsed.is_err() && !text.is_empty();
+    let problem = parsed.unwrap_or_else(|_| Problem {
         status,
         code: "unknown".to_owned(),
         detail: format!("status {status}"),
         request_id: String::new(),
-        present_revision,
+        current_revision,
     });
-    Setback::Refusal(
+    AttemptError::Rejected(
         Problem {
-            status: if by_proxy { 502 } else { status },
-            present_revision,
+            status: if from_proxy { 502 } else { status },
+            current_revision,
             ..problem
         },
-        after,
+        retry_delay,
     )
 }
 
@@ -321,17 +355,17 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
     etag.trim_matches('"').parse().ok()
 }
 
-/// Why there is no answer.
-fn reason(address: &str, error: &reqwest::Error) -> String {
-    match innermost(error).as_str() {
-        NO_HTTP => format!("{address} does not speak plain HTTP: is it https?"),
-        cause if error.is_connect() => format!("nothing answers at {address}: {cause}"),
-        cause => format!("{address} did not answer: {cause}"),
+/// Describes a transport error.
+fn describe_error(address: &str, error: &reqwest::Error) -> String {
+    match root_cause(error).as_str() {
+        NOT_HTTP_ERROR => format!("{address} does not accept plain HTTP: try https"),
+        cause if error.is_connect() => format!("cannot connect to {address}: {cause}"),
+        cause => format!("no response from {address}: {cause}"),
     }
 }
 
-/// What went wrong, which stands in the sources of reqwest's error.
-fn innermost(error: &reqwest::Error) -> String {
+/// Returns the innermost source of a reqwest error.
+fn root_cause(error: &reqwest::Error) -> String {
     let sources = std::iter::successors(std::error::Error::source(error), |source| source.source());
     sources
         .last()
@@ -341,143 +375,171 @@ fn innermost(error: &reqwest::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_router::{FakeRouter, cut, reply};
-    use crate::{Condition, Operation, Options, Txn, Written};
+    use crate::mock_router::{MockRouter, reply, truncated_reply};
+    use crate::{ClientOptions, Condition, Operation, PutResponse, Txn};
 
-    /// Nobody listens there, and no other test is given that port.
-    const DESERTED: &str = "http://127.0.0.1:1";
+    /// An address with no listener. No other test can be assigned this port.
+    const CLOSED_PORT: &str = "http://127.0.0.1:1";
 
-    fn lost() -> String {
+    fn dropped_connection() -> String {
         String::new()
     }
 
-    /// What becomes of a write that is answered so.
-    async fn put(replies: Vec<String>) -> Result<Written, Error> {
-        let router = FakeRouter::start(replies).await;
-        let client = Client::new(&router.address).expect("an address");
+    /// Runs a put against a mock router that sends `replies`.
+    async fn put(replies: Vec<String>) -> Result<PutResponse, Error> {
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
         client.put("k", "v").await
     }
 
-    /// The value of a header of a request.
+    /// Returns the value of a request header.
     fn header<'a>(request: &'a str, name: &str) -> Option<&'a str> {
         request.lines().find_map(|line| line.strip_prefix(name))
     }
 
     #[tokio::test]
-    async fn what_a_repetition_is_refused_for_says_nothing_of_the_first_attempt() {
+    async fn rejected_retry_after_lost_response_is_unknown() {
         for status in [400, 401, 422, 500] {
-            let unsure = put(vec![lost(), reply(status, "", "")]).await;
+            let after_loss = put(vec![dropped_connection(), reply(status, "", "")]).await;
             assert!(
-                matches!(unsure, Err(Error::OutcomeUnknown(_))),
-                "{status}: {unsure:?}"
+                matches!(after_loss, Err(Error::OutcomeUnknown(_))),
+                "{status}: {after_loss:?}"
             );
-            let sure = put(vec![reply(503, "", ""), reply(status, "", "")]).await;
-            assert!(matches!(sure, Err(Error::Refused(_))), "{status}: {sure:?}");
+            let after_rejection = put(vec![reply(503, "", ""), reply(status, "", "")]).await;
+            assert!(
+                matches!(after_rejection, Err(Error::Rejected(_))),
+                "{status}: {after_rejection:?}"
+            );
         }
-        let condition = put(vec![lost(), reply(412, "", "")]).await;
-        assert!(condition.is_err_and(|error| error.is_precondition()));
+        let condition = put(vec![dropped_connection(), reply(412, "", "")]).await;
+        assert!(condition.is_err_and(|error| error.is_precondition_failed()));
     }
 
     #[tokio::test]
-    async fn a_write_that_may_be_applied_is_repeated_while_the_disks_are_full() {
+    async fn maybe_applied_write_is_retried_on_disk_full() {
         let written = reply(201, "ETag: \"7\"\r\n", "");
-        let router = FakeRouter::start(vec![lost(), reply(507, "", ""), written]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let expected = Written {
+        let router =
+            MockRouter::start(vec![dropped_connection(), reply(507, "", ""), written]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let expected = PutResponse {
             created: true,
             revision: 7,
         };
-        assert_eq!(client.put("k", "v").await.expect("an outcome"), expected);
-        let asked = router.asked();
-        let names: Vec<_> = asked
+        assert_eq!(
+            client.put("k", "v").await.expect("request succeeds"),
+            expected
+        );
+        let requests = router.requests();
+        let keys: Vec<_> = requests
             .iter()
             .map(|request| header(request, "idempotency-key: "))
             .collect();
-        assert!(names[0].is_some() && names == [names[0]; 3], "{asked:?}");
+        assert!(keys[0].is_some() && keys == [keys[0]; 3], "{requests:?}");
         let full = put(vec![reply(507, "", "")]).await;
         assert!(
-            matches!(full, Err(Error::Refused(_))),
-            "it was not applied: {full:?}"
+            matches!(full, Err(Error::Rejected(_))),
+            "write was not applied: {full:?}"
         );
     }
 
     #[tokio::test]
-    async fn only_a_router_means_that_nothing_was_applied() {
+    async fn proxy_503_is_outcome_unknown() {
         let unavailable = |body| put(vec![reply(503, "Retry-After: 60\r\n", body)]);
-        let problem = r#"{"status":503,"code":"unavailable","detail":"no leader","request_id":"r"}"#;
-        for said in ["", problem] {
-            let ended = unavailable(said).await;
-            assert!(matches!(ended, Err(Error::Unavailable(_))), "{said}: {ended:?}");
-        }
-        let by_a_proxy = unavailable("upstream connect error or disconnect/reset before headers").await;
-        assert!(
-            matches!(by_a_proxy, Err(Error::OutcomeUnknown(_))),
-            "{by_a_proxy:?}"
-        );
-    }
-
-    #[tokio::test]
-    async fn what_the_cluster_says_is_told_once() {
         let problem =
-            r#"{"status":503,"code":"unavailable","detail":"range 7 has no leader","request_id":"r"}"#;
-        let ended = put(vec![reply(503, "Retry-After: 60\r\n", problem)]).await;
-        let told = ended.expect_err("no leader").to_string();
-        assert_eq!(told, "unavailable: range 7 has no leader");
-    }
-
-    #[tokio::test]
-    async fn a_router_that_wants_tls_is_told_apart_from_one_that_is_lost() {
-        // The alert of a server that has read a plain request.
-        let alert = "\x15\x03\x03\x00\x02\x02\x32".to_owned();
-        let router = FakeRouter::start(vec![alert]).await;
-        let options = Options {
-            unreachable_timeout: Duration::ZERO,
-            ..Options::default()
-        };
-        let client = Client::with(&router.address, options).expect("an address");
-        let ended = client.put("k", "v").await;
+            r#"{"status":503,"code":"unavailable","detail":"no leader","request_id":"r"}"#;
+        for body in ["", problem] {
+            let result = unavailable(body).await;
+            assert!(
+                matches!(result, Err(Error::Unavailable(_))),
+                "{body}: {result:?}"
+            );
+        }
+        let from_proxy =
+            unavailable("upstream connect error or disconnect/reset before headers").await;
         assert!(
-            matches!(&ended, Err(Error::Unavailable(why)) if why.contains("is it https?")),
-            "{ended:?}"
+            matches!(from_proxy, Err(Error::OutcomeUnknown(_))),
+            "{from_proxy:?}"
         );
-        assert_eq!(router.asked().len(), 1);
     }
 
     #[tokio::test]
-    async fn nobody_is_followed_elsewhere() {
-        // Asked there, it would be a question.
-        let elsewhere = reply(303, "Location: /elsewhere\r\n", "");
-        let router = FakeRouter::start(vec![elsewhere, reply(200, "", "")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let removed = client.delete("k").await;
-        assert!(matches!(removed, Err(Error::Refused(_))), "{removed:?}");
-        assert_eq!(router.asked().len(), 1);
+    async fn router_error_detail_appears_once() {
+        let problem = r#"{"status":503,"code":"unavailable","detail":"range 7 has no leader","request_id":"r"}"#;
+        let result = put(vec![reply(503, "Retry-After: 60\r\n", problem)]).await;
+        let message = result.expect_err("no leader").to_string();
+        assert_eq!(message, "unavailable: range 7 has no leader");
     }
 
     #[tokio::test]
-    async fn a_good_answer_that_makes_no_sense_does_not_say_that_nothing_was_applied() {
+    async fn tls_only_router_is_reported_as_unavailable() {
+        // The TLS alert that a server sends in response to a plaintext request.
+        let alert = "\x15\x03\x03\x00\x02\x02\x32".to_owned();
+        let router = MockRouter::start(vec![alert]).await;
+        let options = ClientOptions {
+            unreachable_timeout: Duration::ZERO,
+            ..ClientOptions::default()
+        };
+        let client = Client::with_options(&router.address, options).expect("create the client");
+        let result = client.put("k", "v").await;
+        assert!(
+            matches!(&result, Err(Error::Unavailable(reason)) if reason.contains("try https")),
+            "{result:?}"
+        );
+        assert_eq!(router.requests().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn redirects_are_not_followed() {
+        // Following a 303 would turn the DELETE into a GET.
+        let redirect = reply(303, "Location: /elsewhere\r\n", "");
+        let router = MockRouter::start(vec![redirect, reply(200, "", "")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let result = client.delete("k").await;
+        assert!(matches!(result, Err(Error::Rejected(_))), "{result:?}");
+        assert_eq!(router.requests().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn unparsable_success_is_outcome_unknown() {
         let written = put(vec![reply(201, "", "")]).await;
-        assert!(matches!(written, Err(Error::OutcomeUnknown(_))), "{written:?}");
-        let router = FakeRouter::start(vec![reply(200, "", "<html>"), reply(200, "", "{}")]).await;
-        let client = Client::new(&router.address).expect("an address");
+        assert!(
+            matches!(written, Err(Error::OutcomeUnknown(_))),
+            "{written:?}"
+        );
+        let router = MockRouter::start(vec![reply(200, "", "<html>"), reply(200, "", "{}")]).await;
+        let client = Client::new(&router.address).expect("create the client");
         let txn = Txn::new().then(Operation::delete("k"));
         for _ in 0..2 {
-            let done = client.txn(&txn).await;
-            assert!(matches!(done, Err(Error::OutcomeUnknown(_))), "{done:?}");
+            let result = client.txn(&txn).await;
+            assert!(
+                matches!(result, Err(Error::OutcomeUnknown(_))),
+                "{result:?}"
+            );
         }
-        let done = client.batch(&[Operation::delete("k")]).await;
-        assert!(matches!(done, Err(Error::OutcomeUnknown(_))), "{done:?}");
+        let result = client.batch(&[Operation::delete("k")]).await;
+        assert!(
+            matches!(result, Err(Error::OutcomeUnknown(_))),
+            "{result:?}"
+        );
     }
 
     #[tokio::test]
-    async fn keys_that_libraries_take_for_a_way_elsewhere_go_by_the_query() {
-        let router = FakeRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        client.get("..").await.expect("an answer");
-        client.get_stale(".", Duration::ZERO).await.expect("an answer");
-        client.write("..", "v").ttl(5).send().await.expect("an answer");
-        client.delete(".").await.expect("an answer");
-        client.get("../..").await.expect("an answer");
+    async fn dot_segment_keys_are_sent_in_the_query() {
+        let router = MockRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        client.get("..").await.expect("request succeeds");
+        client
+            .get_stale(".", Duration::ZERO)
+            .await
+            .expect("request succeeds");
+        client
+            .write("..", "v")
+            .ttl(5)
+            .send()
+            .await
+            .expect("request succeeds");
+        client.delete(".").await.expect("request succeeds");
+        client.get("../..").await.expect("request succeeds");
         let expected = [
             "GET /v1/kv/?key=..&timeout_ms=",
             "GET /v1/kv/?key=.&consistency=stale&max_staleness=0&timeout_ms=",
@@ -485,129 +547,161 @@ mod tests {
             "DELETE /v1/kv/?key=.&timeout_ms=",
             "GET /v1/kv/..%2F..?timeout_ms=",
         ];
-        for (asked, expected) in router.asked().iter().zip(expected) {
-            assert!(asked.starts_with(expected), "{asked}");
+        for (request, expected) in router.requests().iter().zip(expected) {
+            assert!(request.starts_with(expected), "{request}");
         }
     }
 
     #[test]
-    fn a_write_is_repeated_for_as_long_as_its_name_is_remembered() {
+    fn write_retries_stop_within_idempotency_window() {
         let hour = Duration::from_secs(3600);
-        let options = Options {
+        let options = ClientOptions {
             timeout: hour,
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let client = Client::with("http://a:1", options).expect("an address");
-        let mut course = Course::begin(&client, true);
-        assert!(course.left() > REMEMBERED);
-        course.unsure_since = Some(Instant::now());
-        assert!(course.left() <= REMEMBERED);
+        let client = Client::with_options("http://a:1", options).expect("create the client");
+        let mut retries = RequestRetries::new(&client, true);
+        assert!(retries.remaining() > IDEMPOTENCY_WINDOW);
+        retries.maybe_applied_since = Some(Instant::now());
+        assert!(retries.remaining() <= IDEMPOTENCY_WINDOW);
     }
 
     #[tokio::test]
-    async fn a_router_may_say_in_time_that_nothing_was_applied() {
-        // It can't serve before the client's time is over.
-        let router = FakeRouter::start(vec![reply(503, "Retry-After: 60\r\n", "")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let ended = client.put("k", "v").await;
-        assert!(matches!(ended, Err(Error::Unavailable(_))), "{ended:?}");
-        let asked = router.asked();
-        let told = asked[0]
+    async fn router_timeout_is_shorter_than_client_timeout() {
+        // `Retry-After` exceeds the client's timeout.
+        let router = MockRouter::start(vec![reply(503, "Retry-After: 60\r\n", "")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let result = client.put("k", "v").await;
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+        let requests = router.requests();
+        let timeout_ms = requests[0]
             .split_once("?timeout_ms=")
             .and_then(|(_, rest)| rest.split_once(' '));
-        let told: u128 = told.expect("a time").0.parse().expect("a number");
+        let timeout_ms: u128 = timeout_ms
+            .expect("request has timeout_ms")
+            .0
+            .parse()
+            .expect("parse a number");
         assert!(
-            (1..Options::default().timeout.as_millis()).contains(&told),
-            "{told}"
+            (1..ClientOptions::default().timeout.as_millis()).contains(&timeout_ms),
+            "{timeout_ms}"
         );
     }
 
     #[tokio::test]
-    async fn an_answer_that_breaks_off_is_asked_for_again() {
+    async fn truncated_response_is_retried() {
         let etag = "ETag: \"7\"\r\n";
-        let router = FakeRouter::start(vec![cut(200, etag, "val"), reply(200, etag, "value")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let record = client.get("k").await.expect("an answer").expect("a record");
+        let router = MockRouter::start(vec![
+            truncated_reply(200, etag, "val"),
+            reply(200, etag, "value"),
+        ])
+        .await;
+        let client = Client::new(&router.address).expect("create the client");
+        let record = client
+            .get("k")
+            .await
+            .expect("request succeeds")
+            .expect("key exists");
         assert_eq!(&record.value[..], b"value");
 
-        let done = r#"{"succeeded":true,"revision":"8","results":[{"status":204}]}"#;
-        let router = FakeRouter::start(vec![cut(200, "", done), reply(200, "", done)]).await;
-        let client = Client::new(&router.address).expect("an address");
+        let body = r#"{"succeeded":true,"revision":"8","results":[{"status":204}]}"#;
+        let router =
+            MockRouter::start(vec![truncated_reply(200, "", body), reply(200, "", body)]).await;
+        let client = Client::new(&router.address).expect("create the client");
         let txn = Txn::new()
             .when("k", Condition::Exists)
             .then(Operation::delete("k"));
-        assert!(client.txn(&txn).await.expect("an outcome").succeeded);
+        assert!(client.txn(&txn).await.expect("request succeeds").succeeded);
     }
 
     #[tokio::test]
-    async fn another_router_is_asked_where_one_is_gone() {
+    async fn client_fails_over_to_a_live_router() {
         let written = reply(204, "ETag: \"7\"\r\n", "");
-        let (alive, mute) = (
-            FakeRouter::start(vec![written]).await,
-            FakeRouter::start(vec![lost()]).await,
+        let (alive, dropping) = (
+            MockRouter::start(vec![written]).await,
+            MockRouter::start(vec![dropped_connection()]).await,
         );
-        let options = Options {
+        let options = ClientOptions {
             unreachable_timeout: Duration::ZERO,
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let routers = [DESERTED.to_owned(), mute.address.clone(), alive.address.clone()];
-        // Which is asked first is left to chance.
+        let routers = [
+            CLOSED_PORT.to_owned(),
+            dropping.address.clone(),
+            alive.address.clone(),
+        ];
+        // The first router is picked at random.
         for _ in 0..6 {
-            let client = Client::with_routers(&routers, options.clone()).expect("addresses");
-            assert_eq!(client.put("k", "v").await.expect("one is there").revision, 7);
+            let client =
+                Client::with_routers(&routers, options.clone()).expect("create the client");
+            assert_eq!(
+                client
+                    .put("k", "v")
+                    .await
+                    .expect("one router is up")
+                    .revision,
+                7
+            );
         }
-        let nobody = Client::with_routers(&routers[..1], options).expect("an address");
-        let ended = nobody.put("k", "v").await;
-        assert!(matches!(ended, Err(Error::Unavailable(_))), "{ended:?}");
+        let unreachable = Client::with_routers(&routers[..1], options).expect("create the client");
+        let result = unreachable.put("k", "v").await;
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
 
     #[tokio::test]
-    async fn routers_that_were_there_once_are_waited_for() {
-        let router = FakeRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
-        let options = Options {
+    async fn unreachable_timeout_ends_after_first_contact() {
+        let router = MockRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
+        let options = ClientOptions {
             unreachable_timeout: Duration::ZERO,
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let client = Client::with(&router.address, options).expect("an address");
-        let patience = || {
-            let mut course = Course::begin(&client, true);
-            course.attempts = 1;
-            course.patience(Ended::Unconnected)
+        let client = Client::with_options(&router.address, options).expect("create the client");
+        let budget = || {
+            let mut retries = RequestRetries::new(&client, true);
+            retries.attempts = 1;
+            retries.retry_budget(AttemptOutcome::ConnectFailed)
         };
-        assert_eq!(patience(), Duration::ZERO, "perhaps the address is wrong");
-        client.get("k").await.expect("an answer");
-        assert!(patience() > Duration::ZERO);
+        assert_eq!(
+            budget(),
+            Duration::ZERO,
+            "the address may be wrong, so fail fast"
+        );
+        client.get("k").await.expect("request succeeds");
+        assert!(budget() > Duration::ZERO);
     }
 
     #[test]
-    fn no_attempt_is_cut_off_while_it_connects() {
+    fn attempts_outlast_the_connect_timeout() {
         let minute = Duration::from_secs(60);
-        let options = Options {
+        let options = ClientOptions {
             timeout: minute,
             connect_timeout: minute,
             unreachable_timeout: minute,
-            ..Options::default()
+            ..ClientOptions::default()
         };
         for routers in [&["http://a:1"][..], &["http://a:1", "http://b:1"]] {
-            let client = Client::with_routers(routers, options.clone()).expect("addresses");
-            let connecting = client.options.connect_timeout;
-            let mut course = Course::begin(&client, true);
-            assert!(course.limit() > connecting, "{routers:?}");
-            course.attempts = 2;
-            let patience = course.patience(Ended::Unconnected);
-            assert!(patience <= minute - connecting, "{patience:?}");
+            let client = Client::with_routers(routers, options.clone()).expect("create the client");
+            let connect_timeout = client.options.connect_timeout;
+            let mut retries = RequestRetries::new(&client, true);
+            assert!(retries.start_attempt() > connect_timeout, "{routers:?}");
+            retries.attempts = 2;
+            let budget = retries.retry_budget(AttemptOutcome::ConnectFailed);
+            assert!(budget <= minute - connect_timeout, "{budget:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_removal_may_have_been_applied_where_the_router_does_not_know() {
-        let router = FakeRouter::start(vec![reply(504, "Retry-After: 60\r\n", "")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let opened = |method| client.lines(method, "/v1/kv?prefix=a");
+    async fn range_delete_504_is_outcome_unknown() {
+        let router = MockRouter::start(vec![reply(504, "Retry-After: 60\r\n", "")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let opened = |method| client.open_ndjson(method, "/v1/kv?prefix=a");
         assert!(matches!(
             opened(Method::DELETE).await,
             Err(Error::OutcomeUnknown(_))
         ));
-        assert!(matches!(opened(Method::GET).await, Err(Error::Unavailable(_))));
+        assert!(matches!(
+            opened(Method::GET).await,
+            Err(Error::Unavailable(_))
+        ));
     }
 }

@@ -1,46 +1,46 @@
-//! Server-sent events, by which `GET /v1/watch` answers. Lines end with LF or CRLF; a CR alone, which the standard allows, too, no router
-//! sends.
+//! Parser for the server-sent events (SSE) that `GET /v1/watch` returns. Lines end with LF or CRLF.
+//! The standard also allows a bare CR, but routers never send it.
 
 use crate::error::Error;
 use crate::lines::{LineBuffer, MAX_LINE_BYTES};
 
-/// An event, or an id alone.
+/// An SSE event, or an ID without data.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Event {
-    /// What it is called; empty if it has no name.
+pub(crate) struct SseMessage {
+    /// Event name, or empty if there is none.
     pub(crate) name: String,
-    /// None if there is only an id.
+    /// Event data, or `None` if the message has only an ID.
     pub(crate) data: Option<Vec<u8>>,
-    /// What tells a router, when the connection has broken, that everything up to here was heard.
+    /// Cursor from which a router can resume the stream after this event.
     pub(crate) id: Option<String>,
 }
 
-/// Makes events of what arrives, cut anywhere.
+/// Incremental SSE parser. Input may be split at any byte.
 #[derive(Default)]
-pub(crate) struct Events {
-    arrived: LineBuffer,
-    /// What is known of the next event.
-    begun: Event,
+pub(crate) struct SseParser {
+    buffer: LineBuffer,
+    /// Fields of the event being parsed.
+    partial: SseMessage,
 }
 
-impl Events {
-    /// Adds what comes next.
+impl SseParser {
+    /// Appends a chunk of input.
     pub(crate) fn push(&mut self, chunk: &[u8]) {
-        self.arrived.push(chunk);
+        self.buffer.push(chunk);
     }
 
-    /// Takes the next event, if all of it is there.
+    /// Returns the next complete event, if there is one.
     ///
     /// # Errors
-    /// It is longer than any that a router sends.
-    pub(crate) fn next(&mut self) -> Result<Option<Event>, Error> {
-        while let Some(line) = self.arrived.line()? {
+    /// Fails if the event is larger than any that a router sends.
+    pub(crate) fn next(&mut self) -> Result<Option<SseMessage>, Error> {
+        while let Some(line) = self.buffer.next_line()? {
             let line = line.strip_suffix(b"\r").unwrap_or(&line);
             if !line.is_empty() {
-                self.begun.add(line)?;
+                self.partial.add_line(line)?;
                 continue;
             }
-            let event = std::mem::take(&mut self.begun);
+            let event = std::mem::take(&mut self.partial);
             if event.data.is_some() || event.id.is_some() {
                 return Ok(Some(event));
             }
@@ -49,9 +49,9 @@ impl Events {
     }
 }
 
-impl Event {
-    /// Adds a line: `FIELD: VALUE`.
-    fn add(&mut self, line: &[u8]) -> Result<(), Error> {
+impl SseMessage {
+    /// Adds a `FIELD: VALUE` line.
+    fn add_line(&mut self, line: &[u8]) -> Result<(), Error> {
         let colon = line.iter().position(|byte| *byte == b':');
         let (field, value) = line.split_at(colon.unwrap_or(line.len()));
         let value = value.strip_prefix(b":").unwrap_or(value);
@@ -60,7 +60,7 @@ impl Event {
             b"event" => self.name = String::from_utf8_lossy(value).into_owned(),
             b"id" => self.id = Some(String::from_utf8_lossy(value).into_owned()),
             b"data" => self.add_data(value)?,
-            // A comment, which is a field without a name; or one that the standard has ignored.
+            // A comment (empty field name), or an unknown field, which the standard says to ignore.
             _ => {}
         }
         Ok(())
@@ -72,7 +72,9 @@ impl Event {
             return Ok(());
         };
         if data.len() + value.len() > MAX_LINE_BYTES {
-            return Err(Error::Nonsense("an event without an end".to_owned()));
+            return Err(Error::InvalidResponse(
+                "event exceeds the size limit".to_owned(),
+            ));
         }
         data.push(b'\n');
         data.extend_from_slice(value);
@@ -84,8 +86,8 @@ impl Event {
 mod tests {
     use super::*;
 
-    fn event(name: &str, data: Option<&str>, id: Option<&str>) -> Event {
-        Event {
+    fn event(name: &str, data: Option<&str>, id: Option<&str>) -> SseMessage {
+        SseMessage {
             name: name.to_owned(),
             data: data.map(|data| data.as_bytes().to_vec()),
             id: id.map(str::to_owned),
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_the_same_wherever_they_are_cut() {
+    fn parsing_is_independent_of_chunk_boundaries() {
         let text = concat!(
             ": a sign of life\r\n\r\nretry: 5\n",
             "event: put\r\ndata: {\"a\":\r\ndata:1}\r\nid: t:1\r\n\r\n",
@@ -108,22 +110,22 @@ mod tests {
             event("end", Some(""), None),
         ];
         for size in 1..=text.len() {
-            let (mut events, mut told) = (Events::default(), Vec::new());
+            let (mut parser, mut parsed) = (SseParser::default(), Vec::new());
             for chunk in text.as_bytes().chunks(size) {
-                events.push(chunk);
-                while let Some(event) = events.next().expect("events") {
-                    told.push(event);
+                parser.push(chunk);
+                while let Some(event) = parser.next().expect("parse an event") {
+                    parsed.push(event);
                 }
             }
-            assert_eq!(told, expected, "in chunks of {size}");
+            assert_eq!(parsed, expected, "in chunks of {size}");
         }
     }
 
     #[test]
-    fn an_event_without_an_end_is_given_up() {
+    fn oversized_event_is_rejected() {
         let line = [b"data: ".to_vec(), b"x".repeat(MAX_LINE_BYTES / 2 + 1)].concat();
-        let mut endless = Event::default();
-        assert!(endless.add(&line).is_ok());
-        assert!(endless.add(&line).is_err());
+        let mut oversized = SseMessage::default();
+        assert!(oversized.add_line(&line).is_ok());
+        assert!(oversized.add_line(&line).is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Watching keys: changes as they happen, going on from the last token when a connection breaks. `docs/internals/watches.md` says what a watcher
-//! may rely on.
+//! Watches: streams of changes that resume from the last cursor after a broken connection.
+//! `docs/internals/watches.md` describes the guarantees.
 
 use std::fmt;
 use std::pin::Pin;
@@ -14,90 +14,97 @@ use reqwest::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::body_stream::Incoming;
+use crate::body_stream::BodyStream;
 use crate::client::Client;
 use crate::encoding;
-use crate::encoding::escaped;
+use crate::encoding::url_encode;
 use crate::error::{Error, Problem};
-use crate::retry::{self, Patience};
+use crate::retry::{self, StreamBackoff};
 use crate::scan::Scan;
-use crate::sse::{Event, Events};
+use crate::sse::{SseMessage, SseParser};
 
-/// Silence after which a connection counts as broken. Routers give a sign of life every five seconds.
-const SILENCE: Duration = Duration::from_secs(15);
+/// Idle time after which a connection counts as broken. Routers send a keepalive every five
+/// seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An answer by which something came so long after it had begun is not one of those that break at once.
-const LASTING: Duration = Duration::from_secs(1);
+/// A connection that still delivers data at this age counts as stable, and its failure resets the
+/// backoff.
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
-/// A change of a key.
+/// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct WatchEvent {
     /// The key.
     pub key: Bytes,
-    /// When it changed: larger than at every earlier change of the key.
+    /// Revision of the change, greater than that of every earlier change to the key.
     pub revision: u64,
-    /// What it came to.
-    pub news: News,
+    /// The kind of change.
+    pub kind: WatchEventKind,
 }
 
-/// What a change came to.
+/// The kind of change in a [`WatchEvent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
-    /// The record was created or replaced.
+pub enum WatchEventKind {
+    /// The key was created or updated.
     Put {
-        /// Its value; empty when only keys were asked for.
+        /// The new value, or empty for a keys-only watch.
         value: Bytes,
-        /// When it ceases to exist, milliseconds since the Unix epoch; none if it does not.
+        /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
         expires_ms: Option<u64>,
     },
-    /// The record was deleted.
+    /// The key was deleted.
     Deleted,
-    /// The record's time to live was over, for some minutes perhaps, and it was removed.
+    /// The key was removed because its TTL expired, possibly several minutes earlier.
     Expired,
 }
 
-/// What [`Client::watch`] tells: a stream that ends with its first error. It needs no pinning.
-pub struct Changes {
-    told: BoxStream<'static, Result<Told, Error>>,
-    token: Option<Arc<str>>,
+/// Stream of events returned by [`Client::watch`]. It ends after the first error, and is `Unpin`.
+pub struct WatchStream {
+    updates: BoxStream<'static, Result<WatchUpdate, Error>>,
+    cursor: Option<Arc<str>>,
 }
 
-/// A change, or none when only the token has moved; and the token that is there then.
-type Told = (Option<Change>, Option<Arc<str>>);
+/// An event, or `None` if only the cursor advanced, and the cursor after it.
+type WatchUpdate = (Option<WatchEvent>, Option<Arc<str>>);
 
 impl Client {
-    /// Watches the keys that `which` selects (its direction and its limit do not count). Once this returns, whatever changes from then on
-    /// will be told, those of each key in their order.
+    /// Watches the keys that `scan` selects. The scan's direction and limit are ignored. Every
+    /// change made after this call returns is delivered, in order for each key.
     ///
-    /// When a connection breaks or falls silent, the stream goes on by itself, at another router if need be. Some changes may then come
-    /// again, with the revisions that they had. It ends with an error when no router has served it for
-    /// [`Options::timeout`](crate::Options::timeout), after which [`Client::watch_after`] may go on; when changes were missed, so that the
-    /// keys have to be read anew ([`Error::is_compacted`]); or when it is refused.
+    /// If the connection breaks or goes idle, the stream resumes automatically, on another router
+    /// if necessary. Some events may then be delivered again, with their original revisions. The
+    /// stream ends with an error if:
     ///
-    /// For a cache, watch first, then list, then apply what is told. When changes come again, what was deleted may be back for a moment:
+    /// * no router has served it for [`ClientOptions::timeout`](crate::ClientOptions::timeout).
+    ///   Resume with [`Client::watch_after`].
+    /// * events were missed ([`Error::is_compacted`]). Read the keys again.
+    /// * the router rejects the watch.
+    ///
+    /// To maintain a cache, start the watch, scan the keys, and then apply the events. Redelivered
+    /// events may briefly bring back a deleted key:
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
     /// use std::collections::HashMap;
     ///
     /// use futures::TryStreamExt;
-    /// use holdfast_client::{News, Scan};
+    /// use holdfast_client::{Scan, WatchEventKind};
     ///
     /// let users = Scan::prefix("user/");
-    /// let mut changes = client.watch(users.clone()).await?;
+    /// let mut events = client.watch(users.clone()).await?;
     /// let mut cache = HashMap::new();
-    /// let mut listed = std::pin::pin!(client.scan(users));
-    /// while let Some(user) = listed.try_next().await? {
+    /// let mut rows = std::pin::pin!(client.scan(users));
+    /// while let Some(user) = rows.try_next().await? {
     ///     cache.insert(user.key, (user.revision, user.value));
     /// }
-    /// while let Some(change) = changes.try_next().await? {
-    ///     let known = cache.get(&change.key);
-    ///     if known.is_some_and(|(revision, _)| *revision > change.revision) {
-    ///         continue; // What was listed is newer.
+    /// while let Some(event) = events.try_next().await? {
+    ///     let cached = cache.get(&event.key);
+    ///     if cached.is_some_and(|(revision, _)| *revision > event.revision) {
+    ///         continue; // The scan returned a newer value.
     ///     }
-    ///     match change.news {
-    ///         News::Put { value, .. } => cache.insert(change.key, (change.revision, value)),
-    ///         News::Deleted | News::Expired => cache.remove(&change.key),
+    ///     match event.kind {
+    ///         WatchEventKind::Put { value, .. } => cache.insert(event.key, (event.revision, value)),
+    ///         WatchEventKind::Deleted | WatchEventKind::Expired => cache.remove(&event.key),
     ///     };
     /// }
     /// # Ok(())
@@ -106,206 +113,230 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn watch(&self, which: Scan) -> Result<Changes, Error> {
-        self.follow(which, None).await
+    pub async fn watch(&self, scan: Scan) -> Result<WatchStream, Error> {
+        self.start_watch(scan, None).await
     }
 
-    /// Watches on from the `token` of an earlier watch of the same keys ([`Changes::token`]), whichever client's that was.
+    /// Resumes a watch from the `cursor` ([`WatchStream::cursor`]) of an earlier watch on the same
+    /// keys, which may have been made by another client.
     ///
     /// # Errors
-    /// See [`Error`]; [`Error::is_compacted`] if what has changed since is forgotten.
-    pub async fn watch_after(&self, which: Scan, token: &str) -> Result<Changes, Error> {
-        self.follow(which, Some(token.into())).await
+    /// See [`Error`]. [`Error::is_compacted`] is true if the events after the cursor are no longer
+    /// retained.
+    pub async fn watch_after(&self, scan: Scan, cursor: &str) -> Result<WatchStream, Error> {
+        self.start_watch(scan, Some(cursor.into())).await
     }
 
-    async fn follow(&self, which: Scan, token: Option<Arc<str>>) -> Result<Changes, Error> {
-        let mut following = Following {
+    async fn start_watch(
+        &self,
+        scan: Scan,
+        cursor: Option<Arc<str>>,
+    ) -> Result<WatchStream, Error> {
+        let mut state = WatchState {
             client: self.clone(),
-            keys: format!("keys_only={}&{}", which.keys_only, which.named()),
-            token: token.clone(),
-            feed: None,
-            patience: Patience::of(self.options.timeout),
+            query: format!("keys_only={}&{}", scan.keys_only, scan.span_query()),
+            cursor: cursor.clone(),
+            conn: None,
+            backoff: StreamBackoff::new(self.options.timeout),
         };
-        following.feed = Some(Feed::open(self, &following.path()).await?);
-        let told = stream::try_unfold(following, |mut following| async move {
-            let change = following.next().await?;
-            let token = following.token.clone();
-            Ok::<_, Error>(Some(((change, token), following)))
+        state.conn = Some(WatchConnection::open(self, &state.path()).await?);
+        let updates = stream::try_unfold(state, |mut state| async move {
+            let event = state.next().await?;
+            let cursor = state.cursor.clone();
+            Ok::<_, Error>(Some(((event, cursor), state)))
         });
-        Ok(Changes {
-            told: told.boxed(),
-            token,
+        Ok(WatchStream {
+            updates: updates.boxed(),
+            cursor,
         })
     }
 }
 
-impl Changes {
-    /// From where [`Client::watch_after`] goes on, so that nothing is missed after what was told here; none until a router has said it, which
-    /// it does not for keys that lie in too many ranges (`docs/internals/watches.md`). It moves while the stream is polled, also when nothing changes:
-    /// an old one is forgotten sooner than a new one.
-    pub fn token(&self) -> Option<&str> {
-        self.token.as_deref()
+impl WatchStream {
+    /// Returns the cursor from which [`Client::watch_after`] resumes without missing events.
+    ///
+    /// `None` until a router sends one, which it does not do if the keys span too many ranges
+    /// (`docs/internals/watches.md`). The cursor advances while the stream is polled, even without
+    /// events, because older cursors expire sooner.
+    pub fn cursor(&self) -> Option<&str> {
+        self.cursor.as_deref()
     }
 }
 
-impl Stream for Changes {
-    type Item = Result<Change, Error>;
+impl Stream for WatchStream {
+    type Item = Result<WatchEvent, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            let (change, token) = match ready!(self.told.poll_next_unpin(context)) {
-                Some(Ok(told)) => told,
+            let (event, cursor) = match ready!(self.updates.poll_next_unpin(context)) {
+                Some(Ok(update)) => update,
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             };
-            self.token = token;
-            if let Some(change) = change {
-                return Poll::Ready(Some(Ok(change)));
+            self.cursor = cursor;
+            if let Some(event) = event {
+                return Poll::Ready(Some(Ok(event)));
             }
         }
     }
 }
 
-impl fmt::Debug for Changes {
+impl fmt::Debug for WatchStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Changes")
-            .field("token", &self.token)
+        f.debug_struct("WatchStream")
+            .field("cursor", &self.cursor)
             .finish_non_exhaustive()
     }
 }
 
-/// A watch under way.
-struct Following {
+/// State of a running watch.
+struct WatchState {
     client: Client,
-    /// Which keys, and whether their values are left out, as parameters.
-    keys: String,
-    token: Option<Arc<str>>,
-    feed: Option<Feed>,
-    patience: Patience,
+    /// Query parameters for the key range and `keys_only`.
+    query: String,
+    cursor: Option<Arc<str>>,
+    conn: Option<WatchConnection>,
+    backoff: StreamBackoff,
 }
 
-impl Following {
-    /// The next change, or none when only the token has moved.
-    async fn next(&mut self) -> Result<Option<Change>, Error> {
+impl WatchState {
+    /// Returns the next event, or `None` if only the cursor advanced.
+    async fn next(&mut self) -> Result<Option<WatchEvent>, Error> {
         loop {
-            let feed = match &mut self.feed {
-                Some(feed) => feed,
+            let conn = match &mut self.conn {
+                Some(conn) => conn,
                 None => {
-                    let opened = Feed::open(&self.client, &self.path()).await?;
-                    self.feed.insert(opened)
+                    let opened = WatchConnection::open(&self.client, &self.path()).await?;
+                    self.conn.insert(opened)
                 }
             };
-            let event = feed.next().await;
-            match event.and_then(|event| self.take(event)) {
-                Ok(change) => return Ok(change),
-                Err(error) => self.come_back(error).await?,
+            let message = conn.next().await;
+            match message.and_then(|message| self.process_message(message)) {
+                Ok(event) => return Ok(event),
+                Err(error) => self.backoff_or_fail(error).await?,
             }
         }
     }
 
-    /// What is still to be told, as a request.
+    /// Returns the request path that resumes from the current cursor.
     fn path(&self) -> String {
-        let keys = &self.keys;
-        match &self.token {
-            Some(token) => format!("/v1/watch?{keys}&after={}", escaped(token.as_bytes())),
-            None => format!("/v1/watch?{keys}"),
+        let query = &self.query;
+        match &self.cursor {
+            Some(cursor) => format!("/v1/watch?{query}&after={}", url_encode(cursor.as_bytes())),
+            None => format!("/v1/watch?{query}"),
         }
     }
 
-    /// The change that an event tells, if it has more than a token.
-    fn take(&mut self, event: Event) -> Result<Option<Change>, Error> {
-        if let Some(id) = event.id {
-            self.token = Some(id.into());
+    /// Updates the cursor and returns the message's event, if it has one.
+    fn process_message(&mut self, message: SseMessage) -> Result<Option<WatchEvent>, Error> {
+        if let Some(id) = message.id {
+            self.cursor = Some(id.into());
         }
-        event.data.map(|data| change(&event.name, &data)).transpose()
+        message
+            .data
+            .map(|data| parse_event(&message.name, &data))
+            .transpose()
     }
 
-    /// Waits until it is time to ask again, after an answer has ended so.
+    /// Waits until it is time to reconnect after the stream failed with `error`.
     ///
     /// # Errors
-    /// Asking again is pointless, or was done for long enough.
-    async fn come_back(&mut self, ended: Error) -> Result<(), Error> {
-        if self.feed.take().is_some_and(|feed| feed.has_lasted) {
-            self.patience.renew();
+    /// Fails if the error is not retryable or the timeout has elapsed.
+    async fn backoff_or_fail(&mut self, error: Error) -> Result<(), Error> {
+        if self.conn.take().is_some_and(|conn| conn.is_stable) {
+            self.backoff.reset();
         }
-        match ended {
-            Error::Unavailable(why) if self.token.is_none() => Err(gap(&why)),
-            ended => self.patience.pause(ended).await,
+        match error {
+            Error::Unavailable(reason) if self.cursor.is_none() => {
+                Err(missed_events_error(&reason))
+            }
+            error => self.backoff.wait(error).await,
         }
     }
 }
 
-/// An answer that tells changes.
-struct Feed {
-    incoming: Incoming,
-    events: Events,
-    begun: Instant,
-    /// See [`LASTING`].
-    has_lasted: bool,
+/// One SSE connection of a watch.
+struct WatchConnection {
+    body: BodyStream,
+    parser: SseParser,
+    opened_at: Instant,
+    /// See [`STABLE_CONNECTION_AGE`].
+    is_stable: bool,
 }
 
-impl Feed {
+impl WatchConnection {
     async fn open(client: &Client, path: &str) -> Result<Self, Error> {
-        let opened = client.open(&client.apart, Method::GET, path, "text/event-stream");
+        let opened = client.open_stream(
+            &client.streaming_http,
+            Method::GET,
+            path,
+            "text/event-stream",
+        );
         Ok(Self {
-            incoming: opened.await?,
-            events: Events::default(),
-            begun: Instant::now(),
-            has_lasted: false,
+            body: opened.await?,
+            parser: SseParser::default(),
+            opened_at: Instant::now(),
+            is_stable: false,
         })
     }
 
-    async fn next(&mut self) -> Result<Event, Error> {
+    async fn next(&mut self) -> Result<SseMessage, Error> {
         loop {
-            if let Some(event) = self.events.next()? {
-                return Ok(event);
+            if let Some(message) = self.parser.next()? {
+                return Ok(message);
             }
-            let chunk = self.incoming.chunk(SILENCE).await?;
-            self.has_lasted = self.begun.elapsed() >= LASTING;
-            self.events.push(&chunk);
+            let chunk = self.body.chunk(IDLE_TIMEOUT).await?;
+            self.is_stable = self.opened_at.elapsed() >= STABLE_CONNECTION_AGE;
+            self.parser.push(&chunk);
         }
     }
 }
 
-/// Reads what an event says.
+/// Parses an SSE event.
 ///
 /// # Errors
-/// It says why the watch ends, or nothing that makes sense.
-fn change(name: &str, data: &[u8]) -> Result<Change, Error> {
-    let nonsense = |error: serde_json::Error| Error::Nonsense(error.to_string());
+/// Fails for an `end` event, which carries the reason that the watch ended, and for a malformed
+/// event.
+fn parse_event(name: &str, data: &[u8]) -> Result<WatchEvent, Error> {
+    let invalid = |error: serde_json::Error| Error::InvalidResponse(error.to_string());
     if name == "end" {
-        let problem: Problem = serde_json::from_slice(data).map_err(nonsense)?;
-        return Err(match retry::passes(problem.status) {
+        let problem: Problem = serde_json::from_slice(data).map_err(invalid)?;
+        return Err(match retry::is_retryable(problem.status) {
             true => Error::Unavailable(problem.detail),
-            false => Error::Refused(problem),
+            false => Error::Rejected(problem),
         });
     }
-    let data: Value = serde_json::from_slice(data).map_err(nonsense)?;
-    let news = match name {
-        "put" => News::Put {
-            value: encoding::take(&data, "value")?.unwrap_or_default(),
+    let data: Value = serde_json::from_slice(data).map_err(invalid)?;
+    let kind = match name {
+        "put" => WatchEventKind::Put {
+            value: encoding::get_bytes(&data, "value")?.unwrap_or_default(),
             expires_ms: data["expires_ms"].as_u64(),
         },
-        "delete" => News::Deleted,
-        "expire" => News::Expired,
-        _ => return Err(Error::Nonsense(format!("an event called {name:?}"))),
+        "delete" => WatchEventKind::Deleted,
+        "expire" => WatchEventKind::Expired,
+        _ => {
+            return Err(Error::InvalidResponse(format!(
+                "unknown event type {name:?}"
+            )));
+        }
     };
-    Ok(Change {
-        key: encoding::take(&data, "key")?
-            .ok_or_else(|| Error::Nonsense("a change without a key".to_owned()))?,
+    Ok(WatchEvent {
+        key: encoding::get_bytes(&data, "key")?
+            .ok_or_else(|| Error::InvalidResponse("event has no key".to_owned()))?,
         revision: encoding::revision(&data)?,
-        news,
+        kind,
     })
 }
 
-/// What is to be said of a watch that broke before a router had told from where to go on: what changes until another begins is missed.
-fn gap(why: &str) -> Error {
-    Error::Refused(Problem {
+/// Builds the error for a watch that broke before it received a cursor. A new watch would miss the
+/// changes made in between.
+fn missed_events_error(reason: &str) -> Error {
+    Error::Rejected(Problem {
         status: 410,
         code: "compacted".to_owned(),
-        detail: format!("the watch broke before it had a token: {why}"),
+        detail: format!("watch disconnected before it received a cursor: {reason}"),
         request_id: String::new(),
-        present_revision: None,
+        current_revision: None,
     })
 }
 
@@ -314,114 +345,131 @@ mod tests {
     use futures::TryStreamExt;
 
     use super::*;
-    use crate::Options;
-    use crate::mock_router::{FakeRouter, cut, reply};
+    use crate::ClientOptions;
+    use crate::mock_router::{MockRouter, reply, truncated_reply};
 
-    /// What a router refuses with this status for, as an answer or an event has it.
+    /// Builds a problem document with this status, for a response body or an `end` event.
     fn problem(status: u16) -> String {
         format!(r#"{{"status":{status},"code":"c","detail":"d","request_id":"r"}}"#)
     }
 
-    /// The next change, with the token that is there after it.
-    async fn next(changes: &mut Changes) -> Result<(Change, Option<String>), Error> {
-        let change = changes.try_next().await?.expect("an error is the end");
-        Ok((change, changes.token().map(str::to_owned)))
+    /// Returns the next event and the cursor after it.
+    async fn next(events: &mut WatchStream) -> Result<(WatchEvent, Option<String>), Error> {
+        let event = events
+            .try_next()
+            .await?
+            .expect("stream ends only after an error");
+        Ok((event, events.cursor().map(str::to_owned)))
     }
 
     #[tokio::test]
-    async fn a_watch_goes_on_from_its_last_token_until_that_is_forgotten() {
-        let put = "event: put\ndata: {\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\",\"expires_ms\":1700}\n\
-               id: t 1\n\n";
-        let gone = "id: t2\n\nevent: delete\ndata: {\"key_base64\":\"/w==\",\"revision\":\"8\"}\n\n\
-                event: expire\ndata: {\"key\":\"a\",\"revision\":\"9\"}\nid: t3\n\n: \nevent: put\ndata: {";
-        let ended = format!("id: t4\n\nevent: end\ndata: {}\n\n", problem(503));
+    async fn watch_resumes_from_cursor_until_compacted() {
+        let put = "event: put\ndata: \
+                   {\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\",\"expires_ms\":1700}\nid: t \
+                   1\n\n";
+        let removals = "id: t2\n\nevent: delete\ndata: \
+            {\"key_base64\":\"/w==\",\"revision\":\"8\"}\n\nevent: expire\ndata: \
+            {\"key\":\"a\",\"revision\":\"9\"}\nid: t3\n\n: \nevent: put\ndata: {";
+        let end_event = format!("id: t4\n\nevent: end\ndata: {}\n\n", problem(503));
         let replies = vec![
-            cut(200, "", put),
+            truncated_reply(200, "", put),
             reply(503, "", ""),
-            cut(200, "", gone),
-            reply(200, "", &ended),
+            truncated_reply(200, "", removals),
+            reply(200, "", &end_event),
             reply(410, "", &problem(410)),
         ];
-        let router = FakeRouter::start(replies).await;
-        let client = Client::new(&router.address).expect("an address");
-        let mut changes = client.watch(Scan::prefix("a/")).await.expect("a watch");
-        let written = News::Put {
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let mut events = client
+            .watch(Scan::prefix("a/"))
+            .await
+            .expect("start the watch");
+        let put_kind = WatchEventKind::Put {
             value: "1".into(),
             expires_ms: Some(1_700),
         };
-        for (key, revision, news, token) in [
-            (&b"a"[..], 7, written, "t 1"),
-            (&b"\xff"[..], 8, News::Deleted, "t2"),
-            (&b"a"[..], 9, News::Expired, "t3"),
+        for (key, revision, kind, cursor) in [
+            (&b"a"[..], 7, put_kind, "t 1"),
+            (&b"\xff"[..], 8, WatchEventKind::Deleted, "t2"),
+            (&b"a"[..], 9, WatchEventKind::Expired, "t3"),
         ] {
-            let change = Change {
+            let event = WatchEvent {
                 key: key.into(),
                 revision,
-                news,
+                kind,
             };
-            let told = next(&mut changes).await.expect("a change");
-            assert_eq!(told, (change, Some(token.to_owned())));
+            let received = next(&mut events).await.expect("receive an event");
+            assert_eq!(received, (event, Some(cursor.to_owned())));
         }
-        let end = next(&mut changes).await;
+        let end = next(&mut events).await;
         assert!(end.as_ref().is_err_and(Error::is_compacted), "{end:?}");
-        assert_eq!(changes.token(), Some("t4"));
-        assert!(matches!(changes.try_next().await, Ok(None)));
+        assert_eq!(events.cursor(), Some("t4"));
+        assert!(matches!(events.try_next().await, Ok(None)));
 
-        let requests = router.asked();
-        let paths = requests.iter().filter_map(|request| request.split(' ').nth(1));
+        let requests = router.requests();
+        let paths = requests
+            .iter()
+            .filter_map(|request| request.split(' ').nth(1));
         let expected = ["", "&after=t%201", "&after=t%201", "&after=t3", "&after=t4"]
             .map(|after| format!("/v1/watch?keys_only=false&prefix=a%2F{after}"));
         assert_eq!(paths.collect::<Vec<_>>(), expected);
     }
 
     #[tokio::test]
-    async fn a_watch_that_breaks_before_it_has_a_token_has_a_gap() {
-        let router = FakeRouter::start(vec![cut(200, "", ": \n")]).await;
-        let client = Client::new(&router.address).expect("an address");
-        let everything = Scan::everything().keys_only();
-        let mut changes = client.watch(everything).await.expect("a watch");
-        let end = next(&mut changes).await;
+    async fn disconnect_before_first_cursor_is_compacted() {
+        let router = MockRouter::start(vec![truncated_reply(200, "", ": \n")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let all_keys = Scan::all().keys_only();
+        let mut events = client.watch(all_keys).await.expect("start the watch");
+        let end = next(&mut events).await;
         assert!(end.as_ref().is_err_and(Error::is_compacted), "{end:?}");
-        let asked = router.asked();
-        let once = "GET /v1/watch?keys_only=true&prefix= ";
-        assert!(asked.len() == 1 && asked[0].starts_with(once), "{asked:?}");
+        let requests = router.requests();
+        let expected_path = "GET /v1/watch?keys_only=true&prefix= ";
+        assert!(
+            requests.len() == 1 && requests[0].starts_with(expected_path),
+            "{requests:?}"
+        );
     }
 
     #[tokio::test]
-    async fn a_watch_that_gets_no_further_ends() {
-        let router = FakeRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
-        let options = Options {
+    async fn watch_without_progress_times_out() {
+        let router = MockRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
+        let options = ClientOptions {
             timeout: Duration::from_millis(400),
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let client = Client::with(&router.address, options).expect("an address");
-        let watching = async {
-            let mut changes = client.watch_after(Scan::everything(), "t0").await?;
-            next(&mut changes).await
+        let client = Client::with_options(&router.address, options).expect("create the client");
+        let watch = async {
+            let mut events = client.watch_after(Scan::all(), "t0").await?;
+            next(&mut events).await
         };
-        let ended = tokio::time::timeout(Duration::from_secs(60), watching).await;
-        let ended = ended.expect("an end");
-        assert!(matches!(ended, Err(Error::Unavailable(_))), "{ended:?}");
+        let result = tokio::time::timeout(Duration::from_secs(60), watch).await;
+        let result = result.expect("stream ends before the timeout");
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
     }
 
     #[tokio::test]
-    async fn a_router_that_has_no_place_for_a_watch_is_left() {
-        let full = FakeRouter::start(vec![reply(429, "", &problem(429))]).await;
-        let other = FakeRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
+    async fn watch_fails_over_on_429() {
+        let full = MockRouter::start(vec![reply(429, "", &problem(429))]).await;
+        let other = MockRouter::start(vec![reply(200, "", "id: t1\n\n")]).await;
         let routers = [&full.address, &other.address];
-        let client = Client::with_routers(routers, Options::default()).expect("addresses");
-        // Which is asked first is left to chance.
-        client.routers.leave(1);
-        client.watch(Scan::everything()).await.expect("a watch");
-        assert_eq!((full.asked().len(), other.asked().len()), (1, 1));
+        let client =
+            Client::with_routers(routers, ClientOptions::default()).expect("create the client");
+        // The first router is picked at random, so force the full one.
+        client.routers.fail_over(1);
+        client.watch(Scan::all()).await.expect("start the watch");
+        assert_eq!((full.requests().len(), other.requests().len()), (1, 1));
     }
 
     #[test]
-    fn what_ends_a_watch_says_whether_to_come_back() {
-        let end = |status: u16| change("end", problem(status).as_bytes());
+    fn end_event_status_decides_retry() {
+        let end = |status: u16| parse_event("end", problem(status).as_bytes());
         assert!(matches!(end(503), Err(Error::Unavailable(_))));
-        assert!(matches!(end(403), Err(Error::Refused(_))));
+        assert!(matches!(end(403), Err(Error::Rejected(_))));
         assert!(end(410).is_err_and(|error| error.is_compacted()));
-        assert!(matches!(change("renamed", b"{}"), Err(Error::Nonsense(_))));
+        assert!(matches!(
+            parse_event("renamed", b"{}"),
+            Err(Error::InvalidResponse(_))
+        ));
     }
 }

@@ -1,173 +1,198 @@
-//! Writing one key.
+//! Single-key puts and deletes.
 
 use bytes::Bytes;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use reqwest::{Method, StatusCode};
 
 use crate::client::Client;
-use crate::encoding::{path_of, with};
+use crate::encoding::{append_query, key_path};
 use crate::error::Error;
-use crate::idempotency::Named;
+use crate::idempotency::KeyGuard;
 use crate::operations::{Condition, Operation, Txn};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
 
-/// What became of a write.
+/// Result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// Whether there was no record before.
+pub struct PutResponse {
+    /// True if the key did not exist before.
     pub created: bool,
-    /// The record's revision.
+    /// The key's new revision.
     pub revision: u64,
 }
 
 impl Client {
-    /// Writes a value.
+    /// Sets `key` to `value`.
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Written, Error> {
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+    ) -> Result<PutResponse, Error> {
         self.write(key, value).send().await
     }
 
-    /// A write with conditions or a time to live; [`Write::send`] sends it.
-    pub fn write(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Write<'_> {
-        Write {
+    /// Builds a put with an optional condition or TTL. Call [`PutBuilder::send`] to execute it.
+    pub fn write(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> PutBuilder<'_> {
+        PutBuilder {
             client: self,
             key: Bytes::copy_from_slice(key.as_ref()),
             value: value.into(),
             ttl: None,
             condition: None,
-            name: Name::Fresh,
+            idempotency: IdempotencyMode::Generated,
         }
     }
 
-    /// Removes a record; one that is not there is removed already.
+    /// Deletes a key. Succeeds if the key does not exist.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        let path = path_of(key.as_ref());
-        let (headers, _name) = self.named(&Name::Fresh);
+        let path = key_path(key.as_ref());
+        let (headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
         self.send(Method::DELETE, &path, headers, Bytes::new())
             .await
             .map(drop)
     }
 
-    /// Removes a record if it has this revision.
+    /// Deletes a key if it has this revision.
     ///
     /// # Errors
-    /// See [`Error`]; [`Error::is_precondition`] if it has another one, or is not there.
-    pub async fn delete_revision(&self, key: impl AsRef<[u8]>, revision: u64) -> Result<(), Error> {
-        let path = path_of(key.as_ref());
-        let (mut headers, _name) = self.named(&Name::Fresh);
-        insert(&mut headers, IF_MATCH, &format!("\"{revision}\""));
+    /// See [`Error`]. [`Error::is_precondition_failed`] is true if the key has another revision or
+    /// does not exist.
+    pub async fn delete_if_revision(
+        &self,
+        key: impl AsRef<[u8]>,
+        revision: u64,
+    ) -> Result<(), Error> {
+        let path = key_path(key.as_ref());
+        let (mut headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
+        insert_header(&mut headers, IF_MATCH, &format!("\"{revision}\""));
         self.send(Method::DELETE, &path, headers, Bytes::new())
             .await
             .map(drop)
     }
 
-    /// Headers with a name for a write, if it has one; and what keeps the name in use.
-    pub(crate) fn named(&self, name: &Name) -> (HeaderMap, Option<Named>) {
+    /// Returns the idempotency headers for a write and, for a generated key, the guard to hold
+    /// until the write finishes.
+    pub(crate) fn idempotency_headers(
+        &self,
+        idempotency: &IdempotencyMode,
+    ) -> (HeaderMap, Option<KeyGuard>) {
         let mut headers = HeaderMap::new();
-        let named = match name {
-            Name::Fresh => self.names.name(),
-            Name::Given(name) => {
-                insert(&mut headers, IDEMPOTENCY_KEY, name);
+        let guard = match idempotency {
+            IdempotencyMode::Generated => self.key_generator.next_key(),
+            IdempotencyMode::Explicit(idempotency) => {
+                insert_header(&mut headers, IDEMPOTENCY_KEY, idempotency);
                 return (headers, None);
             }
-            Name::None => return (headers, None),
+            IdempotencyMode::Disabled => return (headers, None),
         };
-        insert(&mut headers, IDEMPOTENCY_KEY, &named.key);
-        insert(&mut headers, IDEMPOTENCY_DONE, &named.done.to_string());
-        (headers, Some(named))
+        insert_header(&mut headers, IDEMPOTENCY_KEY, &guard.key);
+        insert_header(
+            &mut headers,
+            IDEMPOTENCY_DONE,
+            &guard.done_below.to_string(),
+        );
+        (headers, Some(guard))
     }
 }
 
-/// A write that is about to be sent.
+/// Builder for a put, created by [`Client::write`].
 #[derive(Clone, Debug)]
-#[must_use = "it is sent by `send`"]
-pub struct Write<'a> {
+#[must_use = "a put does nothing until `send` is called"]
+pub struct PutBuilder<'a> {
     client: &'a Client,
     key: Bytes,
     value: Bytes,
     ttl: Option<u64>,
     condition: Option<Condition>,
-    name: Name,
+    idempotency: IdempotencyMode,
 }
 
-/// By what a range knows a write that it has applied already.
+/// Source of the idempotency key that a range uses to deduplicate a retried write.
 #[derive(Clone, Debug)]
-pub(crate) enum Name {
-    /// One that nobody else has.
-    Fresh,
-    /// The caller's.
-    Given(String),
-    /// Nothing: it may be applied again.
-    None,
+pub(crate) enum IdempotencyMode {
+    /// The client generates a unique key.
+    Generated,
+    /// The caller supplies the key.
+    Explicit(String),
+    /// No key is sent, so a retry may apply the write again.
+    Disabled,
 }
 
-impl Write<'_> {
-    /// Lets the record cease to exist after so many seconds, 1 or more.
+impl PutBuilder<'_> {
+    /// Sets the TTL in seconds (at least 1).
     pub fn ttl(mut self, seconds: u64) -> Self {
         self.ttl = Some(seconds);
         self
     }
 
-    /// Writes only if this holds. One on a value makes the write a transaction, so that it and the new value have at most 8 MiB together.
+    /// Writes only if `condition` holds. A condition on the value makes the put a transaction,
+    /// which limits the expected and new values to 8 MiB in total.
     pub fn only_if(mut self, condition: Condition) -> Self {
         self.condition = Some(condition);
         self
     }
 
-    /// Gives the write a name of the caller's, 1 to 200 visible ASCII characters, under which it is applied once even if
-    /// another process repeats it. Without it the client makes one up.
-    pub fn named(mut self, name: impl Into<String>) -> Self {
-        self.name = Name::Given(name.into());
+    /// Sets the idempotency key (1 to 200 visible ASCII characters). The write is then applied at
+    /// most once, even if another process retries it. By default, the client generates a key.
+    pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
+        self.idempotency = IdempotencyMode::Explicit(key.into());
         self
     }
 
-    /// Lets the write be applied again when its answer was lost, which spares the range to remember it: for a value that nobody
-    /// else writes meanwhile, or that is the same whoever writes it. A write with a condition is remembered all the same: its repetition
-    /// would meet what it wrote itself.
-    pub fn repeatable(mut self) -> Self {
-        self.name = Name::None;
+    /// Sends no idempotency key, which saves the range from storing one. If a response is lost, the
+    /// write may be applied twice. Use this only if no other client writes the key concurrently, or
+    /// all write the same value.
+    ///
+    /// A conditional write gets a key regardless, because its retry would fail the condition
+    /// against its own first attempt.
+    pub fn without_idempotency_key(mut self) -> Self {
+        self.idempotency = IdempotencyMode::Disabled;
         self
     }
 
-    /// Sends it.
+    /// Executes the put.
     ///
     /// # Errors
-    /// See [`Error`]; [`Error::is_precondition`] if the condition did not hold.
-    pub async fn send(mut self) -> Result<Written, Error> {
-        if matches!(self.name, Name::None) && self.condition.is_some() {
-            self.name = Name::Fresh;
+    /// See [`Error`]. [`Error::is_precondition_failed`] is true if the condition did not hold.
+    pub async fn send(mut self) -> Result<PutResponse, Error> {
+        if matches!(self.idempotency, IdempotencyMode::Disabled) && self.condition.is_some() {
+            self.idempotency = IdempotencyMode::Generated;
         }
         let condition = match &self.condition {
             None => None,
             Some(Condition::Absent) => Some((IF_NONE_MATCH, "*".to_owned())),
             Some(Condition::Exists) => Some((IF_MATCH, "*".to_owned())),
             Some(Condition::Revision(revision)) => Some((IF_MATCH, format!("\"{revision}\""))),
-            Some(Condition::Value(_)) => return self.transact().await,
+            Some(Condition::Value(_)) => return self.send_as_txn().await,
         };
-        let (mut headers, _name) = self.client.named(&self.name);
+        let (mut headers, _key_guard) = self.client.idempotency_headers(&self.idempotency);
         if let Some((header, value)) = condition {
-            insert(&mut headers, header, &value);
+            insert_header(&mut headers, header, &value);
         }
-        let mut path = path_of(&self.key);
+        let mut path = key_path(&self.key);
         if let Some(seconds) = self.ttl {
-            path = with(&path, &format!("ttl={seconds}"));
+            path = append_query(&path, &format!("ttl={seconds}"));
         }
-        let answer = self.client.send(Method::PUT, &path, headers, self.value).await?;
-        Ok(Written {
-            created: answer.status == StatusCode::CREATED,
-            revision: answer.revision().map_err(Error::of_write)?,
+        let response = self
+            .client
+            .send(Method::PUT, &path, headers, self.value)
+            .await?;
+        Ok(PutResponse {
+            created: response.status == StatusCode::CREATED,
+            revision: response.revision().map_err(Error::for_write)?,
         })
     }
 
-    /// Sends it as a transaction, which may have any condition. Its own is on a value, so there is a record where it holds.
-    async fn transact(self) -> Result<Written, Error> {
+    /// Sends the put as a transaction, which supports conditions on the value. If such a condition
+    /// holds, the key already exists.
+    async fn send_as_txn(self) -> Result<PutResponse, Error> {
         let mut put = Operation::put(self.key.clone(), self.value);
         if let Some(seconds) = self.ttl {
             put = put.ttl(seconds);
@@ -176,22 +201,22 @@ impl Write<'_> {
         if let Some(condition) = self.condition {
             txn = txn.when(self.key, condition);
         }
-        let done = self.client.txn_named(&txn, &self.name).await?;
-        if done.succeeded {
-            // One key lies in one range, which can always tell.
-            let missing = || Error::Nonsense("a revision is missing".to_owned()).of_write();
-            return Ok(Written {
+        let response = self.client.txn_with_key(&txn, &self.idempotency).await?;
+        if response.succeeded {
+            // A single-key transaction involves one range, which always reports the revision.
+            let missing = || Error::InvalidResponse("missing revision".to_owned()).for_write();
+            return Ok(PutResponse {
                 created: false,
-                revision: done.revision.ok_or_else(missing)?,
+                revision: response.revision.ok_or_else(missing)?,
             });
         }
-        let why = "the key has another value, or does not exist";
-        Err(Error::unmet(why.to_owned()))
+        let reason = "key has a different value or does not exist";
+        Err(Error::precondition_failed(reason.to_owned()))
     }
 }
 
-/// A header that can't stand is left to the router to refuse: it arrives empty.
-fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
+/// Inserts a header. An invalid value is sent as an empty one, which the router rejects.
+fn insert_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     let value = HeaderValue::from_str(value).unwrap_or_else(|_| HeaderValue::from_static(""));
     headers.insert(name, value);
 }
@@ -199,48 +224,57 @@ fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_router::{FakeRouter, reply};
+    use crate::mock_router::{MockRouter, reply};
 
     #[tokio::test]
-    async fn a_condition_on_a_value_is_a_transaction() {
-        let held = reply(
+    async fn value_condition_is_sent_as_transaction() {
+        let succeeded = reply(
             200,
             "",
             r#"{"succeeded":true,"revision":"8","results":[{"status":200,"revision":"8"}]}"#,
         );
-        let failed = reply(200, "", r#"{"succeeded":false,"revision":"9","results":[]}"#);
-        let router = FakeRouter::start(vec![held, failed]).await;
-        let client = Client::new(&router.address).expect("an address");
+        let failed = reply(
+            200,
+            "",
+            r#"{"succeeded":false,"revision":"9","results":[]}"#,
+        );
+        let router = MockRouter::start(vec![succeeded, failed]).await;
+        let client = Client::new(&router.address).expect("create the client");
         let swap = || {
             client
                 .write("k", "2")
                 .ttl(60)
                 .only_if(Condition::Value("1".into()))
         };
-        let written = Written {
+        let expected = PutResponse {
             created: false,
             revision: 8,
         };
-        assert_eq!(swap().send().await.expect("it held"), written);
-        assert!(swap().send().await.is_err_and(|error| error.is_precondition()));
-        let asked = router.asked();
-        assert!(asked[0].starts_with("POST /v1/txn?"), "{asked:?}");
+        assert_eq!(swap().send().await.expect("condition holds"), expected);
         assert!(
-            asked[0].contains(r#""ttl":60"#) && asked[0].contains(r#""value_equals":"1""#),
-            "{asked:?}"
+            swap()
+                .send()
+                .await
+                .is_err_and(|error| error.is_precondition_failed())
+        );
+        let requests = router.requests();
+        assert!(requests[0].starts_with("POST /v1/txn?"), "{requests:?}");
+        assert!(
+            requests[0].contains(r#""ttl":60"#) && requests[0].contains(r#""value_equals":"1""#),
+            "{requests:?}"
         );
     }
 
     #[tokio::test]
-    async fn a_condition_that_does_not_hold_tells_what_is_there() {
-        let (there, nothing) = (reply(412, "ETag: \"9\"\r\n", ""), reply(412, "", ""));
-        let router = FakeRouter::start(vec![there, nothing]).await;
-        let client = Client::new(&router.address).expect("an address");
-        for present in [Some(9), None] {
+    async fn failed_condition_returns_current_revision() {
+        let (exists, absent) = (reply(412, "ETag: \"9\"\r\n", ""), reply(412, "", ""));
+        let router = MockRouter::start(vec![exists, absent]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        for current in [Some(9), None] {
             let write = client.write("k", "2").only_if(Condition::Revision(7));
-            let error = write.send().await.expect_err("another revision");
-            assert!(error.is_precondition());
-            assert_eq!(error.present_revision(), present);
+            let error = write.send().await.expect_err("revision does not match");
+            assert!(error.is_precondition_failed());
+            assert_eq!(error.current_revision(), current);
         }
     }
 }

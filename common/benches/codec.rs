@@ -1,25 +1,27 @@
-//! What it costs to encode and decode the messages that every write and every read travel in.
+//! Benchmarks for encoding and decoding the messages on the read and write paths.
 
 use bytes::Bytes;
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use holdfast_common::proto::kv::{Condition, GetAnswer, Mutation, Record, Target, WriteRequest};
-use holdfast_common::proto::raft::{Append, Entry, LogId, Payload, Route};
+use holdfast_common::proto::kv::{
+    Condition, GetResponse, Mutation, Record, TargetRange, WriteRequest,
+};
+use holdfast_common::proto::raft::{AppendRequest, Entry, LogId, Payload, Route};
 use holdfast_common::proto::{self, DecodeError};
 use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
-/// Bytes of a value, and of an entry's command.
+/// Payload used for values and for the commands in log entries.
 const VALUE: &[u8] = &[b'v'; 128];
 
 fn main() {
     divan::main();
 }
 
-fn write() -> WriteRequest {
+fn write_request() -> WriteRequest {
     WriteRequest {
-        target: Target {
+        target: TargetRange {
             range: RangeId(7),
             bounds: 3,
         },
@@ -35,8 +37,8 @@ fn write() -> WriteRequest {
     }
 }
 
-fn answer() -> GetAnswer {
-    GetAnswer {
+fn get_response() -> GetResponse {
+    GetResponse {
         record: Some(Record {
             revision: Revision::at_millis(1),
             expires_ms: 0,
@@ -46,12 +48,12 @@ fn answer() -> GetAnswer {
     }
 }
 
-fn append(entries: usize) -> Append {
+fn append_request(entries: usize) -> AppendRequest {
     let entry = Entry {
         term: 5,
         payload: Payload::Command(Bytes::from_static(VALUE)),
     };
-    Append {
+    AppendRequest {
         route: Route {
             range: RangeId(7),
             from: ReplicaId(1),
@@ -66,31 +68,31 @@ fn append(entries: usize) -> Append {
 
 #[divan::bench]
 fn encode_write(bencher: Bencher) {
-    let message = write();
+    let message = write_request();
     bencher.bench(|| proto::encode(black_box(&message)));
 }
 
 #[divan::bench]
 fn decode_write(bencher: Bencher) {
-    let encoded = proto::encode(&write());
+    let encoded = proto::encode(&write_request());
     bencher.bench(|| proto::decode::<WriteRequest>(black_box(&encoded)));
 }
 
 #[divan::bench]
-fn encode_answer(bencher: Bencher) {
-    let message = answer();
+fn encode_get_response(bencher: Bencher) {
+    let message = get_response();
     bencher.bench(|| proto::encode(black_box(&message)));
 }
 
 #[divan::bench]
-fn decode_answer(bencher: Bencher) {
-    let encoded = proto::encode(&answer());
-    bencher.bench(|| proto::decode::<GetAnswer>(black_box(&encoded)));
+fn decode_get_response(bencher: Bencher) {
+    let encoded = proto::encode(&get_response());
+    bencher.bench(|| proto::decode::<GetResponse>(black_box(&encoded)));
 }
 
 #[divan::bench(args = [1, 8, 64])]
 fn encode_append(bencher: Bencher, entries: usize) {
-    let message = append(entries);
+    let message = append_request(entries);
     bencher
         .counter(ItemsCount::new(entries))
         .bench(|| black_box(&message).encode());
@@ -98,8 +100,10 @@ fn encode_append(bencher: Bencher, entries: usize) {
 
 #[divan::bench(args = [1, 8, 64])]
 fn decode_append(bencher: Bencher, entries: usize) {
-    let encoded = append(entries).encode();
+    let encoded = append_request(entries).encode();
     bencher
         .counter(ItemsCount::new(entries))
-        .bench(|| -> Result<Append, DecodeError> { Append::decode(black_box(encoded.clone())) });
+        .bench(|| -> Result<AppendRequest, DecodeError> {
+            AppendRequest::decode(black_box(encoded.clone()))
+        });
 }

@@ -1,5 +1,5 @@
-//! Calls over the transport: a server and a client, each a thread with a runtime of its own, exchange 128 bytes over one loopback
-//! connection.
+//! RPC transport benchmark: a server and a client, each on its own thread and runtime, exchange
+//! 128-byte messages over one loopback connection.
 
 use std::sync::Arc;
 use std::thread;
@@ -11,7 +11,8 @@ use divan::counter::ItemsCount;
 use futures::future::try_join_all;
 use holdfast_common::env::clock;
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
+    Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Reply, Request, Role, Server,
+    ServerConfig, Service,
 };
 use holdfast_common::types::ids::ClusterId;
 use tokio::runtime::{Builder, Runtime};
@@ -32,30 +33,36 @@ fn main() {
     divan::main();
 }
 
-/// So many calls at once, until the last is answered.
+/// Measures the time to complete `calls` concurrent calls.
 #[divan::bench(args = [1, 64, 256])]
 fn echo(bencher: Bencher, calls: usize) {
     let cluster = ClusterIdCell::known(ClusterId(1));
-    let serving = runtime();
+    let server_runtime = runtime();
     let config = ServerConfig::new(PeerInfo::new(Role::Store, 1, "echo"), cluster.clone());
-    let server = serving
+    let server = server_runtime
         .block_on(Server::bind("127.0.0.1:0", config, Arc::new(Echo)))
-        .expect("a free port");
-    let addr = server.local_addr().expect("a bound port").to_string();
+        .expect("bind a port");
+    let addr = server
+        .local_addr()
+        .expect("get the local address")
+        .to_string();
     let shutdown = CancellationToken::new();
     thread::scope(|threads| {
         let stopped = shutdown.clone();
-        threads.spawn(move || serving.block_on(server.serve(stopped)));
-        let calling = runtime();
-        let peer = calling.block_on(async {
+        threads.spawn(move || server_runtime.block_on(server.serve(stopped)));
+        let client_runtime = runtime();
+        let peer = client_runtime.block_on(async {
             let caller = PeerInfo::new(Role::Router, 1, "caller");
             Client::new(ClientConfig::default(), cluster, caller).peer(&addr, Lane::Fast)
         });
         bencher.counter(ItemsCount::new(calls)).bench_local(|| {
             let deadline = clock::now() + Duration::from_secs(5);
-            let answers =
-                try_join_all((0..calls).map(|_| peer.call(ECHO, Bytes::from_static(BODY), deadline)));
-            calling.block_on(answers).expect("a server that answers")
+            let responses = try_join_all(
+                (0..calls).map(|_| peer.call(ECHO, Bytes::from_static(BODY), deadline)),
+            );
+            client_runtime
+                .block_on(responses)
+                .expect("receive all responses")
         });
         shutdown.cancel();
     });
@@ -65,5 +72,5 @@ fn runtime() -> Runtime {
     Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime")
+        .expect("build a runtime")
 }

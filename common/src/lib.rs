@@ -1,9 +1,10 @@
-//! What every Holdfast process shares.
+//! Code shared by all Holdfast processes.
 //!
-//! The vocabulary ([`types::ids`], [`types::key`], [`types::range`], [`types::revision`]) and its bounds ([`types::limits`]) are plain values without IO.
-//! [`proto`] is the wire between processes and [`rpc`] the transport that carries it. With the `raft` feature come the
-//! openraft types, the Raft log on disk and the Raft network, which a placement member and a store need and a router
-//! must not carry.
+//! The core types ([`types::ids`], [`types::key`], [`types::range`], [`types::revision`]) and their
+//! [`types::limits`] are plain values that perform no I/O. [`proto`] defines the RPC messages and
+//! [`rpc`] is the transport that carries them. The `raft` feature adds the openraft types, the
+//! on-disk Raft log and the Raft network. Placement members and stores need that feature; routers
+//! must not depend on it.
 #![forbid(unsafe_code)]
 
 pub mod env;

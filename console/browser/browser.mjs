@@ -1,9 +1,9 @@
-// Debian's Chromium, without a window.
+// Launches Debian's Chromium in headless mode.
 import { chromium } from 'playwright-core';
 
 export const launch = () =>
   chromium.launch({
     executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
-    // In a container there is no user namespace to build a sandbox of; what is opened is ours alone.
+    // Containers lack the user namespaces that the sandbox needs. Only our own pages are opened.
     args: ['--no-sandbox', '--disable-gpu', '--force-color-profile=srgb'],
   });

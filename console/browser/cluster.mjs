@@ -1,11 +1,12 @@
-// A real cluster for the browser: `holdfast up` on ports that nobody uses, stopped at the end.
+// Starts real processes on free ports for the browser tests.
 import { spawn } from 'node:child_process';
 import { createServer } from 'node:net';
 import { once } from 'node:events';
 
-const HOLDFAST = process.env.HOLDFAST ?? new URL('../../target/debug/holdfast', import.meta.url).pathname;
-const START_MS = 120_000;
-const USED = [0, 9, 10, 20, 21, 22, 23, 24, 50, 60, 61, 62, 63, 64];
+const HOLDFAST =
+  process.env.HOLDFAST ?? new URL('../../target/debug/holdfast', import.meta.url).pathname;
+const START_TIMEOUT_MS = 120_000;
+const PORT_OFFSETS = [0, 9, 10, 20, 21, 22, 23, 24, 50, 60, 61, 62, 63, 64];
 
 const isFree = (port) =>
   new Promise((resolve) => {
@@ -14,34 +15,41 @@ const isFree = (port) =>
     probe.listen(port, '127.0.0.1', () => probe.close(() => resolve(true)));
   });
 
-async function freeBase() {
+async function findFreeBasePort() {
   for (let i = 0; i < 50; i++) {
     const base = 20_000 + 100 * Math.floor(Math.random() * 120);
-    const free = await Promise.all(USED.map((offset) => isFree(base + offset)));
+    const free = await Promise.all(PORT_OFFSETS.map((offset) => isFree(base + offset)));
     if (free.every(Boolean)) return base;
   }
   throw new Error('no free ports');
 }
 
-/** Starts a cluster; returns once the first write would succeed. */
+/** Starts a cluster with `holdfast up`. Resolves once it accepts writes. */
 export async function startCluster(stores) {
-  const base = await freeBase();
-  const up = spawn(HOLDFAST, ['up', '--ephemeral', '--stores', String(stores), '--base-port', String(base)], { stdio: ['ignore', 'pipe', 'inherit'] });
-  const ended = once(up, 'exit');
+  const base = await findFreeBasePort();
+  const launcher = spawn(
+    HOLDFAST,
+    ['up', '--ephemeral', '--stores', String(stores), '--base-port', String(base)],
+    { stdio: ['ignore', 'pipe', 'inherit'] },
+  );
+  const exited = once(launcher, 'exit');
   const ready = new Promise((resolve, reject) => {
-    const late = setTimeout(() => reject(new Error('the cluster is not up in time')), START_MS);
-    let said = '';
-    up.stdout.on('data', (chunk) => {
-      said += chunk;
-      if (!said.includes('Ctrl-C stops it')) return;
-      clearTimeout(late);
+    const timer = setTimeout(
+      () => reject(new Error('timed out waiting for the cluster')),
+      START_TIMEOUT_MS,
+    );
+    let output = '';
+    launcher.stdout.on('data', (chunk) => {
+      output += chunk;
+      if (!output.includes('Ctrl-C stops it')) return;
+      clearTimeout(timer);
       resolve();
     });
-    void ended.then(() => reject(new Error(`the launcher ended: ${said}`)));
+    void exited.then(() => reject(new Error(`the launcher exited: ${output}`)));
   });
   const stop = async () => {
-    up.kill('SIGTERM');
-    await ended;
+    launcher.kill('SIGTERM');
+    await exited;
   };
   try {
     await ready;
@@ -49,27 +57,46 @@ export async function startCluster(stores) {
     await stop();
     throw error;
   }
-  return { router: `http://127.0.0.1:${base}`, control: `http://127.0.0.1:${base + 9}/api/control`, console: `http://127.0.0.1:${base + 10}`, stop };
+  return {
+    router: `http://127.0.0.1:${base}`,
+    control: `http://127.0.0.1:${base + 9}/api/control`,
+    console: `http://127.0.0.1:${base + 10}`,
+    stop,
+  };
 }
 
-/** A placement member by itself that was started with `--insecure`; returns once it serves. */
+/** Starts a single placement member with `--insecure`. Resolves once it is ready. */
 export async function startInsecure(dir) {
-  const base = await freeBase();
+  const base = await findFreeBasePort();
   const [http, rpc] = [`127.0.0.1:${base}`, `127.0.0.1:${base + 10}`];
-  const given = ['placement', '--name', 'p', '--http', http, '--rpc', rpc, '--members', `p=${rpc}`, '--bootstrap', '--data-dir', dir, '--insecure'];
-  const member = spawn(HOLDFAST, given, { stdio: 'ignore' });
-  const ended = once(member, 'exit');
+  const args = [
+    'placement',
+    '--name',
+    'p',
+    '--http',
+    http,
+    '--rpc',
+    rpc,
+    '--members',
+    `p=${rpc}`,
+    '--bootstrap',
+    '--data-dir',
+    dir,
+    '--insecure',
+  ];
+  const member = spawn(HOLDFAST, args, { stdio: 'ignore' });
+  const exited = once(member, 'exit');
   const stop = async () => {
     member.kill('SIGTERM');
-    await ended;
+    await exited;
   };
-  const late = Date.now() + START_MS;
+  const deadline = Date.now() + START_TIMEOUT_MS;
   while (!(await fetch(`http://${http}/ready`).catch(() => null))?.ok) {
-    if (Date.now() > late || member.exitCode !== null) {
+    if (Date.now() > deadline || member.exitCode !== null) {
       await stop();
-      throw new Error('the member is not ready in time');
+      throw new Error('the placement member did not become ready');
     }
-    await new Promise((again) => setTimeout(again, 50));
+    await new Promise((resolve) => setTimeout(resolve, 50));
   }
   return { console: `http://${http}`, stop };
 }

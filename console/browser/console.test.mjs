@@ -1,4 +1,4 @@
-// The console in a browser, on a cluster of real processes. Pictures of what was seen are left in browser/out.
+// Browser tests against a cluster of real processes. Screenshots are saved in browser/out.
 import assert from 'node:assert/strict';
 import { mkdir } from 'node:fs/promises';
 import { after, before, test } from 'node:test';
@@ -7,10 +7,10 @@ import { startCluster } from './cluster.mjs';
 import { serve } from './fake.mjs';
 
 const OUT = new URL('out/', import.meta.url).pathname;
-/** Long enough for anything that is going to happen at all. */
-const PATIENCE = 30_000;
-/** What a router or placement member of this version may not serve yet; the page says so. */
-const ABSENT = ['/v1/heatmap', '/router/openapi.json'];
+/** Generous, so that only a real failure times out. */
+const TIMEOUT_MS = 30_000;
+/** Endpoints that a router or placement member may not serve yet. The page reports this itself. */
+const OPTIONAL_ENDPOINTS = ['/v1/heatmap', '/router/openapi.json'];
 
 let cluster;
 let browser;
@@ -20,7 +20,10 @@ before(async () => {
   [cluster, browser] = await Promise.all([startCluster(4), launch()]);
   const words = ['apple', 'birch', 'cedar', 'maple', 'olive', 'willow'];
   for (const word of words) {
-    const put = await fetch(`${cluster.router}/v1/kv/tree%2F${word}`, { method: 'PUT', body: JSON.stringify({ name: word, rings: word.length }) });
+    const put = await fetch(`${cluster.router}/v1/kv/tree%2F${word}`, {
+      method: 'PUT',
+      body: JSON.stringify({ name: word, rings: word.length }),
+    });
     assert.equal(put.status, 201);
   }
 });
@@ -30,17 +33,18 @@ after(async () => {
   await cluster?.stop();
 });
 
-/** A page whose every word of trouble is kept: what the browser logs as an error fails the test. */
+/** Opens a page. `close` fails the test if the browser logged an error that is not `allowed`. */
 async function open(path, allowed = []) {
   const context = await browser.newContext({ viewport: { width: 1280, height: 860 } });
   const page = await context.newPage();
-  page.setDefaultTimeout(PATIENCE);
+  page.setDefaultTimeout(TIMEOUT_MS);
   const errors = [];
   page.on('pageerror', (error) => errors.push(String(error)));
   page.on('console', (message) => {
     if (message.type() !== 'error') return;
     const text = `${message.text()} ${message.location().url}`;
-    if (![...ABSENT, ...allowed].some((known) => text.includes(known))) errors.push(text);
+    if (![...OPTIONAL_ENDPOINTS, ...allowed].some((pattern) => text.includes(pattern)))
+      errors.push(text);
   });
   await page.goto(`${cluster.console}${path}`);
   await page.locator('main h1').waitFor();
@@ -48,40 +52,50 @@ async function open(path, allowed = []) {
     assert.deepEqual(errors, []);
     await context.close();
   };
-  return { page, close, picture: (name) => page.screenshot({ path: `${OUT}${name}.png` }) };
+  return { page, close, screenshot: (name) => page.screenshot({ path: `${OUT}${name}.png` }) };
 }
 
 const dialog = (page) => page.getByRole('dialog');
 const row = (page, store) => page.locator(`[data-store="${store}"]`);
 
-test('every page has its title, is live and says nothing wrong', async () => {
-  const pages = { '': /./, stores: 'Stores', ranges: 'Ranges', heat: 'Heat map', operators: 'Operators and decisions', data: 'Data', writes: 'Write pipeline', settings: 'Settings', reference: 'API' };
-  const { page, close, picture } = await open('/');
+test('every page shows its title, connects and logs no errors', async () => {
+  const pages = {
+    '': /./,
+    stores: 'Stores',
+    ranges: 'Ranges',
+    heat: 'Heat map',
+    operators: 'Operators and decisions',
+    data: 'Data',
+    writes: 'Write pipeline',
+    settings: 'Settings',
+    reference: 'API',
+  };
+  const { page, close, screenshot } = await open('/');
   for (const [path, title] of Object.entries(pages)) {
     await page.locator(`nav a[href="/${path}"]`).click();
     await page.waitForURL(`${cluster.console}/${path}`);
     await page.locator('main h1', { hasText: title }).waitFor();
     await page.getByText('Live from placement-1').waitFor();
-    await picture(path || 'overview');
+    await screenshot(path || 'overview');
   }
   await close();
 });
 
-test('a page is there by its address, and the browser keeps hashed files for good', async () => {
+test('deep links load and hashed assets are cached as immutable', async () => {
   const { page, close } = await open('/settings');
   await page.locator('label', { hasText: 'replication factor' }).waitFor();
   const script = await page.evaluate(() => document.querySelector('script[type=module]').src);
-  const [own, missing] = [await fetch(script), await fetch(`${cluster.console}/assets/none.js`)];
-  assert.match(own.headers.get('cache-control'), /immutable/);
-  assert.match(own.headers.get('content-type'), /javascript/);
+  const [asset, missing] = [await fetch(script), await fetch(`${cluster.console}/assets/none.js`)];
+  assert.match(asset.headers.get('cache-control'), /immutable/);
+  assert.match(asset.headers.get('content-type'), /javascript/);
   assert.equal(missing.status, 404);
   await close();
 });
 
-test('keys lead to pages, and the list of keys says so', async () => {
+test('keyboard shortcuts show help, navigate and focus search', async () => {
   const { page, close } = await open('/');
   await page.keyboard.press('?');
-  await page.getByRole('heading', { name: 'Keys' }).waitFor();
+  await page.getByRole('heading', { name: 'Keyboard shortcuts' }).waitFor();
   await page.keyboard.press('Escape');
   await page.keyboard.press('g');
   await page.keyboard.press('r');
@@ -91,109 +105,121 @@ test('keys lead to pages, and the list of keys says so', async () => {
   await close();
 });
 
-test('a range is split by a click', async () => {
-  const { page, close, picture } = await open('/ranges');
+test('a range can be split', async () => {
+  const { page, close, screenshot } = await open('/ranges');
   await page.locator('[data-range="1"]').click();
   await page.getByRole('button', { name: 'Split' }).click();
   await dialog(page).locator('input[name=key]').fill('tree/m');
-  await picture('split-asked');
+  await screenshot('split-confirm');
   await dialog(page).getByRole('button', { name: 'Split' }).click();
   await page.locator('[data-range]', { hasText: 'tree/m' }).waitFor();
   await page.getByRole('searchbox').fill('tree/olive');
   await page.keyboard.press('Enter');
-  await page.getByLabel('About range').getByText('tree/m', { exact: true }).waitFor();
-  await picture('split-done');
+  await page.getByLabel('Details of range').getByText('tree/m', { exact: true }).waitFor();
+  await screenshot('split-done');
   await close();
 });
 
-test('a store is stopped, is missed, and is started again', async () => {
-  const { page, close, picture } = await open('/stores');
+test('a stopped store is reported and can be restarted', async () => {
+  const { page, close, screenshot } = await open('/stores');
   await row(page, 'store-2').getByRole('button', { name: 'Stop' }).click();
-  await dialog(page).getByText('will lack a replica meanwhile').waitFor();
+  await dialog(page).getByText('will be under-replicated while the store is stopped').waitFor();
   await dialog(page).getByRole('button', { name: 'Stop' }).click();
   await row(page, 'store-2').getByRole('button', { name: 'Start' }).waitFor();
   await page.locator('nav a[href="/"]').click();
-  await page.getByText('store-2 is silent').waitFor();
-  await picture('store-silent');
+  await page.getByText('store-2 is missing heartbeats').waitFor();
+  await screenshot('store-stopped');
   await page.locator('nav a[href="/stores"]').click();
   await row(page, 'store-2').getByRole('button', { name: 'Start' }).click();
   await row(page, 'store-2').getByRole('button', { name: 'Stop' }).waitFor();
   await row(page, 'store-2').getByText('up', { exact: true }).waitFor();
   await page.locator('nav a[href="/"]').click();
-  await page.getByText('store-2 is silent').waitFor({ state: 'detached' });
+  await page.getByText('store-2 is missing heartbeats').waitFor({ state: 'detached' });
   await close();
 });
 
-test('a decommission is watched to its end, and its plan is shown before', async () => {
-  const { page, close, picture } = await open('/stores');
+test('decommissioning shows its plan and runs to completion', async () => {
+  const { page, close, screenshot } = await open('/stores');
   await row(page, 'store-4').getByRole('button', { name: 'Decommission' }).click();
-  await dialog(page).getByText('will be copied to other stores').waitFor();
-  await picture('decommission-asked');
+  await dialog(page).getByText('will be moved to other stores').waitFor();
+  await screenshot('decommission-confirm');
   await dialog(page).getByRole('button', { name: 'Decommission' }).click();
   await row(page, 'store-4').waitFor({ state: 'detached' });
   await page.getByText('3 of 3 stores up').waitFor();
-  await picture('decommission-done');
+  await screenshot('decommission-done');
   await close();
 });
 
-test('a store is added, and removed with its directory', async () => {
+test('a store can be added, then removed with its data', async () => {
   const { page, close } = await open('/stores');
-  await page.getByRole('button', { name: 'Add a store' }).click();
+  await page.getByRole('button', { name: 'Add store' }).click();
   await dialog(page).locator('input[name=name]').fill('node5');
   await dialog(page).getByRole('button', { name: 'Add' }).click();
   await row(page, 'node5').getByRole('link', { name: 'node5' }).click();
-  await page.getByRole('button', { name: 'Remove with its data' }).click();
+  await page.getByRole('button', { name: 'Remove store and data' }).click();
   const confirm = dialog(page).getByRole('button', { name: 'Remove' });
-  assert.equal(await confirm.isDisabled(), true, 'its name has to be typed first');
+  assert.equal(await confirm.isDisabled(), true, 'the store name must be typed first');
   await dialog(page).locator('input[name=typed]').fill('node5');
   await confirm.click();
-  await page.getByText('its directory is gone').waitFor();
+  await page.getByText('Removed node5 and deleted its data directory').waitFor();
   await row(page, 'node5').waitFor({ state: 'detached' });
   const { nodes } = await (await fetch(`${cluster.control}/nodes`)).json();
-  assert.ok(!nodes.some((node) => node.node_id === 'node5'), 'the launcher has forgotten it');
+  assert.ok(
+    !nodes.some((node) => node.node_id === 'node5'),
+    'the launcher no longer lists the store',
+  );
   await close();
 });
 
-test('a key edited in two tabs: the second is told that somebody was faster', async () => {
-  // A condition that does not hold is answered with 412, which the browser logs.
-  const [first, second] = [await open('/data?key=tree%2Fcedar'), await open('/data?key=tree%2Fcedar', ['412'])];
+test('concurrent edits in two tabs report a write conflict', async () => {
+  // A failed precondition returns 412, which the browser logs as an error.
+  const [first, second] = [
+    await open('/data?key=tree%2Fcedar'),
+    await open('/data?key=tree%2Fcedar', ['412']),
+  ];
   for (const { page } of [first, second]) await page.locator('[data-revision]').waitFor();
   await first.page.locator('textarea[name=value]').fill('{"name":"cedar","rings":6}');
   await first.page.getByRole('button', { name: 'Save' }).click();
-  await first.page.getByText('is written, revision').waitFor();
+  await first.page.getByText(/Saved .+ at revision/).waitFor();
   await second.page.locator('textarea[name=value]').fill('{"name":"cedar","rings":7}');
   await second.page.getByRole('button', { name: 'Save' }).click();
   await second.page.locator('[data-conflict]').waitFor();
-  await second.picture('conflict');
-  const kept = await (await fetch(`${cluster.router}/v1/kv/tree%2Fcedar`)).text();
-  assert.equal(JSON.parse(kept).rings, 6, 'nothing was written over it');
-  await second.page.getByRole('button', { name: 'Show theirs' }).click();
+  await second.screenshot('conflict');
+  const current = await (await fetch(`${cluster.router}/v1/kv/tree%2Fcedar`)).text();
+  assert.equal(JSON.parse(current).rings, 6, 'the first write was not overwritten');
+  await second.page.getByRole('button', { name: 'Discard and reload' }).click();
   await second.page.waitForFunction(() => document.querySelector('textarea')?.value.includes('6'));
   await first.close();
   await second.close();
 });
 
-test('a key is created with bytes and a time to live, seen in the tree, and deleted', async () => {
+test('a binary key with a TTL can be created, listed and deleted', async () => {
   const { page, close } = await open('/data');
   await page.locator('input[name=new-key]').fill('bin/\\xff');
   await page.getByRole('button', { name: 'Create' }).click();
   await page.getByRole('tab', { name: 'Hex' }).click();
   await page.locator('textarea[name=value]').fill('00 ff 10');
   await page.locator('input[name=ttl]').fill('3600');
-  await page.locator('textarea[name=value]').locator('xpath=..').getByRole('button', { name: 'Create' }).click();
-  await page.getByText('is written, revision').waitFor();
-  const stored = new Uint8Array(await (await fetch(`${cluster.router}/v1/kv/bin%2F%FF`)).arrayBuffer());
+  await page
+    .locator('textarea[name=value]')
+    .locator('xpath=..')
+    .getByRole('button', { name: 'Create' })
+    .click();
+  await page.getByText(/Saved .+ at revision/).waitFor();
+  const stored = new Uint8Array(
+    await (await fetch(`${cluster.router}/v1/kv/bin%2F%FF`)).arrayBuffer(),
+  );
   assert.deepEqual([...stored], [0, 255, 16]);
   await page.getByRole('button', { name: 'bin/', exact: true }).click();
   await page.getByRole('treeitem', { name: '\\xff' }).waitFor();
   await page.getByRole('button', { name: 'Delete' }).click();
   await dialog(page).getByRole('button', { name: 'Delete' }).click();
-  await page.getByText('is deleted.').waitFor();
+  await page.getByText('Deleted bin/\\xff.').waitFor();
   assert.equal((await fetch(`${cluster.router}/v1/kv/bin%2F%FF`)).status, 404);
   await close();
 });
 
-test('an edit changes what was edited: not a digit elsewhere, and not when the record expires', async () => {
+test('an edit preserves large JSON numbers and the expiry time', async () => {
   const url = `${cluster.router}/v1/kv/precise`;
   await fetch(`${url}?ttl=600`, { method: 'PUT', body: '{"user":1234567890123456789,"name":"a"}' });
   const { page, close } = await open('/data?key=precise');
@@ -202,11 +228,11 @@ test('an edit changes what was edited: not a digit elsewhere, and not when the r
   assert.match(await value.inputValue(), /"user": 1234567890123456789,/);
   await value.fill((await value.inputValue()).replace('"a"', '"b"'));
   await page.getByRole('button', { name: 'Save' }).click();
-  await page.getByText('is written, revision').waitFor();
-  const kept = await fetch(url);
-  assert.equal(await kept.text(), '{"user":1234567890123456789,"name":"b"}');
-  const left = Number(kept.headers.get('holdfast-expires-ms')) - Date.now();
-  assert.ok(left > 0 && left < 605_000, `it expires in ${left} ms`);
+  await page.getByText(/Saved .+ at revision/).waitFor();
+  const current = await fetch(url);
+  assert.equal(await current.text(), '{"user":1234567890123456789,"name":"b"}');
+  const remaining = Number(current.headers.get('holdfast-expires-ms')) - Date.now();
+  assert.ok(remaining > 0 && remaining < 605_000, `expires in ${remaining} ms`);
   await page.locator('input[name=ttl]').fill('');
   await page.getByRole('button', { name: 'Save' }).click();
   await page.locator('[data-expires]').waitFor({ state: 'detached' });
@@ -214,72 +240,83 @@ test('an edit changes what was edited: not a digit elsewhere, and not when the r
   await close();
 });
 
-test('a range that begins with bytes leads to its keys', async () => {
-  assert.equal((await fetch(`${cluster.router}/v1/kv/%80%01`, { method: 'PUT', body: 'x' })).status, 201);
+test('a range with a binary start key links to its keys', async () => {
+  assert.equal(
+    (await fetch(`${cluster.router}/v1/kv/%80%01`, { method: 'PUT', body: 'x' })).status,
+    201,
+  );
   const headers = { 'content-type': 'application/json' };
-  const split = await fetch(`${cluster.console}/v1/ranges/split?wait=true`, { method: 'POST', headers, body: JSON.stringify({ key_base64: 'gA==' }) });
+  const split = await fetch(`${cluster.console}/v1/ranges/split?wait=true`, {
+    method: 'POST',
+    headers,
+    body: JSON.stringify({ key_base64: 'gA==' }),
+  });
   assert.ok(split.ok, await split.text());
   const { page, close } = await open('/ranges');
   await page.locator('[data-range]', { hasText: '\\x80' }).last().click();
-  await page.getByRole('link', { name: 'look' }).click();
+  await page.getByRole('link', { name: 'Browse keys' }).click();
   await page.getByRole('treeitem', { name: '\\x80\\x01' }).waitFor();
   await close();
 });
 
-test('settings that only go together are changed together', async () => {
+test('interdependent settings are applied in one patch', async () => {
   const { page, close } = await open('/settings');
   const before = await (await fetch(`${cluster.console}/v1/config`)).json();
   const [suspect, down] = [before.store_suspect_after_ms / 2, before.store_suspect_after_ms];
   await page.getByLabel('store suspect after').fill(String(suspect));
   await page.getByLabel('store down after').fill(String(down));
-  await page.getByRole('button', { name: 'Change 2' }).click();
-  await dialog(page).getByRole('button', { name: 'Change' }).click();
-  await page.getByText('The settings hold from now on.').waitFor();
+  await page.getByRole('button', { name: 'Apply 2 changes' }).click();
+  await dialog(page).getByRole('button', { name: 'Apply' }).click();
+  await page.getByText('Settings updated.').waitFor();
   const config = await (await fetch(`${cluster.console}/v1/config`)).json();
   assert.deepEqual([config.store_suspect_after_ms, config.store_down_after_ms], [suspect, down]);
   const { store_suspect_after_ms, store_down_after_ms } = before;
   const headers = { 'content-type': 'application/merge-patch+json' };
-  await fetch(`${cluster.console}/v1/config`, { method: 'PATCH', headers, body: JSON.stringify({ store_suspect_after_ms, store_down_after_ms }) });
+  await fetch(`${cluster.console}/v1/config`, {
+    method: 'PATCH',
+    headers,
+    body: JSON.stringify({ store_suspect_after_ms, store_down_after_ms }),
+  });
   await close();
 });
 
-test('a setting is changed, and one that makes no sense is refused in the cluster’s own words', async () => {
+test('a valid setting is applied and an invalid one shows the server error', async () => {
   const { page, close } = await open('/settings', ['400']);
   await page.getByRole('switch', { name: 'balance leaders' }).click();
-  await page.getByText('balance leaders is off.').waitFor();
+  await page.getByText('balance leaders disabled.').waitFor();
   await page.getByLabel('replication factor').fill('0');
-  await page.getByRole('button', { name: 'Change 1' }).click();
-  await dialog(page).getByRole('button', { name: 'Change' }).click();
+  await page.getByRole('button', { name: 'Apply 1 change' }).click();
+  await dialog(page).getByRole('button', { name: 'Apply' }).click();
   await dialog(page).getByText('replication_factor must be 1 to 7').waitFor();
-  await dialog(page).getByRole('button', { name: 'Leave it' }).click();
+  await dialog(page).getByRole('button', { name: 'Cancel' }).click();
   const config = await (await fetch(`${cluster.console}/v1/config`)).json();
   assert.deepEqual([config.replication_factor, config.schedulers.balance_leaders], [3, false]);
   await close();
 });
 
-test('a lost connection is shown, and heals', async () => {
-  // Nobody listens, and then somebody who does not lead yet.
-  const { page, close, picture } = await open('/stores', ['ERR_', '503']);
+test('a lost connection is reported and recovers', async () => {
+  // Connections are refused at first, then the member returns 503 until it becomes leader.
+  const { page, close, screenshot } = await open('/stores', ['ERR_', '503']);
   await fetch(`${cluster.control}/stop/placement-1`, { method: 'POST' });
   await page.locator('aside').getByText('Connection lost').last().waitFor();
-  await picture('lost');
+  await screenshot('lost');
   await fetch(`${cluster.control}/start/placement-1`, { method: 'POST' });
   await page.getByText('Live from placement-1').waitFor();
   await row(page, 'store-1').getByText('up', { exact: true }).waitFor();
   await close();
 });
 
-test('thousands of ranges: few rows are made, and a key’s range is found', async () => {
+test('thousands of ranges are virtualized and searchable by key', async () => {
   const fake = await serve(3_000, 100);
   const page = await browser.newPage();
   try {
     await page.goto(`${fake.url}/ranges`);
-    await page.getByText('3,000 ranges tile the key space').waitFor();
+    await page.getByText('split into 3,000 independently replicated ranges').waitFor();
     await page.getByRole('searchbox').fill('table/002244');
     await page.keyboard.press('Enter');
-    await page.getByLabel('About range 2245').waitFor();
+    await page.getByLabel('Details of range 2245').waitFor();
     await page.locator('[data-range="2245"]').waitFor();
-    assert.ok((await page.locator('[data-range]').count()) < 60, 'only what can be seen is made');
+    assert.ok((await page.locator('[data-range]').count()) < 60, 'only visible rows are rendered');
     await page.screenshot({ path: `${OUT}thousands.png` });
   } finally {
     await page.close();

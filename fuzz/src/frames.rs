@@ -1,4 +1,4 @@
-//! What comes over a connection before it is a message: frames, hellos, errors.
+//! Fuzzes the RPC transport below the message layer: frames, handshakes, errors and certificates.
 
 use bytes::{Bytes, BytesMut};
 use holdfast_common::rpc::frame::{Decoder, Frame, FrameKind, HEADER_LEN};
@@ -11,8 +11,8 @@ use crate::input::Input;
 pub(crate) const STREAM: u8 = 0;
 pub(crate) const CERTIFICATE: u8 = 1;
 
-/// What is in most buffers when more is read; a header may come in two pieces.
-const PIECES: [usize; 4] = [1, HEADER_LEN - 1, 100, 65_536];
+/// Sizes of the chunks in which the stream arrives. Some split a frame header across reads.
+const CHUNK_SIZES: [usize; 4] = [1, HEADER_LEN - 1, 100, 65_536];
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
@@ -23,24 +23,29 @@ pub(crate) fn target(data: &[u8]) {
 }
 
 fn stream(mut input: Input<'_>) {
-    let piece = PIECES[usize::from(input.byte()) % PIECES.len()];
+    let chunk_size = CHUNK_SIZES[usize::from(input.byte()) % CHUNK_SIZES.len()];
     let bytes = input.rest();
-    let whole = frames(bytes, bytes.len().max(1));
-    assert_eq!(whole, frames(bytes, piece), "however the stream is cut");
-    for frame in whole {
-        let mut written = BytesMut::new();
-        frame.encode_into(&mut written);
-        let read = Decoder::new(MAX_BODY_BYTES).decode(&mut written);
-        assert_eq!(read, Ok(Some(frame.clone())));
+    let unchunked = frames(bytes, bytes.len().max(1));
+    assert_eq!(
+        unchunked,
+        frames(bytes, chunk_size),
+        "decoding must not depend on chunk boundaries"
+    );
+    for frame in unchunked {
+        let mut encoded = BytesMut::new();
+        frame.encode_into(&mut encoded);
+        let decoded = Decoder::new(MAX_BODY_BYTES).decode(&mut encoded);
+        assert_eq!(decoded, Ok(Some(frame.clone())));
         body(frame.header.kind, &frame.body);
     }
 }
 
-/// The frames of a stream up to its first error.
-fn frames(bytes: &[u8], piece: usize) -> Vec<Frame> {
-    let (decoder, mut buffer, mut frames) = (Decoder::new(MAX_BODY_BYTES), BytesMut::new(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        buffer.extend_from_slice(piece);
+/// Decodes the frames of a stream, up to the first error.
+fn frames(bytes: &[u8], chunk: usize) -> Vec<Frame> {
+    let (decoder, mut buffer, mut frames) =
+        (Decoder::new(MAX_BODY_BYTES), BytesMut::new(), Vec::new());
+    for chunk in bytes.chunks(chunk) {
+        buffer.extend_from_slice(chunk);
         loop {
             match decoder.decode(&mut buffer) {
                 Ok(Some(frame)) => frames.push(frame),
@@ -58,9 +63,10 @@ fn body(kind: FrameKind, body: &Bytes) {
             let Ok(peer) = PeerInfo::decode(body, ClusterId(1), None) else {
                 return;
             };
-            let again = PeerInfo::decode(&peer.encode(), ClusterId(1), None).expect("a hello");
+            let decoded = PeerInfo::decode(&peer.encode(), ClusterId(1), None)
+                .expect("encoded handshake decodes");
             assert_eq!(
-                (again.role, again.node_id, again.name),
+                (decoded.role, decoded.node_id, decoded.name),
                 (peer.role, peer.node_id, peer.name)
             );
         }
@@ -72,10 +78,11 @@ fn body(kind: FrameKind, body: &Bytes) {
     }
 }
 
-/// The name in a certificate is read once its signature has been verified, by an authority that may have signed anything.
+/// A certificate's name is parsed after its signature is verified, but the CA may have signed
+/// anything.
 fn certificate(der: &[u8]) {
     drop(identity::not_after(der));
-    if let Ok(identity) = identity::Identity::of_certificate(der) {
+    if let Ok(identity) = identity::CertIdentity::from_certificate(der) {
         assert_eq!(identity.to_string().parse(), Ok(identity));
     }
 }

@@ -1,10 +1,11 @@
-//! What clients send over HTTP, to routers ([`target`]) and to the admin API ([`administration`]).
+//! Fuzzes the parsing of HTTP requests to the router ([`target`]) and the admin API
+//! ([`admin_target`]).
 
 use bytes::Bytes;
-use holdfast_common::proto::access::Rules;
-use holdfast_common::security::acl::Table;
+use holdfast_common::proto::access::AccessRules;
+use holdfast_common::security::acl::AccessTable;
 use holdfast_common::types::limits::{
-    MAX_BATCH_OPS, MAX_KEY_BYTES, MAX_TOKEN_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS,
+    MAX_BATCH_OPS, MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS,
 };
 use holdfast_placement::api::fuzzing as admin;
 use holdfast_router::fuzzing as router;
@@ -22,17 +23,17 @@ pub(crate) const CURSOR: u8 = 6;
 
 pub(crate) const QUERY: u8 = 0;
 pub(crate) const METRICS: u8 = 1;
-/// The first body of the admin API; the others follow.
+/// Selector of the first admin API body. The other bodies have consecutive selectors.
 pub(crate) const BODY: u8 = 2;
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
-    let which = input.byte() % 7;
+    let selector = input.byte() % 7;
     let rest = input.rest();
-    match which {
-        PATH => text(rest, path),
-        SCAN => text(rest, scan),
-        WRITE => text(rest, |query| drop(router::write(query))),
+    match selector {
+        PATH => with_utf8(rest, path),
+        SCAN => with_utf8(rest, scan),
+        WRITE => with_utf8(rest, |query| drop(router::write(query))),
         HEAD => head(rest),
         BATCH => {
             if let Ok(operations) = router::batch(rest) {
@@ -44,29 +45,31 @@ pub(crate) fn target(data: &[u8]) {
     }
 }
 
-pub(crate) fn administration(data: &[u8]) {
+pub(crate) fn admin_target(data: &[u8]) {
     let mut input = Input::new(data);
-    let which = input.byte() % (BODY + admin::BODIES.len() as u8);
+    let selector = input.byte() % (BODY + admin::BODY_PARSERS.len() as u8);
     let rest = input.rest();
-    match which {
-        QUERY => text(rest, |query| _ = admin::query(query)),
-        METRICS => text(rest, admin::metrics),
+    match selector {
+        QUERY => with_utf8(rest, |query| _ = admin::query(query)),
+        METRICS => with_utf8(rest, admin::metrics),
         body => {
-            let (_, read) = admin::BODIES[usize::from(body - BODY)];
-            read(&Bytes::copy_from_slice(rest));
+            let (_, parse) = admin::BODY_PARSERS[usize::from(body - BODY)];
+            parse(&Bytes::copy_from_slice(rest));
         }
     }
 }
 
-/// hyper hands on paths and queries that are text.
-fn text(bytes: &[u8], read: impl FnOnce(&str)) {
+/// hyper passes on only paths and queries that are valid UTF-8.
+fn with_utf8(bytes: &[u8], parse: impl FnOnce(&str)) {
     if let Ok(text) = str::from_utf8(bytes) {
-        read(text);
+        parse(text);
     }
 }
 
 fn path(path: &str) {
-    let Ok(Some(key)) = router::path(path) else { return };
+    let Ok(Some(key)) = router::path(path) else {
+        return;
+    };
     assert!((1..=MAX_KEY_BYTES).contains(&key.len()));
     let escaped: String = key.iter().map(|byte| format!("%{byte:02x}")).collect();
     assert_eq!(router::path(&format!("/v1/kv/{escaped}")), Ok(Some(key)));
@@ -78,7 +81,7 @@ fn scan(query: &str) {
     }
 }
 
-/// Headers, one a line, as they stand in a request.
+/// Parses the input as request headers, one per line.
 fn head(bytes: &[u8]) {
     let mut headers = HeaderMap::new();
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -96,16 +99,18 @@ fn head(bytes: &[u8]) {
     if let Ok(head) = router::head(&headers) {
         assert!(!head.id.is_empty());
         assert!(
-            head.once
-                .is_none_or(|once| (1..=MAX_TOKEN_BYTES).contains(&once.token.len()))
+            head.idempotency_key
+                .is_none_or(|once| (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&once.bytes.len()))
         );
     }
     let host = headers.get("host").and_then(|host| host.to_str().ok());
     let _ = admin::session(&headers, host.unwrap_or_default());
-    let authorization = headers.get("authorization").and_then(|value| value.to_str().ok());
+    let authorization = headers
+        .get("authorization")
+        .and_then(|value| value.to_str().ok());
     assert!(
-        Table::new(&Rules::default(), true)
-            .admit(authorization, None, 1)
+        AccessTable::new(&AccessRules::default(), true)
+            .authenticate(authorization, None, 1)
             .is_err()
     );
 }
@@ -117,10 +122,10 @@ fn txn(body: &[u8]) {
 }
 
 fn cursor(text: &[u8]) {
-    if let Some((rest, reverse, written)) = router::cursor(text) {
+    if let Some((rest, reverse, encoded)) = router::cursor(text) {
         assert_eq!(
-            router::cursor(written.as_bytes()),
-            Some((rest, reverse, written.clone()))
+            router::cursor(encoded.as_bytes()),
+            Some((rest, reverse, encoded.clone()))
         );
     }
 }

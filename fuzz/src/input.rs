@@ -1,4 +1,5 @@
-//! Taking an input apart: every input is one, however short, so that no change of it is wasted.
+//! Splits fuzz input into fields. Every input is valid, however short, so that no mutation is
+//! wasted.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use tempfile::TempDir;
 
-/// What is left of an input.
+/// The unread part of an input.
 pub(crate) struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -18,42 +19,42 @@ impl<'a> Input<'a> {
         self.0.is_empty()
     }
 
-    /// The next byte; zero behind the end.
+    /// Reads one byte, or zero past the end.
     pub(crate) fn byte(&mut self) -> u8 {
         self.take(1).first().copied().unwrap_or(0)
     }
 
-    /// The next eight bytes as a number, little endian; zeroes behind the end.
+    /// Reads a little-endian `u64`, padded with zeroes past the end.
     pub(crate) fn number(&mut self) -> u64 {
         let mut bytes = [0; 8];
-        let taken = self.take(8);
-        bytes[..taken.len()].copy_from_slice(taken);
+        let head = self.take(8);
+        bytes[..head.len()].copy_from_slice(head);
         u64::from_le_bytes(bytes)
     }
 
-    /// Bytes behind a length of 16 bits, as far as they are there.
+    /// Reads bytes with a 16-bit length prefix, truncated at the end of the input.
     pub(crate) fn section(&mut self) -> Bytes {
         let length = usize::from(u16::from_le_bytes([self.byte(), self.byte()]));
         Bytes::copy_from_slice(self.take(length))
     }
 
-    /// All that is left.
+    /// Reads all remaining bytes.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
 
     fn take(&mut self, length: usize) -> &'a [u8] {
-        let (taken, rest) = self.0.split_at(length.min(self.0.len()));
+        let (head, rest) = self.0.split_at(length.min(self.0.len()));
         self.0 = rest;
-        taken
+        head
     }
 }
 
-/// Puts an input together as [`Input`] takes it apart.
+/// Builds an input in the format that [`Input`] reads.
 #[derive(Default)]
-pub(crate) struct Output(Vec<u8>);
+pub(crate) struct InputBuilder(Vec<u8>);
 
-impl Output {
+impl InputBuilder {
     pub(crate) fn new(first: u8) -> Self {
         Self(vec![first])
     }
@@ -69,7 +70,7 @@ impl Output {
     }
 
     pub(crate) fn section(mut self, bytes: &[u8]) -> Self {
-        let length = u16::try_from(bytes.len()).expect("a short section");
+        let length = u16::try_from(bytes.len()).expect("section length fits in 16 bits");
         self.0.extend(length.to_le_bytes());
         self.0.extend(bytes);
         self
@@ -81,16 +82,17 @@ impl Output {
     }
 }
 
-/// Lets `work` have a directory of this thread's own, in memory where there is such a place. What it leaves there stays.
-pub(crate) fn in_a_directory<T>(work: impl FnOnce(&Path) -> T) -> T {
+/// Calls `f` with this thread's temporary directory, on tmpfs if available. Files left there
+/// persist across calls.
+pub(crate) fn with_temp_dir<T>(f: impl FnOnce(&Path) -> T) -> T {
     thread_local!(static DIRECTORY: RefCell<Option<TempDir>> = const { RefCell::new(None) });
     let path = DIRECTORY.with_borrow_mut(|directory| -> PathBuf {
         let directory = directory.get_or_insert_with(|| {
             tempfile::tempdir_in("/dev/shm")
                 .or_else(|_| tempfile::tempdir())
-                .expect("a directory")
+                .expect("create temp dir")
         });
         directory.path().to_owned()
     });
-    work(&path)
+    f(&path)
 }

@@ -1,13 +1,15 @@
-//! Every decoder that reads what its process did not write, under made-up input.
+//! Fuzz targets for every decoder of data that comes from the network or from disk.
 //!
-//! A *target* takes bytes, reads them as something of one family, and checks what has to hold whatever they are: that nothing panics,
-//! that memory taken stays within a multiple of the bytes that are there ([`run`]), and that what was read is written and read
-//! again as the same. The same targets are run in two ways:
+//! A *target* decodes arbitrary bytes as one family of formats and checks properties that must hold
+//! for any input: no panic, memory use bounded by a multiple of the input size ([`run`]), and a
+//! lossless encode/decode round trip. The same targets run in two ways:
 //!
-//! - by `cargo test` (`tests/corpus.rs`): everything in `corpus/`, and a number of changes of it that a seed decides;
-//! - by libFuzzer (`cargo-fuzz/`, `just fuzz`), for as long as one likes, guided by coverage.
+//! - With `cargo test` (`tests/corpus.rs`): every input in `corpus/`, plus a fixed number of seeded
+//!   mutations.
+//! - With libFuzzer (`cargo-fuzz/`, `just fuzz`): coverage-guided, for any length of time.
 //!
-//! `corpus/` holds real values as real processes encode them ([`seeds`]) and whatever was ever found to do harm.
+//! `corpus/` holds valid values in their production encoding ([`seeds`]) and every input that has
+//! caused a failure.
 #![forbid(unsafe_code)]
 
 mod frames;
@@ -24,105 +26,107 @@ mod wal;
 
 use peak_alloc::PeakAlloc;
 
-/// Counts what is allocated.
+/// Allocator that tracks peak memory use.
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// A target.
+/// A fuzz target and its memory budget.
 pub struct Target {
-    /// Its name, and that of its corpus.
+    /// Name of the target and of its corpus directory.
     pub name: &'static str,
-    /// What it does with some bytes.
+    /// Function that checks one input.
     pub run: fn(&[u8]),
-    /// Bytes that it may have allocated at a time whatever the input: buffers of files, and its own.
-    pub free_bytes: usize,
-    /// Bytes that it may have allocated at a time for each byte of input, at most. Small things that are many take more in memory than
-    /// on the wire; a length that is only claimed takes nothing.
-    pub bytes_per_byte: usize,
+    /// Peak allocation allowed for any input, in bytes. Covers file buffers and the target's own
+    /// state.
+    pub base_memory_bytes: usize,
+    /// Additional peak allocation allowed per byte of input. Many small items take more space in
+    /// memory than on the wire, but a length prefix alone must not cause an allocation.
+    pub memory_per_input_byte: usize,
 }
 
-/// Every target.
+/// All fuzz targets.
 pub const TARGETS: [Target; 10] = [
     Target {
         name: "frames",
         run: frames::target,
-        free_bytes: 512 << 10,
-        bytes_per_byte: 16,
+        base_memory_bytes: 512 << 10,
+        memory_per_input_byte: 16,
     },
     Target {
         name: "messages",
         run: messages::target,
-        free_bytes: 256 << 10,
-        bytes_per_byte: 512,
+        base_memory_bytes: 256 << 10,
+        memory_per_input_byte: 512,
     },
     Target {
         name: "http",
         run: http::target,
-        free_bytes: 1 << 20,
-        bytes_per_byte: 8,
+        base_memory_bytes: 1 << 20,
+        memory_per_input_byte: 8,
     },
     Target {
         name: "admin",
-        run: http::administration,
-        free_bytes: 128 << 10,
-        bytes_per_byte: 96,
+        run: http::admin_target,
+        base_memory_bytes: 128 << 10,
+        memory_per_input_byte: 96,
     },
     Target {
         name: "log",
         run: log::target,
-        free_bytes: 128 << 10,
-        bytes_per_byte: 128,
+        base_memory_bytes: 128 << 10,
+        memory_per_input_byte: 128,
     },
     Target {
         name: "journal",
         run: wal::target,
-        free_bytes: 512 << 10,
-        bytes_per_byte: 64,
+        base_memory_bytes: 512 << 10,
+        memory_per_input_byte: 64,
     },
     Target {
         name: "store",
         run: store::target,
-        free_bytes: 128 << 10,
-        bytes_per_byte: 256,
+        base_memory_bytes: 128 << 10,
+        memory_per_input_byte: 256,
     },
     Target {
         name: "range",
         run: range::target,
-        free_bytes: 256 << 10,
-        bytes_per_byte: 2048,
+        base_memory_bytes: 256 << 10,
+        memory_per_input_byte: 2048,
     },
     Target {
         name: "snapshots",
         run: snapshots::target,
-        free_bytes: 2048 << 10,
-        bytes_per_byte: 256,
+        base_memory_bytes: 2048 << 10,
+        memory_per_input_byte: 256,
     },
     Target {
         name: "driver",
         run: placement::target,
-        free_bytes: 256 << 10,
-        bytes_per_byte: 2048,
+        base_memory_bytes: 256 << 10,
+        memory_per_input_byte: 2048,
     },
 ];
 
-/// The target of this name.
+/// Returns the target with this name.
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Runs a target on one input, and sees how much memory it takes. On one thread at a time: memory is that of the process.
+/// Runs a target on one input and checks its peak memory use. Call from one thread at a time,
+/// because memory is measured for the whole process.
 ///
 /// # Panics
-/// What a target checks does not hold.
+/// Panics if one of the target's checks fails or it exceeds its memory budget.
 pub fn run(target: &Target, data: &[u8]) {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
     (target.run)(data);
-    let taken = MEMORY.peak_usage().saturating_sub(before);
-    let allowed = target.free_bytes + target.bytes_per_byte * data.len();
+    let used = MEMORY.peak_usage().saturating_sub(before);
+    let limit = target.base_memory_bytes + target.memory_per_input_byte * data.len();
     assert!(
-        taken <= allowed,
-        "{}: {} bytes of input took {taken} bytes of memory, {allowed} are allowed",
+        used <= limit,
+        "{}: {} bytes of input used {used} bytes of memory, limit is {limit}",
         target.name,
         data.len()
     );

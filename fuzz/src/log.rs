@@ -1,4 +1,4 @@
-//! The records of the Raft log.
+//! Fuzzes the on-disk records of the Raft log.
 
 use bytes::Bytes;
 use holdfast_common::raft::log::records;
@@ -28,9 +28,9 @@ pub(crate) fn target(data: &[u8]) {
             }
         }
         _ => {
-            if let Ok(leaders) = records::decode_leaders(input.rest()) {
+            if let Ok(leaders) = records::decode_term_index(input.rest()) {
                 assert_eq!(
-                    records::decode_leaders(&records::encode_leaders(&leaders)),
+                    records::decode_term_index(&records::encode_term_index(&leaders)),
                     Ok(leaders)
                 );
             }
@@ -43,8 +43,8 @@ fn entry(index: u64, row: &[u8]) {
     let Ok(entry) = records::decode_entry(index, &row) else {
         return;
     };
-    let mut written = Vec::new();
-    records::encode_entry(&entry, &mut written);
-    let again = records::decode_entry(index, &written.into()).expect("what was written is read");
-    assert_eq!(again, entry);
+    let mut encoded = Vec::new();
+    records::encode_entry(&entry, &mut encoded);
+    let decoded = records::decode_entry(index, &encoded.into()).expect("encoded value decodes");
+    assert_eq!(decoded, entry);
 }

@@ -1,9 +1,9 @@
-//! Messages between processes: all that a peer can send, as requests and as answers.
+//! Fuzzes RPC messages: every request and response that a peer can send.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
-use holdfast_common::proto::raft::{self, Append, Refusal};
+use holdfast_common::proto::raft::{self, AppendRequest, RaftRejection};
 use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery};
 use holdfast_common::raft::network::fuzzing;
 use serde::Serialize;
@@ -11,101 +11,145 @@ use serde::de::DeserializeOwned;
 
 use crate::input::Input;
 
-/// How a message is read.
-type Read = fn(&[u8]);
+/// Decodes and checks one message.
+type CheckFn = fn(&[u8]);
 
-/// Every message. A new one goes to the end: the first byte of an input says which it is.
-pub(crate) const MESSAGES: [(&str, Read); 46] = [
+/// All message types. Add new ones at the end, because the first byte of an input is an index into
+/// this table.
+pub(crate) const MESSAGES: [(&str, CheckFn); 46] = [
     ("append", append),
     ("snapshot", snapshot),
-    ("get", of::<kv::GetRequest>),
-    ("get-answer", of::<Result<kv::GetAnswer, kv::Error>>),
-    ("write", of::<kv::WriteRequest>),
-    ("write-answer", of::<Result<WriteOutcome, kv::Error>>),
-    ("scan", of::<kv::ScanRequest>),
-    ("scan-answer", of::<Result<kv::ScanAnswer, kv::Error>>),
-    ("once", of::<kv::OnceRequest>),
-    ("explained-get", of::<Result<kv::ExplainedGet, kv::Error>>),
-    ("explain-write", of::<kv::ExplainWriteRequest>),
-    ("explained-write", of::<Result<kv::ExplainedWrite, kv::Error>>),
-    ("appended", of::<Result<raft::Appended, Refusal>>),
-    ("vote", of::<raft::VoteRequest>),
-    ("vote-answer", of::<Result<raft::VoteAnswer, Refusal>>),
-    ("snapshot-answer", of::<Result<raft::SnapshotAnswer, Refusal>>),
-    ("transfer", of::<raft::Transfer>),
-    ("transfer-answer", of::<Result<raft::TransferAnswer, Refusal>>),
-    ("heartbeats", of::<raft::Heartbeats>),
-    ("heartbeats-answer", of::<raft::HeartbeatsAnswer>),
-    ("register", of::<placement::Register>),
+    ("get", round_trip::<kv::GetRequest>),
+    (
+        "get-answer",
+        round_trip::<Result<kv::GetResponse, kv::Error>>,
+    ),
+    ("write", round_trip::<kv::WriteRequest>),
+    (
+        "write-answer",
+        round_trip::<Result<WriteOutcome, kv::Error>>,
+    ),
+    ("scan", round_trip::<kv::ScanRequest>),
+    (
+        "scan-answer",
+        round_trip::<Result<kv::ScanResponse, kv::Error>>,
+    ),
+    ("once", round_trip::<kv::IdempotentWriteRequest>),
+    (
+        "explained-get",
+        round_trip::<Result<kv::ExplainGetResponse, kv::Error>>,
+    ),
+    ("explain-write", round_trip::<kv::ExplainWriteRequest>),
+    (
+        "explained-write",
+        round_trip::<Result<kv::ExplainWriteResponse, kv::Error>>,
+    ),
+    (
+        "appended",
+        round_trip::<Result<raft::AppendResponse, RaftRejection>>,
+    ),
+    ("vote", round_trip::<raft::VoteRequest>),
+    (
+        "vote-answer",
+        round_trip::<Result<raft::VoteReply, RaftRejection>>,
+    ),
+    (
+        "snapshot-answer",
+        round_trip::<Result<raft::SnapshotAck, RaftRejection>>,
+    ),
+    ("transfer", round_trip::<raft::TransferRequest>),
+    (
+        "transfer-answer",
+        round_trip::<Result<raft::TransferResponse, RaftRejection>>,
+    ),
+    ("heartbeats", round_trip::<raft::HeartbeatBatch>),
+    (
+        "heartbeats-answer",
+        round_trip::<raft::HeartbeatBatchResponse>,
+    ),
+    ("register", round_trip::<placement::RegisterRequest>),
     (
         "registered",
-        of::<Result<placement::Registered, placement::Error>>,
+        round_trip::<Result<placement::RegisterResponse, placement::Error>>,
     ),
-    ("heartbeat", of::<placement::Heartbeat>),
+    ("heartbeat", round_trip::<placement::StoreHeartbeat>),
     (
         "heartbeat-answer",
-        of::<Result<placement::HeartbeatAnswer, placement::Error>>,
+        round_trip::<Result<placement::StoreHeartbeatResponse, placement::Error>>,
     ),
-    ("allocate-ids", of::<placement::AllocateIds>),
-    ("id-block", of::<Result<placement::IdBlock, placement::Error>>),
-    ("watch-map", of::<placement::WatchMap>),
-    ("map-event", of::<Result<placement::MapEvent, placement::Error>>),
-    ("join", of::<placement::Join>),
-    ("joined", of::<Result<placement::Joined, placement::Error>>),
-    ("member-status", of::<placement::MemberStatus>),
-    ("access", of::<access::Told>),
-    ("step", of::<placement::Step>),
-    ("step-answer", of::<Result<(), StepError>>),
-    ("absorb", of::<merge::Absorb>),
-    ("survey", of::<recovery::Survey>),
-    ("surveyed", of::<recovery::Surveyed>),
-    ("sleep", of::<hibernation::Sleep>),
-    ("sleep-answer", of::<hibernation::SleepAnswer>),
-    ("here-i-am", of::<hibernation::HereIAm>),
-    ("ask-support", of::<hibernation::AskSupport>),
-    ("supported", of::<hibernation::Supported>),
-    ("feed", of::<feed::FeedRequest>),
-    ("told", of::<Result<feed::Told, feed::Refused>>),
-    ("keep", of::<feed::Keep>),
-    ("recall", of::<feed::Recall>),
+    ("allocate-ids", round_trip::<placement::AllocateIdsRequest>),
+    (
+        "id-block",
+        round_trip::<Result<placement::IdBlock, placement::Error>>,
+    ),
+    ("watch-map", round_trip::<placement::WatchMapRequest>),
+    (
+        "map-event",
+        round_trip::<Result<placement::MapEvent, placement::Error>>,
+    ),
+    ("join", round_trip::<placement::JoinRequest>),
+    (
+        "joined",
+        round_trip::<Result<placement::JoinResponse, placement::Error>>,
+    ),
+    ("member-status", round_trip::<placement::MemberStatus>),
+    ("access", round_trip::<access::AccessUpdate>),
+    ("step", round_trip::<placement::Step>),
+    ("step-answer", round_trip::<Result<(), StepError>>),
+    ("absorb", round_trip::<merge::CommitMergeRequest>),
+    ("survey", round_trip::<recovery::RecoveryStatusRequest>),
+    ("surveyed", round_trip::<recovery::RecoveryStatusResponse>),
+    ("sleep", round_trip::<hibernation::HibernateRequest>),
+    ("sleep-answer", round_trip::<hibernation::HibernateResponse>),
+    ("here-i-am", round_trip::<hibernation::PingResponse>),
+    ("ask-support", round_trip::<hibernation::SupportRequest>),
+    ("supported", round_trip::<hibernation::SupportResponse>),
+    ("feed", round_trip::<feed::FeedRequest>),
+    (
+        "told",
+        round_trip::<Result<feed::FeedBatch, feed::FeedError>>,
+    ),
+    ("keep", round_trip::<feed::FeedRetainRequest>),
+    ("recall", round_trip::<feed::FeedCatchUpRequest>),
 ];
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
-    let (_, read) = MESSAGES[usize::from(input.byte()) % MESSAGES.len()];
-    read(input.rest());
+    let (_, check) = MESSAGES[usize::from(input.byte()) % MESSAGES.len()];
+    check(input.rest());
 }
 
-/// Reads a message, and once more what it is written as. Encodings are compared, since a figure may be no number.
-fn of<T: Serialize + DeserializeOwned>(body: &[u8]) {
+/// Decodes a message and checks that it round-trips. Compares encodings rather than values, because
+/// a float may be NaN.
+fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
     let Ok(message) = proto::decode::<T>(body) else {
         return;
     };
-    let written = proto::encode(&message);
-    let again: T = proto::decode(&written).expect("what was written is read");
-    assert_eq!(proto::encode(&again), written);
+    let encoded = proto::encode(&message);
+    let decoded: T = proto::decode(&encoded).expect("encoded value decodes");
+    assert_eq!(proto::encode(&decoded), encoded);
 }
 
-/// Appends have an encoding of their own, and go to openraft.
+/// Append requests have a custom encoding and are converted to openraft's types.
 fn append(body: &[u8]) {
     let body = Bytes::copy_from_slice(body);
-    let Ok(message) = Append::decode(body.clone()) else {
+    let Ok(message) = AppendRequest::decode(body.clone()) else {
         return;
     };
-    assert_eq!(Append::decode(message.encode()), Ok(message.clone()));
+    assert_eq!(AppendRequest::decode(message.encode()), Ok(message.clone()));
     let Ok(Some(request)) = fuzzing::append(body) else {
         return;
     };
     assert_eq!(request.entries.len(), message.entries.len());
     let first = message.prev.map_or(0, |prev| prev.index + 1);
-    for (at, entry) in (first..).zip(&request.entries) {
-        assert_eq!(entry.log_id.index, at);
+    for (index, entry) in (first..).zip(&request.entries) {
+        assert_eq!(entry.log_id.index, index);
     }
 }
 
-/// What is offered goes to openraft, too.
+/// Snapshot offers are also converted to openraft's types.
 fn snapshot(body: &[u8]) {
-    of::<raft::SnapshotMessage>(body);
+    round_trip::<raft::SnapshotMessage>(body);
     if let Ok(raft::SnapshotMessage::Offer(header)) = proto::decode(body) {
         drop(fuzzing::snapshot(header));
     }

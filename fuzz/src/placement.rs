@@ -1,17 +1,17 @@
-//! The placement driver's state: commands in its log, and its snapshots.
+//! Fuzzes the placement driver's state machine: log commands, snapshots and store heartbeats.
 
 use std::fs;
 
 use holdfast_common::proto;
-use holdfast_common::proto::placement::Heartbeat;
+use holdfast_common::proto::placement::StoreHeartbeat;
 use holdfast_common::raft::types::SnapshotMeta;
-use holdfast_placement::cluster::reports::Reports;
-use holdfast_placement::fsm::command::{Changes, Command};
-use holdfast_placement::fsm::snapshot::Image;
-use holdfast_placement::fsm::state::State;
+use holdfast_placement::cluster::reports::StoreReports;
+use holdfast_placement::fsm::command::{Command, StateChanges};
+use holdfast_placement::fsm::snapshot::StateSnapshot;
+use holdfast_placement::fsm::state::ClusterState;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::input::{Input, in_a_directory};
+use crate::input::{Input, with_temp_dir};
 
 pub(crate) const COMMANDS: u8 = 0;
 pub(crate) const RAW_IMAGE: u8 = 1;
@@ -21,37 +21,37 @@ pub(crate) const HEARTBEATS: u8 = 3;
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
     match input.byte() % 4 {
-        COMMANDS => commands(State::default(), input),
+        COMMANDS => commands(ClusterState::default(), input),
         RAW_IMAGE => drop(image(input.rest())),
-        IMAGE => sealed(input),
+        IMAGE => checksummed_image(input),
         _ => heartbeats(input),
     }
 }
 
-/// Applies what decodes; nothing that a log holds may end a member.
-fn commands(mut state: State, mut input: Input<'_>) {
+/// Applies every command that decodes. No log content may crash a member.
+fn commands(mut state: ClusterState, mut input: Input<'_>) {
     while !input.is_empty() {
         let Ok(command) = proto::decode::<Command>(&input.section()) else {
             continue;
         };
-        let written = proto::encode(&command);
-        assert_eq!(proto::decode::<Command>(&written), Ok(command.clone()));
-        state.apply(&command, &mut Changes::default());
+        let encoded = proto::encode(&command);
+        assert_eq!(proto::decode::<Command>(&encoded), Ok(command.clone()));
+        state.apply(&command, &mut StateChanges::default());
     }
-    let image = Image::new(&SnapshotMeta::default(), state);
+    let image = StateSnapshot::new(&SnapshotMeta::default(), state);
     assert_eq!(self::image(&image.encode()), Some(image));
 }
 
-fn image(file: &[u8]) -> Option<Image> {
-    in_a_directory(|dir| {
+fn image(file: &[u8]) -> Option<StateSnapshot> {
+    with_temp_dir(|dir| {
         let path = dir.join("image");
-        fs::write(&path, file).expect("a file in memory");
-        Image::read(&path).ok()
+        fs::write(&path, file).expect("temp file I/O");
+        StateSnapshot::read(&path).ok()
     })
 }
 
-/// A snapshot whose checksum fits, and a log behind it.
-fn sealed(mut input: Input<'_>) {
+/// Builds a snapshot with a valid checksum and applies the rest of the input as its log.
+fn checksummed_image(mut input: Input<'_>) {
     let (format, body) = (input.byte(), input.section());
     let mut file = b"HFPLACE".to_vec();
     file.push(format);
@@ -64,14 +64,14 @@ fn sealed(mut input: Input<'_>) {
     }
 }
 
-/// What stores say of themselves, and what the leading member makes of it.
+/// Feeds store heartbeats to the placement leader's report tracking.
 fn heartbeats(mut input: Input<'_>) {
-    let mut reports = Reports::default();
+    let mut reports = StoreReports::default();
     let mut now = 0;
     while !input.is_empty() {
         now += u64::from(input.byte());
-        if let Ok(heartbeat) = proto::decode::<Heartbeat>(&input.section()) {
-            reports.accept(&heartbeat, now);
+        if let Ok(heartbeat) = proto::decode::<StoreHeartbeat>(&input.section()) {
+            reports.apply_heartbeat(&heartbeat, now);
             for report in &heartbeat.replicas {
                 reports.load(report.descriptor.id);
             }

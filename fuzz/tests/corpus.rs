@@ -1,5 +1,5 @@
-//! The corpus, and changes of it that a seed decides, through every target. What libFuzzer finds in minutes of search this does not,
-//! but it needs nothing and runs with all other tests.
+//! Runs every fuzz target on its corpus and on seeded mutations of it. This finds less than minutes
+//! of libFuzzer, but needs no extra tooling and runs with all other tests.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,36 +11,47 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// Changed inputs for each target, unless `HOLDFAST_FUZZ_CHANGES` says otherwise.
-const CHANGES: u64 = 20_000;
+/// Number of mutated inputs per target. Override with `HOLDFAST_FUZZ_CHANGES`.
+const MUTATIONS: u64 = 20_000;
 
-/// What decides about them, unless `HOLDFAST_FUZZ_SEED` says otherwise.
+/// Seed for the mutations. Override with `HOLDFAST_FUZZ_SEED`.
 const SEED: u64 = 1;
 
-/// Changes of one input, at most.
-const MAX_CHANGES: usize = 4;
+/// Maximum number of mutations applied to one input.
+const MAX_MUTATIONS_PER_INPUT: usize = 4;
 
-/// Numbers that lengths and counts break on.
-const EDGES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xffff, 0xffff_ffff, u64::MAX >> 1, u64::MAX];
+/// Boundary values for lengths and counts.
+const EDGE_VALUES: [u64; 8] = [
+    0,
+    1,
+    0x7f,
+    0x80,
+    0xffff,
+    0xffff_ffff,
+    u64::MAX >> 1,
+    u64::MAX,
+];
 
-/// Memory is that of the process, so the tests of this one run one at a time.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Serializes the tests in this binary, because memory is measured for the whole process.
+static SERIAL: Mutex<()> = Mutex::new(());
 
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+fn serial_guard() -> MutexGuard<'static, ()> {
+    SERIAL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn corpus(target: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target)
+fn corpus_dir(target: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("corpus")
+        .join(target)
 }
 
 fn inputs(target: &Target) -> Vec<(String, Vec<u8>)> {
-    let files = fs::read_dir(corpus(target.name)).expect("a corpus");
+    let files = fs::read_dir(corpus_dir(target.name)).expect("read corpus directory");
     let mut inputs: Vec<_> = files
         .map(|file| {
-            let file = file.expect("a file");
+            let file = file.expect("read directory entry");
             let name = file.file_name().to_string_lossy().into_owned();
-            (name, fs::read(file.path()).expect("an input"))
+            (name, fs::read(file.path()).expect("read input"))
         })
         .collect();
     inputs.sort();
@@ -48,105 +59,110 @@ fn inputs(target: &Target) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn no_input_does_harm() {
-    let _alone = alone();
+fn corpus_and_mutations_pass_all_targets() {
+    let _guard = serial_guard();
     for target in &TARGETS {
         let inputs = inputs(target);
         assert!(!inputs.is_empty(), "{} has no corpus", target.name);
         for (name, input) in &inputs {
-            holds(target, input, &format!("corpus/{}/{name}", target.name));
+            check_input(target, input, &format!("corpus/{}/{name}", target.name));
         }
-        let mut random = StdRng::seed_from_u64(setting("HOLDFAST_FUZZ_SEED", SEED));
-        for number in 0..setting("HOLDFAST_FUZZ_CHANGES", CHANGES) {
-            let (name, input) = inputs.choose(&mut random).expect("an input");
-            let mut changed = input.clone();
-            for _ in 0..random.random_range(1..=MAX_CHANGES) {
-                change(&mut changed, &inputs, &mut random);
+        let mut rng = StdRng::seed_from_u64(env_or("HOLDFAST_FUZZ_SEED", SEED));
+        for number in 0..env_or("HOLDFAST_FUZZ_CHANGES", MUTATIONS) {
+            let (name, input) = inputs.choose(&mut rng).expect("corpus is not empty");
+            let mut mutated = input.clone();
+            for _ in 0..rng.random_range(1..=MAX_MUTATIONS_PER_INPUT) {
+                mutate(&mut mutated, &inputs, &mut rng);
             }
-            holds(
+            check_input(
                 target,
-                &changed,
-                &format!("change {number}, of corpus/{}/{name}", target.name),
+                &mutated,
+                &format!("mutation {number} of corpus/{}/{name}", target.name),
             );
         }
     }
 }
 
-fn setting(name: &str, default: u64) -> u64 {
-    let given = std::env::var(name).ok();
-    given.map_or(default, |number| number.parse().expect("a number"))
+fn env_or(name: &str, default: u64) -> u64 {
+    let value = std::env::var(name).ok();
+    value.map_or(default, |number| {
+        number.parse().expect("variable is a number")
+    })
 }
 
-/// Runs an input; one that does harm is left for whoever looks into it.
-fn holds(target: &Target, input: &[u8], what: &str) {
+/// Runs one input. Saves a failing input to a temporary file for debugging.
+fn check_input(target: &Target, input: &[u8], description: &str) {
     if catch_unwind(AssertUnwindSafe(|| run(target, input))).is_err() {
-        let kept = std::env::temp_dir().join(format!("holdfast-fuzz-{}", target.name));
-        fs::write(&kept, input).expect("kept");
-        panic!("{what} does harm; the input is in {}", kept.display());
+        let saved_path = std::env::temp_dir().join(format!("holdfast-fuzz-{}", target.name));
+        fs::write(&saved_path, input).expect("save failing input");
+        panic!(
+            "{description} failed; input saved to {}",
+            saved_path.display()
+        );
     }
 }
 
-fn change(input: &mut Vec<u8>, others: &[(String, Vec<u8>)], random: &mut StdRng) {
-    let at = random.random_range(0..=input.len());
-    match random.random_range(0..7) {
-        0 => input.truncate(at),
+fn mutate(input: &mut Vec<u8>, corpus: &[(String, Vec<u8>)], rng: &mut StdRng) {
+    let position = rng.random_range(0..=input.len());
+    match rng.random_range(0..7) {
+        0 => input.truncate(position),
         1 => {
-            if let Some(byte) = input.get_mut(at) {
-                *byte ^= 1 << random.random_range(0..8);
+            if let Some(byte) = input.get_mut(position) {
+                *byte ^= 1 << rng.random_range(0..8);
             }
         }
         2 => {
-            if let Some(byte) = input.get_mut(at) {
-                *byte = random.random();
+            if let Some(byte) = input.get_mut(position) {
+                *byte = rng.random();
             }
         }
         3 => {
-            // A length, of whatever width and order.
-            let edge = EDGES.choose(random).expect("an edge");
-            let bytes = if random.random() {
+            // Overwrite with a boundary value of random width and byte order.
+            let edge = EDGE_VALUES.choose(rng).expect("list is not empty");
+            let bytes = if rng.random() {
                 edge.to_le_bytes()
             } else {
                 edge.to_be_bytes()
             };
-            let width = [1, 2, 4, 8].choose(random).expect("a width");
-            let end = input.len().min(at + width);
-            let room = end - at;
-            input[at..end].copy_from_slice(&bytes[..room]);
+            let width = [1, 2, 4, 8].choose(rng).expect("list is not empty");
+            let end = input.len().min(position + width);
+            let len = end - position;
+            input[position..end].copy_from_slice(&bytes[..len]);
         }
         4 => {
-            let added: Vec<u8> = (0..random.random_range(1..20)).map(|_| random.random()).collect();
-            input.splice(at..at, added);
+            let added: Vec<u8> = (0..rng.random_range(1..20)).map(|_| rng.random()).collect();
+            input.splice(position..position, added);
         }
         5 => {
-            let end = random.random_range(at..=input.len().min(at + 40));
-            input.drain(at..end);
+            let end = rng.random_range(position..=input.len().min(position + 40));
+            input.drain(position..end);
         }
         _ => {
-            let (_, other) = others.choose(random).expect("an input");
-            let from = random.random_range(0..=other.len());
-            input.truncate(at);
+            let (_, other) = corpus.choose(rng).expect("corpus is not empty");
+            let from = rng.random_range(0..=other.len());
+            input.truncate(position);
             input.extend(&other[from..]);
         }
     }
 }
 
-/// `HOLDFAST_BLESS=1` writes them anew.
+/// `HOLDFAST_BLESS=1` regenerates the seed files.
 #[test]
-fn the_committed_values_are_those_of_the_generator() {
-    let _alone = alone();
+fn committed_seeds_match_the_generator() {
+    let _guard = serial_guard();
     let seeds = seeds::all();
     if std::env::var_os("HOLDFAST_BLESS").is_some() {
         for target in &TARGETS {
-            fs::create_dir_all(corpus(target.name)).expect("a corpus");
+            fs::create_dir_all(corpus_dir(target.name)).expect("create corpus directory");
             for (name, _) in inputs(target)
                 .iter()
                 .filter(|(name, _)| name.starts_with("seed-"))
             {
-                fs::remove_file(corpus(target.name).join(name)).expect("removed");
+                fs::remove_file(corpus_dir(target.name).join(name)).expect("remove old seed");
             }
         }
         for seed in &seeds {
-            fs::write(corpus(seed.target).join(&seed.name), &seed.input).expect("written");
+            fs::write(corpus_dir(seed.target).join(&seed.name), &seed.input).expect("write seed");
         }
     }
     let mut committed: Vec<_> = TARGETS
@@ -164,12 +180,18 @@ fn the_committed_values_are_those_of_the_generator() {
         .collect();
     committed.sort();
     generated.sort();
-    let names =
-        |list: &[(&str, String, Vec<u8>)]| list.iter().map(|(_, name, _)| name.clone()).collect::<Vec<_>>();
+    let names = |list: &[(&str, String, Vec<u8>)]| {
+        list.iter()
+            .map(|(_, name, _)| name.clone())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(
         names(&committed),
         names(&generated),
-        "HOLDFAST_BLESS=1 writes the corpus anew"
+        "seed corpus is out of date: run with HOLDFAST_BLESS=1"
     );
-    assert_eq!(committed, generated, "HOLDFAST_BLESS=1 writes the corpus anew");
+    assert_eq!(
+        committed, generated,
+        "seed corpus is out of date: run with HOLDFAST_BLESS=1"
+    );
 }

@@ -1,4 +1,4 @@
-"""The dashboards, in the order in which they link to each other."""
+"""Dashboard definitions, in the order of the navigation links."""
 
 from .overview import OVERVIEW
 from .placement import PLACEMENT

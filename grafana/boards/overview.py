@@ -1,70 +1,165 @@
-"""Is the cluster well, what is asked of it, and does it have room."""
+"""Overview dashboard: cluster health, traffic and capacity."""
 
 from model import Dashboard, Panel, quantile, rate
 
 from .process import PROCESS
 
-GOOD, FAIR, BAD = "green", "orange", "red"
+OK, WARNING, CRITICAL = "green", "orange", "red"
 
 
-def stat(title, description, expression, levels, unit="none", legend="", width=4):
-    return Panel(title, description, unit, [(legend, expression)], kind="stat", width=width, levels=levels)
+def stat(title, description, expression, thresholds, unit="none", legend="", width=4):
+    return Panel(
+        title,
+        description,
+        unit,
+        [(legend, expression)],
+        kind="stat",
+        width=width,
+        thresholds=thresholds,
+    )
 
 
 HEALTH = [
-    stat("Stores up", "Stores that the placement driver hears from.", 'max(holdfast_placement_stores{#,state="up"})', ((None, BAD), (1, GOOD))),
     stat(
-        "Stores not up",
-        "Stores that are suspect or down. Their replicas are made anew elsewhere once they are down.",
-        'max(holdfast_placement_stores{#,state="suspect"}) + max(holdfast_placement_stores{#,state="down"})',
-        ((None, GOOD), (1, BAD)),
+        "Stores up",
+        "Stores that are sending heartbeats to the placement driver.",
+        'max(holdfast_placement_stores{#,state="up"})',
+        ((None, CRITICAL), (1, OK)),
     ),
-    stat("Healthy ranges", "Ranges with all their replicas, on stores that are up, and a leader.", 'max(holdfast_placement_ranges{#,health="ok"})', ((None, BAD), (1, GOOD))),
     stat(
-        "Ranges in want of a replica",
-        "Ranges with too few replicas, or one on a store that is down. They are served, and are made whole by themselves if there is room.",
-        'max(holdfast_placement_ranges{#,health="under"}) + max(holdfast_placement_ranges{#,health="down_replica"})',
-        ((None, GOOD), (1, FAIR)),
+        "Stores suspect or down",
+        "Stores that have stopped sending heartbeats. The replicas of a store that stays down are "
+        "rebuilt on other stores.",
+        'max(holdfast_placement_stores{#,state="suspect"}) '
+        '+ max(holdfast_placement_stores{#,state="down"})',
+        ((None, OK), (1, CRITICAL)),
     ),
-    stat("Ranges without a leader", "Ranges that nobody leads: they serve nothing.", 'max(holdfast_placement_ranges{#,health="no_leader"})', ((None, GOOD), (1, BAD))),
-    stat("Placement leaders", "Members that lead the placement driver: one.", "sum(holdfast_placement_leader{#})", ((None, BAD), (1, GOOD), (2, BAD))),
-    stat("Processes that answer", "Processes that Prometheus reaches.", "sum(up{#})", ((None, BAD), (1, GOOD)), width=6),
-    stat("Processes that do not", "Processes that Prometheus does not reach.", "count(up{#}) - sum(up{#})", ((None, GOOD), (1, BAD)), width=6),
-    stat("Builds", "Builds that run at the same time: one, but for an upgrade.", "count(count by (version, commit) (holdfast_build_info{#}))", ((None, GOOD), (2, FAIR)), width=6),
     stat(
-        "Largest clock offset",
-        "How far the clock of a process is from that of Prometheus, the time of a scrape included. Expiry goes by the leaders' clocks.",
+        "Healthy ranges",
+        "Ranges that have a leader and all their replicas on live stores.",
+        'max(holdfast_placement_ranges{#,health="ok"})',
+        ((None, CRITICAL), (1, OK)),
+    ),
+    stat(
+        "Under-replicated ranges",
+        "Ranges with too few replicas or with a replica on a down store. They remain available "
+        "and are repaired automatically if another store has capacity.",
+        'max(holdfast_placement_ranges{#,health="under"}) '
+        '+ max(holdfast_placement_ranges{#,health="down_replica"})',
+        ((None, OK), (1, WARNING)),
+    ),
+    stat(
+        "Leaderless ranges",
+        "Ranges that have no leader and cannot serve requests.",
+        'max(holdfast_placement_ranges{#,health="no_leader"})',
+        ((None, OK), (1, CRITICAL)),
+    ),
+    stat(
+        "Placement leaders",
+        "Placement members that report being the leader. Should be 1.",
+        "sum(holdfast_placement_leader{#})",
+        ((None, CRITICAL), (1, OK), (2, CRITICAL)),
+    ),
+    stat(
+        "Processes up",
+        "Processes that Prometheus can scrape.",
+        "sum(up{#})",
+        ((None, CRITICAL), (1, OK)),
+        width=6,
+    ),
+    stat(
+        "Processes down",
+        "Processes that Prometheus cannot scrape.",
+        "count(up{#}) - sum(up{#})",
+        ((None, OK), (1, CRITICAL)),
+        width=6,
+    ),
+    stat(
+        "Builds",
+        "Number of distinct builds running. Should be 1 except during an upgrade.",
+        "count(count by (version, commit) (holdfast_build_info{#}))",
+        ((None, OK), (2, WARNING)),
+        width=6,
+    ),
+    stat(
+        "Max clock skew",
+        "Largest difference between the clock of a process and that of Prometheus, including "
+        "scrape latency. TTL expiry uses the range leader's clock.",
         "max(abs(holdfast_wall_clock_seconds{#} - timestamp(holdfast_wall_clock_seconds{#})))",
-        ((None, GOOD), (0.25, FAIR), (0.5, BAD)),
+        ((None, OK), (0.25, WARNING), (0.5, CRITICAL)),
         unit="s",
         width=6,
     ),
 ]
 
 TRAFFIC = [
-    Panel("Requests", "Requests that routers answered, by what they asked for.", "reqps", [("{{op}}", rate("holdfast_router_requests_total", "op"))]),
     Panel(
-        "Failed requests",
-        "Share of the answers that say that the service is at fault (5xx).",
+        "Requests",
+        "Requests completed by routers, by operation.",
+        "reqps",
+        [("{{op}}", rate("holdfast_router_requests_total", "op"))],
+    ),
+    Panel(
+        "Error rate",
+        "Fraction of responses with a 5xx status.",
         "percentunit",
-        [("5xx", 'sum(rate(holdfast_router_requests_total{@,code=~"5.."}[$__rate_interval])) / sum(rate(holdfast_router_requests_total{@}[$__rate_interval]))')],
-        levels=((None, "transparent"), (0.01, BAD)),
+        [
+            (
+                "5xx",
+                'sum(rate(holdfast_router_requests_total{@,code=~"5.."}[$__rate_interval])) '
+                "/ sum(rate(holdfast_router_requests_total{@}[$__rate_interval]))",
+            )
+        ],
+        thresholds=((None, "transparent"), (0.01, CRITICAL)),
     ),
     Panel(
         "Latency",
-        "Time from the head of a request to the head of its answer, of those that succeeded.",
+        "Time from request headers to response headers, for successful requests.",
         "s",
-        [(f"p{q * 100:g}", quantile(q, "holdfast_router_request_duration_seconds", where=',outcome="ok",op!="other"')) for q in (0.5, 0.99, 0.999)],
+        [
+            (
+                f"p{q * 100:g}",
+                quantile(
+                    q, "holdfast_router_request_duration_seconds", where=',outcome="ok",op!="other"'
+                ),
+            )
+            for q in (0.5, 0.99, 0.999)
+        ],
     ),
-    Panel("Stores by state", "Stores by state, as the leading placement member sees them.", "none", [("{{state}}", "max by (state) (holdfast_placement_stores{#})")], stack=True),
-    Panel("Ranges by health", "Ranges by health, as the leading placement member sees them.", "none", [("{{health}}", "max by (health) (holdfast_placement_ranges{#})")], stack=True),
     Panel(
-        "Disk in use",
-        "Share of what a store may fill that is taken, by whomever. At 100 % it refuses puts.",
+        "Stores by state",
+        "Number of stores in each state, as reported by the placement leader.",
+        "none",
+        [("{{state}}", "max by (state) (holdfast_placement_stores{#})")],
+        stack=True,
+    ),
+    Panel(
+        "Ranges by health",
+        "Number of ranges in each health state, as reported by the placement leader.",
+        "none",
+        [("{{health}}", "max by (health) (holdfast_placement_ranges{#})")],
+        stack=True,
+    ),
+    Panel(
+        "Disk usage",
+        "Fraction of each store's capacity in use, including by other programs. At 100% the store "
+        "rejects puts.",
         "percentunit",
-        [("{{instance}}", '1 - holdfast_store_capacity_bytes{#,kind="available"} / ignoring(kind) holdfast_store_capacity_bytes{#,kind="total"}')],
-        levels=((None, "transparent"), (0.8, FAIR), (0.9, BAD)),
+        [
+            (
+                "{{instance}}",
+                '1 - holdfast_store_capacity_bytes{#,kind="available"} '
+                '/ ignoring(kind) holdfast_store_capacity_bytes{#,kind="total"}',
+            )
+        ],
+        thresholds=((None, "transparent"), (0.8, WARNING), (0.9, CRITICAL)),
     ),
 ]
 
-OVERVIEW = Dashboard("holdfast-overview", "Holdfast: overview", "Is the cluster well, what is asked of it, does it have room.", ".+", [("Health", HEALTH), ("Traffic and room", TRAFFIC), PROCESS])
+OVERVIEW = Dashboard(
+    "holdfast-overview",
+    "Holdfast: overview",
+    "Cluster health, traffic and capacity.",
+    ".+",
+    [("Health", HEALTH), ("Traffic and capacity", TRAFFIC), PROCESS],
+)

@@ -1,15 +1,26 @@
-"""What the operating system tells of a process: the last row of several dashboards."""
+"""Operating system metrics of a process, shared as the last row of several dashboards."""
 
 from model import Panel
 
 PROCESS = (
     "Process",
     [
-        Panel("Processor", "Processor time spent a second: 1 is one core.", "short", [("{{instance}}", "rate(process_cpu_seconds_total{@}[$__rate_interval])")]),
-        Panel("Memory", "Memory that is resident.", "bytes", [("{{instance}}", "process_resident_memory_bytes{@}")]),
         Panel(
-            "File descriptors in use",
-            "Open file descriptors, as a share of those that may be open. Each connection and each open table takes one.",
+            "CPU",
+            "CPU usage, in cores.",
+            "short",
+            [("{{instance}}", "rate(process_cpu_seconds_total{@}[$__rate_interval])")],
+        ),
+        Panel(
+            "Memory",
+            "Resident memory (RSS).",
+            "bytes",
+            [("{{instance}}", "process_resident_memory_bytes{@}")],
+        ),
+        Panel(
+            "File descriptors",
+            "Open file descriptors as a fraction of the limit. Each connection and each open SST "
+            "uses one.",
             "percentunit",
             [("{{instance}}", "process_open_fds{@} / process_max_fds{@}")],
         ),

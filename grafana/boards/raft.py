@@ -1,51 +1,197 @@
-"""Where the time of a write goes, and how the groups are."""
+"""Raft dashboard: write latency by stage, reads, group state and snapshots."""
 
 from model import Dashboard, Panel, mean, quantile, rate
 
-# The append to the leader's own log is within the commit, so it is not stacked.
+# The leader's log append overlaps the commit stage, so it is left out of the stacked panel.
 STAGES = [
-    ("1 propose", "holdfast_raft_propose_wait_seconds"),
+    ("1 propose wait", "holdfast_raft_propose_wait_seconds"),
     ("3 commit", "holdfast_raft_log_commit_seconds"),
-    ("4 wait for apply", "holdfast_raft_apply_wait_seconds"),
+    ("4 apply wait", "holdfast_raft_apply_wait_seconds"),
     ("5 apply", "holdfast_raft_apply_seconds"),
 ]
 ALL_STAGES = [STAGES[0], ("2 append", "holdfast_raft_log_append_seconds"), *STAGES[1:]]
 
 PIPELINE = [
-    Panel("Where the time of a write goes", "Mean time in each stage at the leader, one on the other: waiting to be proposed, until a majority has it, waiting to be applied, being applied.", "s",
-          [(name, mean(metric)) for name, metric in STAGES], width=12, stack=True),
-    Panel("99th percentile of each stage", "The append is the leader's and the followers' own; it is within the commit.", "s", [(name, quantile(0.99, metric)) for name, metric in ALL_STAGES], width=12),
-    Panel("Slow stores: append", "99th percentile of the time until an append is durable, by store.", "s", [("{{instance}}", quantile(0.99, "holdfast_raft_log_append_seconds", "instance"))]),
-    Panel("Slow stores: apply", "99th percentile of the time of applying an entry, by store.", "s", [("{{instance}}", quantile(0.99, "holdfast_raft_apply_seconds", "instance"))]),
-    Panel("Fsync", "99th percentile of one fsync, by store.", "s", [("{{instance}}", quantile(0.99, "holdfast_wal_fsync_seconds", "instance"))]),
-    Panel("Proposals", "Entries proposed, by what became of them.", "ops", [("{{result}}", rate("holdfast_raft_proposals_total", "result"))]),
-    Panel("Writes an entry", "Writes in a proposed entry, on average: the busier a range, the more.", "none", [("{{instance}}", mean("holdfast_raft_proposal_entries", "instance"))]),
-    Panel("Log", "Bytes of the Raft log on disk.", "bytes", [("{{instance}}", "holdfast_raft_log_bytes{@}")]),
+    Panel(
+        "Write latency breakdown",
+        "Mean time in each stage on the leader, stacked: waiting to be proposed, replicating to a "
+        "quorum, waiting to be applied, and applying.",
+        "s",
+        [(name, mean(metric)) for name, metric in STAGES],
+        width=12,
+        stack=True,
+    ),
+    Panel(
+        "Stage latency p99",
+        "The append stage covers the local log writes of leaders and followers. It overlaps the "
+        "commit stage.",
+        "s",
+        [(name, quantile(0.99, metric)) for name, metric in ALL_STAGES],
+        width=12,
+    ),
+    Panel(
+        "Append p99 by store",
+        "p99 time until a Raft log append is durable.",
+        "s",
+        [("{{instance}}", quantile(0.99, "holdfast_raft_log_append_seconds", "instance"))],
+    ),
+    Panel(
+        "Apply p99 by store",
+        "p99 time to apply an entry.",
+        "s",
+        [("{{instance}}", quantile(0.99, "holdfast_raft_apply_seconds", "instance"))],
+    ),
+    Panel(
+        "WAL fsync p99 by store",
+        "p99 duration of one fsync of the Raft log.",
+        "s",
+        [("{{instance}}", quantile(0.99, "holdfast_wal_fsync_seconds", "instance"))],
+    ),
+    Panel(
+        "Proposals",
+        "Proposed entries, by result.",
+        "ops",
+        [("{{result}}", rate("holdfast_raft_proposals_total", "result"))],
+    ),
+    Panel(
+        "Writes per entry",
+        "Mean number of writes batched into a proposed entry. Busier ranges form larger batches.",
+        "none",
+        [("{{instance}}", mean("holdfast_raft_proposal_entries", "instance"))],
+    ),
+    Panel(
+        "Raft log size",
+        "Size of the Raft log on disk.",
+        "bytes",
+        [("{{instance}}", "holdfast_raft_log_bytes{@}")],
+    ),
 ]
 
 READS = [
-    Panel("Reads by path", "Rounds of reads, by how it was made sure that they are fresh.", "ops", [("{{path}}", rate("holdfast_raft_read_seconds_count", "path"))], width=12),
-    Panel("99th percentile by path", "Time until reads were sure to be fresh.", "s", [("{{path}}", quantile(0.99, "holdfast_raft_read_seconds", "path"))], width=12),
+    Panel(
+        "Reads by path",
+        "Read batches, by consistency mechanism: lease, ReadIndex or stale.",
+        "ops",
+        [("{{path}}", rate("holdfast_raft_read_seconds_count", "path"))],
+        width=12,
+    ),
+    Panel(
+        "Read latency p99 by path",
+        "p99 time to confirm that a read batch meets its consistency level.",
+        "s",
+        [("{{path}}", quantile(0.99, "holdfast_raft_read_seconds", "path"))],
+        width=12,
+    ),
 ]
 
 GROUPS = [
-    Panel("Elections", "Elections that replicas stood in. Some come with every store that stops; without one there should be none.", "ops", [("{{result}}", rate("holdfast_raft_elections_total", "result"))]),
-    Panel("Changes of state", "Replicas that became leader, candidate, follower or learner.", "ops", [("{{to}}", rate("holdfast_raft_state_changes_total", "to"))]),
-    Panel("Groups without a leader", "Replicas that know of no leader, by store.", "none", [("{{instance}}", 'holdfast_raft_groups{@,state="no_leader"}')]),
-    Panel("Asleep", "Replicas whose timers are stopped; they work on without.", "none", [("{{role}}", "sum by (role) (holdfast_raft_hibernating{@})")], stack=True),
-    Panel("Falling asleep and waking", "Replicas that fell asleep, and that woke, by cause.", "ops", [("asleep: {{role}}", rate("holdfast_raft_sleeps_total", "role")), ("awake: {{cause}}", rate("holdfast_raft_wakes_total", "cause"))]),
-    Panel("Lag of followers", "Entries that followers lack.", "none", [(f"p{q * 100:g}", quantile(q, "holdfast_raft_replication_lag_entries")) for q in (0.5, 0.99)]),
-    Panel("Slowest follower by store", "Entries that the slowest follower on a store lacks.", "none", [("store {{peer_store}}", "max by (peer_store) (holdfast_raft_replication_lag_max_entries{@})")]),
-    Panel("Round trip by store", "99th percentile of the time from a heartbeat to its answer.", "s", [("store {{peer_store}}", quantile(0.99, "holdfast_raft_peer_rtt_seconds", "peer_store"))]),
+    Panel(
+        "Elections",
+        "Elections started, by result. Expected when a store stops; otherwise there should be "
+        "none.",
+        "ops",
+        [("{{result}}", rate("holdfast_raft_elections_total", "result"))],
+    ),
+    Panel(
+        "Role changes",
+        "Replica transitions to leader, candidate, follower or learner.",
+        "ops",
+        [("{{to}}", rate("holdfast_raft_state_changes_total", "to"))],
+    ),
+    Panel(
+        "Leaderless replicas",
+        "Replicas with no known leader, by store.",
+        "none",
+        [("{{instance}}", 'holdfast_raft_groups{@,state="no_leader"}')],
+    ),
+    Panel(
+        "Hibernated replicas",
+        "Replicas whose Raft timers are stopped. They still serve requests.",
+        "none",
+        [("{{role}}", "sum by (role) (holdfast_raft_hibernating{@})")],
+        stack=True,
+    ),
+    Panel(
+        "Hibernations and wake-ups",
+        "Replicas that hibernated, by role, and that woke, by cause.",
+        "ops",
+        [
+            ("hibernate: {{role}}", rate("holdfast_raft_hibernations_total", "role")),
+            ("wake: {{cause}}", rate("holdfast_raft_wakes_total", "cause")),
+        ],
+    ),
+    Panel(
+        "Follower lag",
+        "Number of entries by which followers trail their leader.",
+        "none",
+        [
+            (f"p{q * 100:g}", quantile(q, "holdfast_raft_replication_lag_entries"))
+            for q in (0.5, 0.99)
+        ],
+    ),
+    Panel(
+        "Max follower lag by store",
+        "Lag of the slowest follower on each store, in entries.",
+        "none",
+        [
+            (
+                "store {{peer_store}}",
+                "max by (peer_store) (holdfast_raft_replication_lag_max_entries{@})",
+            )
+        ],
+    ),
+    Panel(
+        "Heartbeat RTT p99 by store",
+        "p99 time from sending a heartbeat to receiving its response.",
+        "s",
+        [("store {{peer_store}}", quantile(0.99, "holdfast_raft_peer_rtt_seconds", "peer_store"))],
+    ),
 ]
 
 NETWORK = [
-    Panel("Messages sent", "Messages given to the transport, by type.", "ops", [("{{type}}", rate("holdfast_raft_messages_sent_total", "type"))], width=12),
-    Panel("Messages without effect", "Messages sent in vain, or received and not acted on, by reason.", "ops", [("{{reason}}", rate("holdfast_raft_messages_dropped_total", "reason"))], width=12),
-    Panel("Snapshots", "Snapshots that ended.", "ops", [("{{direction}} {{result}}", rate("holdfast_raft_snapshots_total", "direction, result"))]),
-    Panel("Bytes of snapshots", "Bytes of snapshots, both ways.", "Bps", [("{{direction}}", rate("holdfast_raft_snapshot_bytes_total", "direction"))]),
-    Panel("Phases of a snapshot", "90th percentile of the time that a phase of a snapshot took: written and sent, received and installed.", "s", [("{{phase}}", quantile(0.9, "holdfast_raft_snapshot_duration_seconds", "phase"))]),
+    Panel(
+        "Messages sent",
+        "Raft messages passed to the transport, by type.",
+        "ops",
+        [("{{type}}", rate("holdfast_raft_messages_sent_total", "type"))],
+        width=12,
+    ),
+    Panel(
+        "Messages dropped",
+        "Raft messages that failed after sending or were ignored on receipt, by reason.",
+        "ops",
+        [("{{reason}}", rate("holdfast_raft_messages_dropped_total", "reason"))],
+        width=12,
+    ),
+    Panel(
+        "Snapshots",
+        "Finished Raft snapshot transfers, by direction and result.",
+        "ops",
+        [("{{direction}} {{result}}", rate("holdfast_raft_snapshots_total", "direction, result"))],
+    ),
+    Panel(
+        "Snapshot throughput",
+        "Raft snapshot bytes sent and received.",
+        "Bps",
+        [("{{direction}}", rate("holdfast_raft_snapshot_bytes_total", "direction"))],
+    ),
+    Panel(
+        "Snapshot duration p90",
+        "p90 duration of each snapshot phase: build, send, receive and install.",
+        "s",
+        [("{{phase}}", quantile(0.9, "holdfast_raft_snapshot_duration_seconds", "phase"))],
+    ),
 ]
 
-RAFT = Dashboard("holdfast-raft", "Holdfast: Raft and write pipeline", "Where the time of a write goes, and how the groups are.", "store",
-                 [("Write pipeline", PIPELINE), ("Reads", READS), ("Groups", GROUPS), ("Network and snapshots", NETWORK)])
+RAFT = Dashboard(
+    "holdfast-raft",
+    "Holdfast: Raft and write pipeline",
+    "Write latency by stage, reads, Raft group state and snapshots.",
+    "store",
+    [
+        ("Write pipeline", PIPELINE),
+        ("Reads", READS),
+        ("Raft groups", GROUPS),
+        ("Network and snapshots", NETWORK),
+    ],
+)

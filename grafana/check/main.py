@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
-"""Holds dashboards, rules and alerts to a cluster at work: usage: main.py PATH-TO-HOLDFAST.
+"""Tests the dashboards, rules and alerts against a live cluster. Usage: main.py PATH-TO-HOLDFAST.
 
-A Prometheus scrapes every process while there is load, a split, a move with its snapshot, and a store that is killed and comes
-back. Every query of every panel must be answered, and not by nothing; the alerts for the killed store must fire, and clear."""
+Prometheus scrapes every process while the cluster is under load, a range is split, a replica is
+moved by snapshot, and a store is killed and restarted. Every panel query must return data. The
+alerts for the killed store must fire and then clear.
+"""
 
 import math
 import os
@@ -18,145 +20,190 @@ sys.dont_write_bytecode = True
 
 import structure  # noqa: E402
 from boards import DASHBOARDS  # noqa: E402
-from processes import GRAFANA, Cluster, Prometheus, Running, get, until  # noqa: E402
+from processes import GRAFANA, Cluster, Prometheus, Sandbox, get, wait_for  # noqa: E402
 
-# What a killed store sets off: Prometheus misses it at once, the driver is sure after 30 seconds, and each alert waits a while.
-EXPECTED = {"HoldfastProcessDown", "HoldfastStoreSilent", "HoldfastStoreDown"}
+# Alerts that a killed store triggers. Scrapes fail immediately, the placement driver marks the
+# store down after 30 seconds, and each alert then waits for its `for` duration.
+STORE_DOWN_ALERTS = {"HoldfastProcessDown", "HoldfastStoreHeartbeatMissing", "HoldfastStoreDown"}
 RATE_INTERVAL = "10s"
 
 
-def say(text):
+def log(text):
     print(f"{time.monotonic() - STARTED:5.0f} s  {text}", flush=True)
 
 
-def fail_on(faults, what):
-    for fault in faults:
-        print(f"  {fault}")
-    if faults:
-        sys.exit(f"{what}: {len(faults)} faults")
-    say(f"{what}: well")
+def fail_on(errors, check):
+    for error in errors:
+        print(f"  {error}")
+    if errors:
+        sys.exit(f"{check}: {len(errors)} errors")
+    log(f"{check}: ok")
 
 
-def tool(*words, text=None):
-    ended = subprocess.run(["promtool", *map(str, words)], input=text, capture_output=True, text=True)
-    return [] if ended.returncode == 0 and not ended.stderr.strip() else [ended.stdout + ended.stderr]
+def promtool(*args, text=None):
+    result = subprocess.run(
+        ["promtool", *map(str, args)], input=text, capture_output=True, text=True
+    )
+    return (
+        []
+        if result.returncode == 0 and not result.stderr.strip()
+        else [result.stdout + result.stderr]
+    )
 
 
 def check_files():
     subprocess.run([sys.executable, "-B", GRAFANA / "generate.py", "--check"], check=True)
-    fail_on(structure.faults(), "structure of dashboards and alerts")
+    fail_on(structure.find_errors(), "dashboard and alert structure")
     rules = [GRAFANA / "prometheus" / name for name in ("rules.yml", "alerts.yml")]
-    fail_on(tool("check", "rules", *rules), "promtool check rules")
-    fail_on(tool("test", "rules", GRAFANA / "prometheus/rules_test.yml"), "promtool test rules")
-    fail_on(tool("check", "config", GRAFANA / "prometheus/prometheus.yml"), "promtool check config")
+    fail_on(promtool("check", "rules", *rules), "promtool check rules")
+    fail_on(promtool("test", "rules", GRAFANA / "prometheus/rules_test.yml"), "promtool test rules")
+    fail_on(
+        promtool("check", "config", GRAFANA / "prometheus/prometheus.yml"), "promtool check config"
+    )
 
 
 def check_metrics(cluster):
-    faults = []
+    errors = []
     for member in cluster.members():
         if member["state"] == "running":
             text = get(f"{member['http']}/metrics")
-            faults += [f"{member['name']}: {fault}" for fault in tool("check", "metrics", text=text)]
-    fail_on(faults, "promtool check metrics on every process")
+            errors += [
+                f"{member['name']}: {error}" for error in promtool("check", "metrics", text=text)
+            ]
+    fail_on(errors, "promtool check metrics on every process")
 
 
-def work(cluster):
-    """A split, and a move that takes a snapshot, under load. Answers with a store to kill: one that holds what was moved."""
+def split_and_move(cluster):
+    """Splits a range and moves a replica by snapshot. Returns the name of the target store."""
     cluster.admin("range", "split", "--at", "k000000000010000")
-    return until("a range was moved", 90, lambda: move(cluster))
+    return wait_for("a range was moved", 90, lambda: try_move(cluster))
 
 
-def move(cluster):
-    """The name of the store that a range was moved to. Nothing while a store has yet to join, or the driver moves that range itself."""
-    moved = cluster.api("/v1/ranges?key=k000000000020000")["items"][0]
-    here = {replica["store_id"] for replica in moved["replicas"]}
+def try_move(cluster):
+    """Moves a replica and returns the name of the target store.
+
+    Returns None if a store has not joined yet or the placement driver is already moving the range.
+    """
+    range_info = cluster.api("/v1/ranges?key=k000000000020000")["items"][0]
+    replica_stores = {replica["store_id"] for replica in range_info["replicas"]}
     stores = {store["id"]: store["name"] for store in cluster.api("/v1/stores")["items"]}
-    target = next((store for store in stores if store not in here), None)
-    source = next((store for store in here if store != moved["leader_store"]), None)
+    target = next((store for store in stores if store not in replica_stores), None)
+    source = next((store for store in replica_stores if store != range_info["leader_store"]), None)
     if target is None or source is None:
         return None
     try:
-        cluster.admin("range", "move", moved["id"], "--from", source, "--to", target)
+        cluster.admin("range", "move", range_info["id"], "--from", source, "--to", target)
     except subprocess.CalledProcessError:
         return None
     return stores[target]
 
 
 def check_panels(prometheus, since):
-    reasons = {(board.uid, panel.title): panel.may_be_empty for board in DASHBOARDS for _, panels in board.rows for panel in panels}
-    faults, asked = [], 0
+    reasons = {
+        (board.uid, panel.title): panel.may_be_empty
+        for board in DASHBOARDS
+        for _, panels in board.rows
+        for panel in panels
+    }
+    errors, query_count = [], 0
     for board in structure.dashboards():
         for panel in structure.panels(board):
             for target in panel["targets"]:
-                asked += 1
-                if fault := query_fault(prometheus, target["expr"], since):
+                query_count += 1
+                if error := query_error(prometheus, target["expr"], since):
                     reason = reasons[board["uid"], panel["title"]]
-                    if fault == "empty" and reason:
-                        say(f"empty, as it may be ({reason}): {panel['title']}")
+                    if error == "empty" and reason:
+                        log(f"no data, which is allowed ({reason}): {panel['title']}")
                     else:
-                        faults.append(f"{board['uid']} / {panel['title']}: {fault}: {target['expr']}")
+                        errors.append(
+                            f"{board['uid']} / {panel['title']}: {error}: {target['expr']}"
+                        )
         for variable in board["templating"]["list"][1:]:
             if not variable_values(prometheus, variable["query"]["query"]):
-                faults.append(f"{board['uid']}: the variable {variable['name']} has no values")
-    fail_on(faults, f"{asked} queries of panels")
+                errors.append(f"{board['uid']}: variable {variable['name']} has no values")
+    fail_on(errors, f"{query_count} panel queries")
 
 
-def substituted(expression):
+def substitute_variables(expression):
     values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$instance": ".+"}
     for name, value in values.items():
         expression = expression.replace(name, value)
     return expression
 
 
-def query_fault(prometheus, expression, since):
+def query_error(prometheus, expression, since):
     try:
-        answer = prometheus.ask("query_range", query=substituted(expression), start=since, end=time.time(), step=2)
+        response = prometheus.request(
+            "query_range",
+            query=substitute_variables(expression),
+            start=since,
+            end=time.time(),
+            step=2,
+        )
     except ValueError as error:
         return str(error)
-    values = (float(value) for series in answer["result"] for _, value in series["values"])
+    values = (float(value) for series in response["result"] for _, value in series["values"])
     return None if any(math.isfinite(value) for value in values) else "empty"
 
 
 def variable_values(prometheus, query):
-    """`label_values(selector, label)`, as Grafana asks for it."""
-    selector, label = substituted(query).removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
-    return prometheus.ask(f"label/{label}/values", **{"match[]": selector})
+    """Evaluates `label_values(selector, label)` the way Grafana does."""
+    selector, label = (
+        substitute_variables(query).removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
+    )
+    return prometheus.request(f"label/{label}/values", **{"match[]": selector})
 
 
 def main():
     if len(sys.argv) != 2:
         sys.exit("usage: main.py PATH-TO-HOLDFAST")
     holdfast = Path(sys.argv[1]).resolve()
-    for needed in ("prometheus", "promtool"):
-        if not shutil.which(needed):
-            sys.exit(f"{needed} is missing: install Debian's package prometheus")
-    # So that what runs is ended then, too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("told to stop"))
+    for program in ("prometheus", "promtool"):
+        if not shutil.which(program):
+            sys.exit(f"{program} not found: install the Debian package prometheus")
+    # Turn SIGTERM into an exception so that the child processes are stopped too.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     check_files()
-    with Running() as running:
-        cluster = Cluster(running, holdfast, stores=4)
-        prometheus = Prometheus(running, [member["http"].removeprefix("http://") for member in cluster.members()])
+    with Sandbox() as sandbox:
+        cluster = Cluster(sandbox, holdfast, stores=4)
+        prometheus = Prometheus(
+            sandbox, [member["http"].removeprefix("http://") for member in cluster.members()]
+        )
         since = time.time()
-        say("a cluster and a Prometheus run")
+        log("cluster and Prometheus started")
         check_metrics(cluster)
-        load = ["--router", cluster.router, "--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]
-        running.start("load", [holdfast, "bench", "mixed", "--seconds", 150, *load])
-        running.start("scans", [holdfast, "bench", "scan", "--seconds", 150, "--router", cluster.router, "--clients", 1, "--rate", 5, "--keys", 1000])
-        victim = cluster.member(work(cluster))
-        until("a snapshot was sent", 60, lambda: prometheus.ask("query", query='sum(holdfast_raft_snapshots_total{direction="receive",result="ok"}) > 0')["result"])
-        until("nothing fires", 60, lambda: not prometheus.firing())
+        bench = [holdfast, "bench"]
+        common = ["--seconds", 150, "--router", cluster.router]
+        mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]
+        scans = ["--clients", 1, "--rate", 5, "--keys", 1000]
+        sandbox.start("load", [*bench, "mixed", *common, *mixed])
+        sandbox.start("scans", [*bench, "scan", *common, *scans])
+        victim = cluster.member(split_and_move(cluster))
+        wait_for(
+            "a snapshot was sent",
+            60,
+            lambda: prometheus.request(
+                "query",
+                query='sum(holdfast_raft_snapshots_total{direction="receive",result="ok"}) > 0',
+            )["result"],
+        )
+        wait_for("no alert is firing", 60, lambda: not prometheus.firing())
         os.kill(victim["pid"], signal.SIGKILL)
         killed = time.monotonic()
-        say(f"split, moved, and {victim['name']} was killed")
-        until(f"{sorted(EXPECTED)} fire", 100, lambda: EXPECTED <= prometheus.firing())
-        say(f"the alerts for it fire, {time.monotonic() - killed:.0f} s after")
+        log(f"split a range, moved a replica and killed {victim['name']}")
+        wait_for(
+            f"{sorted(STORE_DOWN_ALERTS)} fire",
+            100,
+            lambda: STORE_DOWN_ALERTS <= prometheus.firing(),
+        )
+        log(f"alerts fired {time.monotonic() - killed:.0f} s after the kill")
         check_panels(prometheus, since)
         check_metrics(cluster)
-        cluster.start_again(victim["name"])
-        back = time.monotonic()
-        until("they clear", 60, lambda: not EXPECTED & prometheus.firing())
-        say(f"they cleared, {time.monotonic() - back:.0f} s after it was started again")
-    say("dashboards, rules and alerts hold")
+        cluster.restart(victim["name"])
+        restarted = time.monotonic()
+        wait_for("the alerts clear", 60, lambda: not STORE_DOWN_ALERTS & prometheus.firing())
+        log(f"alerts cleared {time.monotonic() - restarted:.0f} s after the restart")
+    log("all dashboard, rule and alert checks passed")
 
 
 STARTED = time.monotonic()

@@ -1,4 +1,4 @@
-"""What can be said of the files without running anything."""
+"""Static checks of the dashboards and alerts. They need no running cluster."""
 
 import json
 import re
@@ -6,7 +6,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 GRAFANA = ROOT / "grafana"
-KINDS = {"row", "stat", "timeseries", "heatmap"}
+RUNBOOK = "docs/operations/runbook.md"
+PANEL_TYPES = {"row", "stat", "timeseries", "heatmap"}
 UNITS = {"none", "short", "s", "bytes", "Bps", "ops", "reqps", "percentunit"}
 
 
@@ -19,89 +20,99 @@ def panels(board):
     return [panel for panel in board["panels"] if panel["type"] != "row"]
 
 
-def faults():
-    """Everything that is wrong with the dashboards and the alerts."""
+def find_errors():
+    """Returns all problems found in the dashboards and alerts."""
     boards = dashboards()
-    found = [] if boards else ["there is no dashboard"]
+    errors = [] if boards else ["no dashboards found"]
     uids = {board["uid"] for board in boards}
     metrics = documented_metrics()
     for board in boards:
         name = board["uid"]
-        found += [f"{name}: {fault}" for fault in board_faults(board, uids - {name})]
+        errors += [f"{name}: {error}" for error in board_errors(board, uids - {name})]
         for panel in panels(board):
-            found += [f"{name} / {panel['title']}: {fault}" for fault in panel_faults(panel, metrics)]
-    return found + alert_faults(metrics)
+            errors += [
+                f"{name} / {panel['title']}: {error}" for error in panel_errors(panel, metrics)
+            ]
+    return errors + alert_errors(metrics)
 
 
-def board_faults(board, others):
+def board_errors(board, other_uids):
     names = [variable["name"] for variable in board["templating"]["list"]]
     if names != ["datasource", "job", "instance"]:
-        yield f"its variables are {names}"
+        yield f"unexpected variables: {names}"
     linked = {link["url"].split("?")[0].removeprefix("/d/") for link in board["links"]}
-    if linked != others:
-        yield f"it links to {sorted(linked)}"
+    if linked != other_uids:
+        yield f"unexpected links: {sorted(linked)}"
     ids = [panel["id"] for panel in board["panels"]]
     if len(ids) != len(set(ids)):
-        yield "ids of panels are not unique"
+        yield "duplicate panel IDs"
     titles = [panel["title"] for panel in panels(board)]
     if len(titles) != len(set(titles)):
-        yield "titles of panels are not unique"
-    taken = set()
+        yield "duplicate panel titles"
+    occupied = set()
     for panel in board["panels"]:
         grid = panel["gridPos"]
-        cells = {(x, y) for x in range(grid["x"], grid["x"] + grid["w"]) for y in range(grid["y"], grid["y"] + grid["h"])}
-        if grid["x"] + grid["w"] > 24 or cells & taken:
-            yield f"{panel['title']} lies over another panel, or over the edge"
-        taken |= cells
+        cells = {
+            (x, y)
+            for x in range(grid["x"], grid["x"] + grid["w"])
+            for y in range(grid["y"], grid["y"] + grid["h"])
+        }
+        if grid["x"] + grid["w"] > 24 or cells & occupied:
+            yield f"{panel['title']} overlaps another panel or exceeds the grid width"
+        occupied |= cells
 
 
-def panel_faults(panel, metrics):
-    if panel["type"] not in KINDS:
-        yield f"its type is {panel['type']}"
+def panel_errors(panel, metrics):
+    if panel["type"] not in PANEL_TYPES:
+        yield f"unsupported panel type: {panel['type']}"
     if len(panel.get("description", "")) < 15:
-        yield "it has no description"
+        yield "description is missing or too short"
     if panel["fieldConfig"]["defaults"].get("unit") not in UNITS:
-        yield "it has no unit"
+        yield "unit is missing or unsupported"
     if panel["datasource"] != {"type": "prometheus", "uid": "${datasource}"}:
-        yield "its data source is not the variable"
+        yield "data source is not the datasource variable"
     if not panel["targets"]:
-        yield "it asks nothing"
+        yield "no queries"
     for target in panel["targets"]:
         expression = target["expr"]
         if "@" in expression or "#" in expression:
-            yield f"a placeholder is left in {expression}"
-        yield from unknown(expression, metrics)
+            yield f"unexpanded placeholder in {expression}"
+        yield from unknown_metrics(expression, metrics)
         if 'job=~"$job"' not in expression:
-            yield f"it does not ask for the chosen cluster: {expression}"
+            yield f"query does not filter by the selected cluster: {expression}"
 
 
 def documented_metrics():
-    text = (ROOT / "docs/metrics.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     return set(re.findall(r"^\| `(\w+)`", text, re.MULTILINE))
 
 
-def unknown(expression, metrics):
-    """Names in an expression that no process exposes."""
+def unknown_metrics(expression, metrics):
+    """Yields an error for each metric in `expression` that no process exposes."""
     for name in set(re.findall(r"(?<![\w:])(?:holdfast|process)_\w+(?![\w:])", expression)):
         if name not in metrics and re.sub(r"_(bucket|sum|count)$", "", name) not in metrics:
-            yield f"no metric is called {name}"
+            yield f"unknown metric: {name}"
 
 
-def alert_faults(metrics):
-    """Each alert has an entry in the runbook and a test, and the other way round."""
+def alert_errors(metrics):
+    """Checks that alerts and runbook sections match one to one, and that each alert has a test."""
     alerts = (GRAFANA / "prometheus/alerts.yml").read_text(encoding="utf-8")
     tests = (GRAFANA / "prometheus/rules_test.yml").read_text(encoding="utf-8")
-    runbook = (ROOT / "docs/runbook.md").read_text(encoding="utf-8")
+    runbook = (ROOT / RUNBOOK).read_text(encoding="utf-8")
     names = re.findall(r"- alert: (\w+)", alerts)
-    entries = re.findall(r"^### (Holdfast\w+)$", runbook, re.MULTILINE)
-    urls = re.findall(r"runbook_url: docs/runbook\.md#(\w+)", alerts)
-    found = [f"{name}: no entry in docs/runbook.md" for name in names if name not in entries]
-    found += [f"docs/runbook.md: there is no alert {name}" for name in entries if name not in names]
-    found += [f"{name}: no test" for name in names if name not in tests]
+    sections = re.findall(r"^## (Holdfast\w+)$", runbook, re.MULTILINE)
+    urls = re.findall(rf"runbook_url: {re.escape(RUNBOOK)}#(\w+)", alerts)
+    errors = [f"{name}: no section in {RUNBOOK}" for name in names if name not in sections]
+    errors += [f"{RUNBOOK}: unknown alert {name}" for name in sections if name not in names]
+    errors += [f"{name}: no test" for name in names if name not in tests]
     if urls != [name.lower() for name in names]:
-        found.append("an alert's runbook_url is not that of its own entry")
+        errors.append("an alert's runbook_url does not point to its own section")
     for file in ["alerts.yml", "rules.yml"]:
         text = (GRAFANA / "prometheus" / file).read_text(encoding="utf-8")
         expressions = re.findall(r"expr: ((?:\|\n(?: {10,}.*\n)+)|.*)", text)
-        found += [f"{file}: {fault}" for expression in expressions for fault in unknown(expression, metrics)]
-    return found
+        errors += [
+            f"{file}: {error}"
+            for expression in expressions
+            for error in unknown_metrics(expression, metrics)
+        ]
+    return errors

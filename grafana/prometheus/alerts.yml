@@ -1,5 +1,7 @@
-# Alerts, each with an entry in docs/runbook.md. Three levels: `critical` wakes somebody up, since requests fail or soon will;
-# `warning` is for the same day; `info` is for the next look.
+# Alerting rules. Each has a section in docs/operations/runbook.md. Severities:
+#   critical  page the on-call engineer: requests are failing or soon will
+#   warning   handle the same day
+#   info      handle at the next routine review
 groups:
   - name: holdfast-availability
     rules:
@@ -8,59 +10,72 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "Prometheus has not reached {{ $labels.instance }} of {{ $labels.job }} for a minute."
-          runbook_url: docs/runbook.md#holdfastprocessdown
-      - alert: HoldfastStoreSilent
+          summary: "{{ $labels.instance }} is unreachable"
+          description: >-
+            Prometheus has failed to scrape {{ $labels.instance }} of {{ $labels.job }} for 1
+            minute.
+          runbook_url: docs/operations/runbook.md#holdfastprocessdown
+      - alert: HoldfastStoreHeartbeatMissing
         expr: job_store:holdfast_placement_heartbeat_age_seconds:max > 15
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "Store {{ $labels.store }} is silent"
-          description: "The placement driver of {{ $labels.job }} has not heard from store {{ $labels.store }} for {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfaststoresilent
+          summary: "Store {{ $labels.store }} is not sending heartbeats"
+          description: >-
+            The placement driver of {{ $labels.job }} has received no heartbeat from store
+            {{ $labels.store }} for {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/runbook.md#holdfaststoreheartbeatmissing
       - alert: HoldfastStoreDown
         expr: job_state:holdfast_placement_stores:max{state="down"} > 0
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} store(s) of {{ $labels.job }} are down"
-          description: "The placement driver has not heard from them for half a minute. After ten minutes (store_replace_after_ms) it has their replicas made anew elsewhere."
-          runbook_url: docs/runbook.md#holdfaststoredown
-      - alert: HoldfastStoreDamaged
+          description: >-
+            The placement driver has received no heartbeat from them for 30 seconds. After 10
+            minutes (store_replace_after_ms) it rebuilds their replicas on other stores.
+          runbook_url: docs/operations/runbook.md#holdfaststoredown
+      - alert: HoldfastStoreCorrupt
         expr: job_state:holdfast_placement_stores:max{state="lost"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} store(s) of {{ $labels.job }} were lost to damage"
-          description: "They found that what they have on disk is not what was written, and were given up; their replicas are made anew on others."
-          runbook_url: docs/runbook.md#holdfaststoredamaged
+          summary: "{{ $value }} store(s) of {{ $labels.job }} were lost to data corruption"
+          description: >-
+            These stores detected corrupt data on disk and were marked as lost. Their replicas are
+            rebuilt on other stores.
+          runbook_url: docs/operations/runbook.md#holdfaststorecorrupt
       - alert: HoldfastRangesWithoutLeader
         expr: job_health:holdfast_placement_ranges:max{health="no_leader"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} range(s) of {{ $labels.job }} have no leader, or no majority"
-          description: "Nothing in them can be read or written, for a minute now."
-          runbook_url: docs/runbook.md#holdfastrangeswithoutleader
+          summary: "{{ $value }} range(s) of {{ $labels.job }} have no leader or no quorum"
+          description: "These ranges have been unavailable for reads and writes for 1 minute."
+          runbook_url: docs/operations/runbook.md#holdfastrangeswithoutleader
       - alert: HoldfastRangesUnderReplicated
-        expr: sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
+        expr: |
+          sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} range(s) of {{ $labels.job }} lack a replica"
-          description: "They have been in want of a replica for 15 minutes; one more loss may end their majority."
-          runbook_url: docs/runbook.md#holdfastrangesunderreplicated
-      - alert: HoldfastNoRoomForReplica
+          summary: "{{ $value }} range(s) of {{ $labels.job }} are under-replicated"
+          description: >-
+            These ranges have been missing a replica for 15 minutes. One more failure may cost them
+            their quorum.
+          runbook_url: docs/operations/runbook.md#holdfastrangesunderreplicated
+      - alert: HoldfastReplicaRepairStalled
         expr: |
           sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
             and on (job) sum by (job) (holdfast_placement_operators_pending) == 0
-        # A store that is down is waited for first: ten minutes, by default.
+        # The placement driver waits for a down store (10 minutes by default) before repairing.
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "Ranges of {{ $labels.job }} lack a replica and nothing is done about it"
-          description: "{{ $value }} range(s) are in want of a replica and no operator is under way: most likely no store may take one."
-          runbook_url: docs/runbook.md#holdfastnoroomforreplica
+          summary: "Under-replicated ranges of {{ $labels.job }} are not being repaired"
+          description: >-
+            {{ $value }} range(s) are missing a replica and no operator is running. Most likely no
+            store is eligible for a new replica.
+          runbook_url: docs/operations/runbook.md#holdfastreplicarepairstalled
       - alert: HoldfastNoPlacementLeader
         expr: |
           group by (job) (instance_role:holdfast_build_info:last{role="placement"})
@@ -69,15 +84,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The placement driver of {{ $labels.job }} has no leader"
-          description: "Reads and writes go on; nothing is split, moved or repaired, and no store or router can join."
-          runbook_url: docs/runbook.md#holdfastnoplacementleader
-      - alert: HoldfastPlacementForgot
-        expr: sum by (job) (increase(holdfast_store_forgotten_total[2m])) > 0
+          description: >-
+            Reads and writes continue, but ranges are not split, moved or repaired, and no store or
+            router can join.
+          runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
+      - alert: HoldfastPlacementStateLost
+        expr: sum by (job) (increase(holdfast_store_unknown_to_placement_total[2m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "The placement driver of {{ $labels.job }} has lost its state"
-          description: "It does not know stores that are there. Reads and writes go on; nothing is split, moved or repaired, and no store or router can join."
-          runbook_url: docs/runbook.md#holdfastplacementforgot
+          description: >-
+            It does not recognize running stores. Reads and writes continue, but ranges are not
+            split, moved or repaired, and no store or router can join.
+          runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - alert: HoldfastNoRouter
         expr: |
           group by (job) (instance_role:holdfast_build_info:last{role="router"})
@@ -85,28 +104,35 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No router of {{ $labels.job }} answers"
-          description: "Prometheus has not reached any for a minute: most likely no client does."
-          runbook_url: docs/runbook.md#holdfastnorouter
-      - alert: HoldfastRequestsFail
+          summary: "No router of {{ $labels.job }} is reachable"
+          description: >-
+            Prometheus has failed to scrape any router for 1 minute. Clients probably cannot connect
+            either.
+          runbook_url: docs/operations/runbook.md#holdfastnorouter
+      - alert: HoldfastHighErrorRate
         expr: job:holdfast_router_errors:ratio_rate5m > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail"
-          description: "Routers have answered them with a 5xx status for five minutes."
-          runbook_url: docs/runbook.md#holdfastrequestsfail
-      # Clients that ask twice and cancel the slower request do this to a healthy cluster, too: it wakes nobody up.
-      - alert: HoldfastClientsGiveUp
+          summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.job }} are failing"
+          description: "The rate of 5xx responses from routers has been above 1% for 5 minutes."
+          runbook_url: docs/operations/runbook.md#holdfasthigherrorrate
+      # Only a warning, because clients that hedge requests and cancel the slower one also trigger
+      # this on a healthy cluster.
+      - alert: HoldfastClientCancellations
         expr: |
           sum by (job) (rate(holdfast_router_requests_total{code="499"}[5m]))
             / sum by (job) (rate(holdfast_router_requests_total[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} are given up by their clients"
-          description: "For five minutes clients have left, or cancelled them, before there was an answer."
-          runbook_url: docs/runbook.md#holdfastclientsgiveup
+          summary: >-
+            {{ $value | humanizePercentage }} of requests to {{ $labels.job }} are cancelled by
+            clients
+          description: >-
+            For 5 minutes, clients have been disconnecting or cancelling requests before receiving a
+            response.
+          runbook_url: docs/operations/runbook.md#holdfastclientcancellations
 
   - name: holdfast-latency
     rules:
@@ -115,78 +141,86 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.op }} is slow in {{ $labels.job }}"
-          description: "One of a hundred takes longer than {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfastrequestsslow
+          summary: "{{ $labels.op }} requests to {{ $labels.job }} are slow"
+          description: "The p99 latency is {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/runbook.md#holdfastrequestsslow
       - alert: HoldfastFsyncSlow
         expr: instance:holdfast_wal_fsync_seconds:p99_5m > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is slow to sync"
-          description: "The 99th percentile of an fsync of the log is {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfastfsyncslow
+          summary: "WAL fsync is slow on {{ $labels.instance }}"
+          description: "The p99 fsync latency of the Raft log is {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/runbook.md#holdfastfsyncslow
       - alert: HoldfastAppendSlow
         expr: instance:holdfast_raft_log_append_seconds:p99_5m > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Appends to the log of {{ $labels.instance }} are slow"
-          description: "The 99th percentile of an append is {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfastappendslow
+          summary: "Raft log appends are slow on {{ $labels.instance }}"
+          description: "The p99 append latency is {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/runbook.md#holdfastappendslow
       - alert: HoldfastApplySlow
         expr: instance:holdfast_raft_apply_seconds:p99_5m > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is slow to apply"
-          description: "The 99th percentile of applying an entry is {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfastapplyslow
-      - alert: HoldfastWritesStall
+          summary: "Raft apply is slow on {{ $labels.instance }}"
+          description: "The p99 time to apply an entry is {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/runbook.md#holdfastapplyslow
+      - alert: HoldfastWriteStalls
         expr: sum by (job, instance, cause) (increase(holdfast_engine_write_stalls_total[5m])) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes stall on {{ $labels.instance }}"
-          description: "The engine held writes up {{ $value | humanize }} times in five minutes, because of {{ $labels.cause }}."
-          runbook_url: docs/runbook.md#holdfastwritesstall
-      - alert: HoldfastLeadersChange
+          summary: "Writes are stalling on {{ $labels.instance }}"
+          description: >-
+            The engine stalled writes {{ $value | humanize }} times in 5 minutes (cause:
+            {{ $labels.cause }}).
+          runbook_url: docs/operations/runbook.md#holdfastwritestalls
+      - alert: HoldfastFrequentElections
         expr: sum by (job) (rate(holdfast_raft_elections_total[10m])) > 0.2
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Leaders of {{ $labels.job }} change all the time"
-          description: "{{ $value | humanize }} elections a second, for ten minutes."
-          runbook_url: docs/runbook.md#holdfastleaderschange
+          summary: "Raft elections are frequent in {{ $labels.job }}"
+          description: >-
+            The rate has been high for 10 minutes and is now {{ $value | humanize }} elections per
+            second.
+          runbook_url: docs/operations/runbook.md#holdfastfrequentelections
 
   - name: holdfast-integrity
     rules:
-      - alert: HoldfastReplicasDiffer
+      - alert: HoldfastReplicasDiverged
         expr: max by (job) (holdfast_store_divergent_ranges) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Replicas of a range of {{ $labels.job }} hold different data"
-          description: "Up to {{ $value }} range(s) of one store. What is read depends on who leads."
-          runbook_url: docs/runbook.md#holdfastreplicasdiffer
+          summary: "Replicas of a range in {{ $labels.job }} have diverged"
+          description: >-
+            Up to {{ $value }} range(s) per store have replicas with different data. Read results
+            depend on which replica is the leader.
+          runbook_url: docs/operations/runbook.md#holdfastreplicasdiverged
 
-  - name: holdfast-room
+  - name: holdfast-capacity
     rules:
       - alert: HoldfastDiskFilling
         expr: instance:holdfast_store_available:ratio < 0.2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has filled 80 % of the disk that it may fill"
-          description: "{{ $value | humanizePercentage }} of that is left."
-          runbook_url: docs/runbook.md#holdfastdiskfilling
+          summary: "{{ $labels.instance }} has used 80% of its disk capacity"
+          description: "{{ $value | humanizePercentage }} of the store's capacity is available."
+          runbook_url: docs/operations/runbook.md#holdfastdiskfilling
       - alert: HoldfastDiskNearlyFull
         expr: instance:holdfast_store_available:ratio < 0.1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has filled 90 % of the disk that it may fill"
-          description: "{{ $value | humanizePercentage }} of that is left; with nothing left it refuses puts."
-          runbook_url: docs/runbook.md#holdfastdisknearlyfull
+          summary: "{{ $labels.instance }} has used 90% of its disk capacity"
+          description: >-
+            {{ $value | humanizePercentage }} of the store's capacity is available. The store
+            rejects puts when none is left.
+          runbook_url: docs/operations/runbook.md#holdfastdisknearlyfull
       - alert: HoldfastDiskFullSoon
         expr: |
           predict_linear(holdfast_store_capacity_bytes{kind="available"}[1h], 4 * 3600) < 0
@@ -194,40 +228,43 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} will have filled its disk within four hours"
-          description: "As it went in the last hour, nothing will be left in four, and puts be refused."
-          runbook_url: docs/runbook.md#holdfastdiskfullsoon
-      - alert: HoldfastDescriptorsShort
+          summary: "The disk of {{ $labels.instance }} will be full within 4 hours"
+          description: >-
+            At the growth rate of the last hour, the store will run out of space and reject puts
+            within 4 hours.
+          runbook_url: docs/operations/runbook.md#holdfastdiskfullsoon
+      - alert: HoldfastFileDescriptorsLow
         expr: process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs out of file descriptors"
-          description: "{{ $value | humanizePercentage }} of those that it may have are open."
-          runbook_url: docs/runbook.md#holdfastdescriptorsshort
+          summary: "{{ $labels.instance }} is running out of file descriptors"
+          description: "{{ $value | humanizePercentage }} of the file descriptor limit is in use."
+          runbook_url: docs/operations/runbook.md#holdfastfiledescriptorslow
 
-  - name: holdfast-hygiene
+  - name: holdfast-maintenance
     rules:
-      - alert: HoldfastClockOff
+      - alert: HoldfastClockSkew
         expr: abs(holdfast_wall_clock_seconds - timestamp(holdfast_wall_clock_seconds)) > 0.5
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is off"
-          description: "It differs from Prometheus's by {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#holdfastclockoff
+          summary: "The clock of {{ $labels.instance }} is skewed"
+          description: >-
+            It differs from the Prometheus server's clock by {{ $value | humanizeDuration }}.
+          runbook_url: docs/operations/runbook.md#holdfastclockskew
       - alert: HoldfastVersionsMixed
         expr: count by (job) (count by (job, version, commit) (holdfast_build_info)) > 1
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "{{ $value }} builds run in {{ $labels.job }}"
-          description: "For an hour: an upgrade that was not finished."
-          runbook_url: docs/runbook.md#holdfastversionsmixed
-      - alert: HoldfastCertificateEnds
+          summary: "{{ $value }} different builds are running in {{ $labels.job }}"
+          description: "Builds have been mixed for 1 hour, which suggests an unfinished upgrade."
+          runbook_url: docs/operations/runbook.md#holdfastversionsmixed
+      - alert: HoldfastCertificateExpiring
         expr: (holdfast_tls_certificate_not_after_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within two weeks"
-          description: "From then on no other process accepts it."
-          runbook_url: docs/runbook.md#holdfastcertificateends
+          summary: "The TLS certificate of {{ $labels.instance }} expires within 14 days"
+          description: "Other processes will reject the certificate once it expires."
+          runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring

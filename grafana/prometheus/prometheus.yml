@@ -1,4 +1,5 @@
-# An example: one job a cluster, every process a target. Its name has to begin with "holdfast".
+# Example scrape configuration: one job per cluster and one target per process. The job name must
+# start with "holdfast".
 global:
   scrape_interval: 5s
   evaluation_interval: 15s

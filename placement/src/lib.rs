@@ -1,18 +1,23 @@
-//! The placement driver: owner of the map of the key space.
+//! The placement driver: owner of the range map and scheduler of the cluster, like TiKV's PD.
 //!
-//! It knows which ranges there are, where their replicas live, and plans every change to that. Its state is a replicated
-//! state machine of its own, on 1, 3 or 5 members; data is read and written without it.
+//! It tracks the ranges and the locations of their replicas, and plans every change to them. Its
+//! state is a Raft-replicated state machine on 1, 3 or 5 members. It is not on the data path.
 //!
-//! - **Pure**, in which everything is decided: [`fsm::access`] (who may do what), [`fsm::state`] and [`fsm::command`] (what all members agree on and how it changes),
-//!   [`fsm::range_map`], [`operator`] (planned changes), [`cluster::reports`], [`cluster::view`] and [`stats::heatmap`] (what the leading member sees), [`schedule`]
-//!   (what it would change), [`coordinator::replica_checker`] (what it puts right).
-//! - **The member**: [`membership::identity`] and [`membership::bootstrap`] (who it is, how it comes in), [`fsm::state_machine`] and [`fsm::snapshot`] (the state
-//!   under Raft), [`membership::raft_group`], [`membership::member_list`] and [`membership::reconcile`] (the members of the group itself), [`coordinator::leader_state`] and [`coordinator::event_loop`] (what the
-//!   leading member has and does).
-//! - **The outside**: [`server::service`] (RPC), [`server::map_watch`] (the stream of changes), [`api`] (HTTP), [`metrics`], [`stats::scrape`]
-//!   (the metrics of the others, for the console).
+//! - **Decision logic**, which performs no I/O: [`fsm::access`] (access control), [`fsm::state`]
+//!   and [`fsm::command`] (the replicated state and its transitions), [`fsm::range_map`],
+//!   [`operator`] (planned changes), [`cluster::reports`], [`cluster::view`] and [`stats::heatmap`]
+//!   (the leader's view of the cluster), [`schedule`] (schedulers) and
+//!   [`coordinator::replica_checker`] (replica GC and re-creation).
+//! - **The member process**: [`membership::identity`] and [`membership::bootstrap`] (data
+//!   directory, bootstrap and join), [`fsm::state_machine`] and [`fsm::snapshot`] (the Raft state
+//!   machine), [`membership::raft_group`], [`membership::member_list`] and
+//!   [`membership::reconcile`] (the placement Raft group and its membership),
+//!   [`coordinator::leader_state`] and [`coordinator::event_loop`] (the leader's volatile state and
+//!   main loop).
+//! - **Interfaces**: [`server::service`] (RPC), [`server::map_watch`] (the range map stream),
+//!   [`api`] (HTTP), [`metrics`] and [`stats::scrape`] (cluster-wide statistics for the console).
 //!
-//! `docs/internals/placement.md` tells how these work together.
+//! See `docs/internals/placement.md` for how they work together.
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -31,4 +36,4 @@ pub mod stats;
 mod tests;
 
 pub use self::server::config::Config;
-pub use self::server::process::{Error, Render, run};
+pub use self::server::process::{Error, RenderMetrics, run};

@@ -1,4 +1,4 @@
-//! What the router takes to find a key's range, and to take in news of ranges, by how many there are.
+//! Benchmarks range cache lookups and updates for different numbers of ranges.
 
 use std::hint::black_box;
 
@@ -16,17 +16,23 @@ fn main() {
     divan::main();
 }
 
-/// The route for a key in the middle.
+/// Looks up a key in the middle range.
 #[divan::bench(args = RANGES)]
 fn lookup(bencher: Bencher, ranges: u64) {
     let cache = cache(ranges);
-    let key = [&border(ranges / 2)[..], b"/some/key"].concat();
-    bencher.bench(|| cache.lookup(black_box(&key)).expect("a route").descriptor.id);
+    let key = [&start_key(ranges / 2)[..], b"/some/key"].concat();
+    bencher.bench(|| {
+        cache
+            .lookup(black_box(&key))
+            .expect("route exists")
+            .descriptor
+            .id
+    });
 }
 
-/// A range in the middle has another leader.
+/// Changes the leader of the middle range.
 #[divan::bench(args = RANGES)]
-fn leader_moves(bencher: Bencher, ranges: u64) {
+fn leader_change(bencher: Bencher, ranges: u64) {
     let mut cache = cache(ranges);
     let middle = map(ranges).swap_remove(ranges as usize / 2).descriptor;
     let mut leaders = [1, 2].into_iter().cycle();
@@ -36,12 +42,12 @@ fn leader_moves(bencher: Bencher, ranges: u64) {
     });
 }
 
-/// The first range is split, which moves all others, and merged again.
+/// Splits the first range, which shifts the position of all others, and merges it again.
 #[divan::bench(args = RANGES)]
 fn split_and_merge(bencher: Bencher, ranges: u64) {
     let mut cache = cache(ranges);
     let mut first = map(ranges).swap_remove(0).descriptor;
-    let spans = [Span::new("", "0").expect("a span"), first.span.clone()];
+    let spans = [Span::new("", "0").expect("valid span"), first.span.clone()];
     bencher.bench_local(|| {
         for span in &spans {
             first.span = span.clone();
@@ -51,43 +57,43 @@ fn split_and_merge(bencher: Bencher, ranges: u64) {
     });
 }
 
-/// The driver tells the whole map anew.
+/// Applies a full range map from the placement driver.
 #[divan::bench(args = RANGES)]
-fn whole_map(bencher: Bencher, ranges: u64) {
+fn full_map_update(bencher: Bencher, ranges: u64) {
     let mut cache = cache(ranges);
     bencher
         .with_inputs(|| map(ranges))
-        .bench_local_values(|map| learn(&mut cache, map));
+        .bench_local_values(|map| insert_all(&mut cache, map));
 }
 
 fn cache(ranges: u64) -> RangeCache {
     let mut cache = RangeCache::default();
-    learn(&mut cache, map(ranges));
+    insert_all(&mut cache, map(ranges));
     cache
 }
 
-fn learn(cache: &mut RangeCache, map: Vec<RangeRoute>) {
+fn insert_all(cache: &mut RangeCache, map: Vec<RangeRoute>) {
     for RangeRoute { descriptor, leader } in map {
         cache.insert(descriptor, leader);
     }
 }
 
-/// The whole key space, cut into so many ranges with a replica on each of three stores.
+/// Splits the key space into `ranges` ranges, each with a replica on each of three stores.
 fn map(ranges: u64) -> Vec<RangeRoute> {
-    let route = |number: u64| {
-        let end = if number + 1 == ranges {
+    let route = |index: u64| {
+        let end = if index + 1 == ranges {
             Bytes::new()
         } else {
-            border(number + 1)
+            start_key(index + 1)
         };
         let replica = |store| Replica {
-            id: ReplicaId(3 * number + store),
+            id: ReplicaId(3 * index + store),
             store: StoreId(store),
             role: Role::Voter,
         };
         let descriptor = Descriptor {
-            id: RangeId(number + 1),
-            span: Span::new(border(number), end).expect("borders in order"),
+            id: RangeId(index + 1),
+            span: Span::new(start_key(index), end).expect("start key precedes end key"),
             epoch: Epoch {
                 bounds: 1,
                 membership: 1,
@@ -96,16 +102,16 @@ fn map(ranges: u64) -> Vec<RangeRoute> {
         };
         RangeRoute {
             descriptor,
-            leader: Some(StoreId(1 + number % 3)),
+            leader: Some(StoreId(1 + index % 3)),
         }
     };
     (0..ranges).map(route).collect()
 }
 
-/// Where a range begins; the first one at the start of all keys.
-fn border(number: u64) -> Bytes {
-    match number {
+/// Returns the start key of a range. The first range starts at the empty key.
+fn start_key(index: u64) -> Bytes {
+    match index {
         0 => Bytes::new(),
-        _ => Bytes::from(format!("{number:08}")),
+        _ => Bytes::from(format!("{index:08}")),
     }
 }

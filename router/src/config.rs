@@ -1,107 +1,118 @@
-//! What a router is told: by flags, environment or file, all with these names.
+//! Router configuration. Flags, environment variables and the config file all use these names.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_common::security::tls::Files;
+use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// [`Limits::wave_wait_ms`] by default: a few times what a wave takes on busy stores nearby.
-pub(crate) const WAVE_WAIT_MS: u64 = 10;
-const MAX_WAVE_WAIT_MS: u64 = 25;
+/// Default for [`Limits::write_batch_max_delay_ms`]: a few times the latency of one write batch on
+/// busy, nearby stores.
+pub(crate) const DEFAULT_WRITE_BATCH_DELAY_MS: u64 = 10;
+const MAX_WRITE_BATCH_DELAY_MS: u64 = 25;
 
-/// The configuration of a router.
+/// Router configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Where it serves HTTP: an IP address or a name of this machine, and a port.
-    #[serde(deserialize_with = "resolved")]
+    /// HTTP listen address: an IP address or a host name of this machine, and a port.
+    #[serde(deserialize_with = "resolve_address")]
     pub http: SocketAddr,
-    /// What to dial for the members of the placement driver: `HOST:PORT`, at least one.
+    /// RPC addresses (`HOST:PORT`) of the placement driver members. At least one is required.
     pub placement: Vec<String>,
-    /// Its name, for logs and for those it connects to.
+    /// Name of this router, used in logs and sent to the processes it connects to.
     #[serde(default = "default_name")]
     pub name: String,
-    /// What clients dial, when that is another address. It is told in the log, and on loopback requests may be for its host; no process
-    /// of the cluster dials a router.
+    /// Address that clients connect to, if it differs from the listen address. It is logged, and a
+    /// router on loopback accepts its host in the `Host` header. No cluster process connects to a
+    /// router.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// Allow plain text on an address other than loopback.
+    /// Allow plaintext on a non-loopback address.
     #[serde(default)]
     pub insecure: bool,
-    /// Ask for a credential with every request, even before the first token was made.
+    /// Require a credential on every request, even before the first token is created.
     #[serde(default)]
     pub auth: bool,
-    /// The authorities that are trusted, PEM; with [`Config::tls_cert`] and [`Config::tls_key`] it turns TLS on everywhere.
+    /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],
+    /// enables TLS on all connections.
     #[serde(default)]
     pub tls_ca: Option<PathBuf>,
-    /// This process's certificate, PEM.
+    /// Certificate of this process (PEM).
     #[serde(default)]
     pub tls_cert: Option<PathBuf>,
-    /// Its key, PEM.
+    /// Private key of the certificate (PEM).
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
-    /// Bounds on clients.
+    /// Resource limits and timeouts for clients.
     #[serde(default)]
     pub limits: Limits,
 }
 
-/// An address, of a name the first one that it has.
-fn resolved<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+/// Deserializes a socket address. A host name resolves to its first address.
+fn resolve_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let no_address = |why: String| D::Error::custom(format!("http = {text:?} is not an address: {why}"));
+    let invalid_address = |reason: String| {
+        D::Error::custom(format!("http = {text:?} is not a valid address: {reason}"))
+    };
     let mut addresses = text
         .to_socket_addrs()
-        .map_err(|error| no_address(error.to_string()))?;
+        .map_err(|error| invalid_address(error.to_string()))?;
     addresses
         .next()
-        .ok_or_else(|| no_address("the name has none".to_owned()))
+        .ok_or_else(|| invalid_address("the host name resolves to no address".to_owned()))
 }
 
 fn default_name() -> String {
     "router".to_owned()
 }
 
-/// Bounds on what clients may make a router do and hold.
+/// Limits on the connections, memory and time that clients can use on a router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Most client connections; further ones are answered 503 and closed.
+    /// Maximum number of client connections. Further connections get a 503 and are closed.
     pub max_connections: usize,
-    /// Most of them that one credential has; a request over a further one is answered 429, and the connection closed.
+    /// Maximum number of connections per credential. A request on a further connection gets a 429,
+    /// and the connection is closed.
     pub max_connections_per_principal: usize,
-    /// Most bytes of a value, at most [`MAX_VALUE_BYTES`].
+    /// Maximum size of a value in bytes, at most [`MAX_VALUE_BYTES`].
     pub max_value_bytes: usize,
-    /// Most bytes of values in memory, on their way in or out, over all requests; beyond it they are answered 429.
+    /// Maximum bytes of request and response bodies held in memory across all requests. Requests
+    /// that exceed it get a 429.
     pub max_body_bytes_in_flight: usize,
-    /// Most scans at a time; further ones are answered 429.
+    /// Maximum number of concurrent scans. Further scans get a 429.
     pub max_scans: usize,
-    /// Most watches at a time; further ones are answered 429.
+    /// Maximum number of concurrent watches. Further watches get a 429.
     pub max_watches: usize,
-    /// Milliseconds from the first byte of a request to the end of its headers.
+    /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
     pub header_timeout_ms: u64,
-    /// Milliseconds that a client may let pass within a body before it is answered 408.
+    /// Maximum pause, in milliseconds, while a client sends a request body. A longer pause gets
+    /// a 408.
     pub body_idle_timeout_ms: u64,
-    /// Milliseconds for a whole body.
+    /// Maximum time, in milliseconds, to receive a complete request body.
     pub body_timeout_ms: u64,
-    /// Milliseconds without a byte in either direction after which a connection is closed, and after which an answer is cut that an
-    /// HTTP/2 client leaves unread; more than the longest deadline.
+    /// Time, in milliseconds, without traffic in either direction after which a connection is
+    /// closed. A response that an HTTP/2 client leaves unread for this long is reset. Must exceed
+    /// the maximum request deadline.
     pub idle_timeout_ms: u64,
-    /// Milliseconds that a store has to answer a first attempt before another replica is asked; it doubles after each
-    /// attempt without an answer.
+    /// Time, in milliseconds, that a store has to respond to the first attempt before the router
+    /// tries another replica. It doubles after each attempt without a response.
     pub attempt_timeout_ms: u64,
-    /// Most milliseconds that a write waits to leave with others, at each attempt. It does so only under load: while writes are answered
-    /// sooner for it, and in short trials of whether they are; 0 for never, at most 25.
-    pub wave_wait_ms: u64,
-    /// Milliseconds for which an `Idempotency-Key` is remembered, by the ranges.
+    /// Maximum delay, in milliseconds per attempt, for batching a write with others. Writes are
+    /// delayed only under load: while batching lowers their latency, and during short trials that
+    /// measure whether it does. At most 25; 0 disables write batching.
+    pub write_batch_max_delay_ms: u64,
+    /// Time, in milliseconds, for which ranges remember an `Idempotency-Key`.
     pub idempotency_window_ms: u64,
-    /// Milliseconds for which the placement driver may be silent before a router that demands credentials turns every request
-    /// away, because tokens may have been revoked meanwhile; 0 for never.
+    /// Time, in milliseconds, without an update from the placement driver after which a router that
+    /// requires credentials rejects all requests, because tokens may have been revoked in the
+    /// meantime. 0 disables the limit.
     pub access_stale_ms: u64,
-    /// Milliseconds that requests in flight have to finish at shutdown.
+    /// Time, in milliseconds, that in-flight requests have to finish at shutdown.
     pub shutdown_grace_ms: u64,
 }
 
@@ -119,7 +130,7 @@ impl Default for Limits {
             body_timeout_ms: 60_000,
             idle_timeout_ms: 75_000,
             attempt_timeout_ms: 2_000,
-            wave_wait_ms: WAVE_WAIT_MS,
+            write_batch_max_delay_ms: DEFAULT_WRITE_BATCH_DELAY_MS,
             idempotency_window_ms: 600_000,
             access_stale_ms: 900_000,
             shutdown_grace_ms: 10_000,
@@ -127,62 +138,63 @@ impl Default for Limits {
     }
 }
 
-/// A configuration that can't be run.
+/// An invalid router configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
-    /// There is nobody to ask for the map.
-    #[error("no placement member is given: pass --placement HOST:PORT")]
+pub enum ConfigError {
+    /// No placement member is configured, so the range map cannot be fetched.
+    #[error("no placement member is configured: pass --placement HOST:PORT")]
     NoPlacement,
-    /// Plain text on an address that others can reach.
+    /// A plaintext listener would be reachable from other machines.
     #[error(
-        "http = {0} can be reached from other machines and nothing is encrypted: bind to loopback, give --tls-ca, \
-         --tls-cert and --tls-key, or pass --insecure"
+        "http = {0} can be reached from other machines and TLS is not enabled: bind to loopback, \
+         set --tls-ca, --tls-cert and --tls-key, or pass --insecure"
     )]
     Exposed(SocketAddr),
-    /// The files for TLS.
-    #[error("--tls-ca, --tls-cert and --tls-key belong together: give all three, or none")]
+    /// Only some of the TLS files are set.
+    #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
-    /// A bound makes no sense.
+    /// A limit is out of range.
     #[error("limits.{name} is {value}; it must be {must_be}")]
     Limit {
-        /// Which one.
+        /// Name of the setting.
         name: &'static str,
-        /// What it is.
+        /// Configured value.
         value: u64,
-        /// What it must be.
+        /// Description of the allowed values.
         must_be: String,
     },
 }
 
 impl Config {
-    /// The files for TLS, if it is wanted.
+    /// Returns the TLS files, or `None` if TLS is disabled.
     ///
     /// # Errors
-    /// Some are given and some are not.
-    pub fn tls_files(&self) -> Result<Option<Files>, Invalid> {
+    /// Only some of the three files are set.
+    pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
         let (ca, cert, key) = (&self.tls_ca, &self.tls_cert, &self.tls_key);
-        Files::all(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| Invalid::Tls)
+        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 
-    /// Whether every request must carry a credential from the start: it is asked for, or others can reach the address.
-    pub fn demands_credentials(&self) -> bool {
+    /// Returns true if every request needs a credential from the start: either `auth` is set, or
+    /// the address is reachable from other machines and `insecure` is not set.
+    pub fn requires_auth(&self) -> bool {
         self.auth || (!self.insecure && !self.http.ip().is_loopback())
     }
 
-    /// Checks what types can't.
+    /// Checks the constraints that the types cannot express.
     ///
     /// # Errors
-    /// The first thing that is wrong.
-    pub fn validate(&self) -> Result<(), Invalid> {
+    /// Returns the first violation found.
+    pub fn validate(&self) -> Result<(), ConfigError> {
         if self.placement.is_empty() {
-            return Err(Invalid::NoPlacement);
+            return Err(ConfigError::NoPlacement);
         }
-        let secured = self.tls_files()?.is_some() || self.insecure;
-        if !self.http.ip().is_loopback() && !secured {
-            return Err(Invalid::Exposed(self.http));
+        let may_be_exposed = self.tls_files()?.is_some() || self.insecure;
+        if !self.http.ip().is_loopback() && !may_be_exposed {
+            return Err(ConfigError::Exposed(self.http));
         }
         let limits = &self.limits;
-        let at_least_one = [
+        let must_be_positive = [
             ("max_connections", limits.max_connections as u64),
             (
                 "max_connections_per_principal",
@@ -197,35 +209,46 @@ impl Config {
             ("attempt_timeout_ms", limits.attempt_timeout_ms),
             ("idempotency_window_ms", limits.idempotency_window_ms),
         ];
-        for (name, value) in at_least_one {
-            limit(name, value, value > 0, || "more than 0".to_owned())?;
+        for (name, value) in must_be_positive {
+            check_limit(name, value, value > 0, || "greater than 0".to_owned())?;
         }
         let value = limits.max_value_bytes as u64;
-        let most = MAX_VALUE_BYTES as u64;
-        limit("max_value_bytes", value, value <= most, || {
-            format!("at most {most}")
+        let max = MAX_VALUE_BYTES as u64;
+        check_limit("max_value_bytes", value, value <= max, || {
+            format!("at most {max}")
         })?;
         let in_flight = limits.max_body_bytes_in_flight as u64;
-        limit("max_body_bytes_in_flight", in_flight, in_flight >= value, || {
-            format!("at least {value}, one value")
-        })?;
-        let wait = limits.wave_wait_ms;
-        limit("wave_wait_ms", wait, wait <= MAX_WAVE_WAIT_MS, || {
-            format!("at most {MAX_WAVE_WAIT_MS}")
-        })?;
-        let longest = MAX_DEADLINE.as_millis() as u64;
+        check_limit(
+            "max_body_bytes_in_flight",
+            in_flight,
+            in_flight >= value,
+            || format!("at least {value} (limits.max_value_bytes)"),
+        )?;
+        let batch_delay = limits.write_batch_max_delay_ms;
+        check_limit(
+            "write_batch_max_delay_ms",
+            batch_delay,
+            batch_delay <= MAX_WRITE_BATCH_DELAY_MS,
+            || format!("at most {MAX_WRITE_BATCH_DELAY_MS}"),
+        )?;
+        let max_deadline = MAX_DEADLINE.as_millis() as u64;
         let idle = limits.idle_timeout_ms;
-        limit("idle_timeout_ms", idle, idle > longest, || {
-            format!("more than {longest}, the longest deadline")
+        check_limit("idle_timeout_ms", idle, idle > max_deadline, || {
+            format!("greater than {max_deadline}, the maximum request deadline")
         })
     }
 }
 
-fn limit(name: &'static str, value: u64, holds: bool, must_be: impl Fn() -> String) -> Result<(), Invalid> {
-    if holds {
+fn check_limit(
+    name: &'static str,
+    value: u64,
+    is_valid: bool,
+    must_be: impl Fn() -> String,
+) -> Result<(), ConfigError> {
+    if is_valid {
         Ok(())
     } else {
-        Err(Invalid::Limit {
+        Err(ConfigError::Limit {
             name,
             value,
             must_be: must_be(),
@@ -234,7 +257,7 @@ fn limit(name: &'static str, value: u64, holds: bool, must_be: impl Fn() -> Stri
 }
 
 impl Limits {
-    /// [`Limits::shutdown_grace_ms`].
+    /// Returns [`Limits::shutdown_grace_ms`] as a duration.
     pub(crate) fn shutdown_grace(&self) -> Duration {
         Duration::from_millis(self.shutdown_grace_ms)
     }
@@ -245,49 +268,57 @@ mod tests {
     use super::*;
 
     fn config() -> Config {
-        serde_json::from_str(r#"{"http": "127.0.0.1:0", "placement": ["127.0.0.1:1"]}"#).expect("a config")
+        serde_json::from_str(r#"{"http": "127.0.0.1:0", "placement": ["127.0.0.1:1"]}"#)
+            .expect("valid config")
     }
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         assert_eq!(config().validate(), Ok(()));
         assert_eq!(config().limits, Limits::default());
     }
 
     #[test]
-    fn it_listens_at_a_name_as_at_an_address() {
-        let at = |http: &str| {
+    fn listen_address_may_be_a_host_name() {
+        let parse_http = |http: &str| {
             let text = format!(r#"{{"http": "{http}", "placement": ["a:1"]}}"#);
             serde_json::from_str::<Config>(&text).map(|config| config.http)
         };
-        let local = at("localhost:7400").expect("a name of this machine");
+        let local = parse_http("localhost:7400").expect("localhost resolves");
         assert!(local.ip().is_loopback() && local.port() == 7400);
-        for wrong in ["localhost", "127.0.0.1", "", "127.0.0.1:99999"] {
-            assert!(at(wrong).is_err(), "{wrong:?}");
+        for invalid in ["localhost", "127.0.0.1", "", "127.0.0.1:99999"] {
+            assert!(parse_http(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn what_is_not_known_is_refused() {
-        let unknown = r#"{"http": "127.0.0.1:0", "placement": ["a:1"], "limits": {"max_conections": 1}}"#;
+    fn unknown_setting_is_rejected() {
+        let unknown =
+            r#"{"http": "127.0.0.1:0", "placement": ["a:1"], "limits": {"max_conections": 1}}"#;
         assert!(serde_json::from_str::<Config>(unknown).is_err());
     }
 
     #[test]
-    fn what_can_not_work_is_refused() {
-        let refused = |change: fn(&mut Config)| {
+    fn invalid_settings_are_rejected() {
+        let is_rejected = |change: fn(&mut Config)| {
             let mut config = config();
             change(&mut config);
             config.validate().is_err()
         };
-        assert!(refused(|config| config.placement.clear()));
-        assert!(refused(|config| config.limits.max_connections = 0));
-        assert!(refused(
+        assert!(is_rejected(|config| config.placement.clear()));
+        assert!(is_rejected(|config| config.limits.max_connections = 0));
+        assert!(is_rejected(
             |config| config.limits.max_value_bytes = MAX_VALUE_BYTES + 1
         ));
-        assert!(refused(|config| config.limits.max_body_bytes_in_flight = 1));
-        assert!(refused(|config| config.limits.wave_wait_ms = 26));
-        assert!(!refused(|config| config.limits.wave_wait_ms = 25));
-        assert!(refused(|config| config.limits.idle_timeout_ms = 60_000));
+        assert!(is_rejected(|config| config
+            .limits
+            .max_body_bytes_in_flight = 1));
+        assert!(is_rejected(|config| config
+            .limits
+            .write_batch_max_delay_ms = 26));
+        assert!(!is_rejected(|config| config
+            .limits
+            .write_batch_max_delay_ms = 25));
+        assert!(is_rejected(|config| config.limits.idle_timeout_ms = 60_000));
     }
 }

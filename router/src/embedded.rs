@@ -1,10 +1,12 @@
-//! A router inside a program: no HTTP, and no process between the program and the stores.
+//! The embedded router: a library client that talks to the stores directly, without HTTP or a
+//! router process.
 //!
-//! [`Embedded`] does what a router process does, by the same code: it follows the map of ranges, asks their leaders, names writes
-//! and sends them again until their outcome is known. An operation costs a fraction of what it does over HTTP (docs/benchmarks.md).
+//! [`Embedded`] runs the same code as a router process. It follows the range map, sends requests to
+//! range leaders, assigns sequence numbers to writes and retries them until their outcome is known.
+//! An operation costs a fraction of what it costs over HTTP (docs/benchmarks.md).
 //!
-//! There is nobody in between who asks for credentials either. So it is for programs that may be trusted with every key: where a
-//! cluster has TLS, they show a router's certificate.
+//! It also bypasses authentication and authorization, so it is only for programs that are trusted
+//! with every key. If the cluster uses TLS, the program must present a router certificate.
 //!
 //! ```no_run
 //! use holdfast_router::embedded::{Condition, Consistency, Embedded, Key, Settings};
@@ -31,40 +33,43 @@ pub use holdfast_common::proto::kv::{Condition, Consistency, Record, Row, WriteO
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::Client;
 use holdfast_common::security::tls;
-pub use holdfast_common::security::tls::Files;
+pub use holdfast_common::security::tls::TlsFiles;
 pub use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_VALUE_BYTES};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::WAVE_WAIT_MS;
-use crate::dispatch::retry::Code;
-use crate::dispatch::sender::{Failed, Sender};
-use crate::kv::point::{Freshness, Get, Write};
-use crate::kv::scan::{Plan, Walk};
-use crate::metrics::Metrics;
-use crate::routing::cluster_client::Uplink;
-use crate::routing::directory::Directory;
+use crate::config::DEFAULT_WRITE_BATCH_DELAY_MS;
+use crate::dispatch::retry::FailureCode;
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
+use crate::kv::scan::{ScanOptions, Scanner};
+use crate::metrics::RouterMetrics;
+use crate::routing::cluster_client::ClusterClient;
+use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
 
-/// Which cluster a program belongs to, and how long it waits.
+/// Cluster addresses and timeouts of an embedded router.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// What to dial for the members of the placement driver: `HOST:PORT` of their RPC, at least one.
+    /// RPC addresses (`HOST:PORT`) of placement driver members. At least one is required.
     pub placement: Vec<String>,
-    /// The program's name, for the logs of those it connects to.
+    /// Name of the program, shown in the logs of the processes that it connects to.
     pub name: String,
-    /// A router's certificate, where the cluster has TLS.
-    pub tls: Option<Files>,
-    /// How long an operation, or a page of a scan, may take with all that is repeated.
+    /// Router certificate, if the cluster uses TLS.
+    pub tls: Option<TlsFiles>,
+    /// Timeout for one operation or one scan page, including retries.
     pub timeout: Duration,
-    /// How long a store has for a first attempt before another replica is asked; twice as much after each without an answer.
+    /// Timeout for the first attempt, after which another replica is tried. Doubles after each
+    /// attempt that times out.
     pub attempt_timeout: Duration,
-    /// How long a write waits to leave with others at most, see [`Limits::wave_wait_ms`](crate::Limits::wave_wait_ms); zero for never.
-    pub wave_wait: Duration,
+    /// Maximum time that a write waits to be batched with others. Zero disables batching. See
+    /// [`Limits::write_batch_max_delay_ms`](crate::Limits::write_batch_max_delay_ms).
+    pub write_batch_max_delay: Duration,
 }
 
 impl Settings {
-    /// A cluster without TLS, by its placement members; ten seconds for an operation, two for a first attempt.
+    /// Returns settings for a cluster without TLS, with a 10 s operation timeout and a 2 s attempt
+    /// timeout.
     pub fn new<S: Into<String>>(placement: impl IntoIterator<Item = S>) -> Self {
         Self {
             placement: placement.into_iter().map(Into::into).collect(),
@@ -72,38 +77,39 @@ impl Settings {
             tls: None,
             timeout: Duration::from_secs(10),
             attempt_timeout: Duration::from_secs(2),
-            wave_wait: Duration::from_millis(WAVE_WAIT_MS),
+            write_batch_max_delay: Duration::from_millis(DEFAULT_WRITE_BATCH_DELAY_MS),
         }
     }
 }
 
-/// Why an operation has no result.
+/// Error from an embedded router.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nothing was changed. What may pass was tried until the time was over.
+    /// Nothing was changed. Transient failures were retried until the timeout.
     #[error("{0}; nothing was applied")]
     NotApplied(String),
-    /// A write that may have been applied, or may yet be.
+    /// The write may have been applied, or may still be applied later.
     #[error("{0}; the write may have been applied")]
     OutcomeUnknown(String),
-    /// The certificate.
+    /// The TLS certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] tls::Error),
 }
 
-impl From<Failed> for Error {
-    fn from(failed: Failed) -> Self {
-        let reason = failed.to_string();
-        match failed.code {
-            Code::OutcomeUnknown => Self::OutcomeUnknown(reason),
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Self {
+        let reason = error.to_string();
+        match error.code {
+            FailureCode::OutcomeUnknown => Self::OutcomeUnknown(reason),
             _ => Self::NotApplied(reason),
         }
     }
 }
 
-/// See the module. Its connections live on the runtime in which it was made, and end with it.
+/// An in-process router. Its connections run on the runtime that created it and close when that
+/// runtime shuts down.
 pub struct Embedded {
-    sender: Sender,
+    sender: RequestSender,
     timeout: Duration,
     _feed: AbortOnDropHandle<()>,
 }
@@ -115,53 +121,66 @@ impl fmt::Debug for Embedded {
 }
 
 impl Embedded {
-    /// Learns the map of a cluster.
+    /// Connects to a cluster and waits for its range map.
     ///
     /// # Errors
-    /// The certificate is of no use, or no placement member has told the map within [`Settings::timeout`].
+    /// The certificate cannot be used, or no placement member sent the map within
+    /// [`Settings::timeout`].
     pub async fn join(settings: Settings) -> Result<Self, Error> {
-        let Uplink { client, events, .. } =
-            Uplink::new(&settings.placement, &settings.name, settings.tls.clone())?;
-        Self::with(client, events, &settings).await
+        let ClusterClient { client, events, .. } =
+            ClusterClient::new(&settings.placement, &settings.name, settings.tls.clone())?;
+        Self::with_client(client, events, &settings).await
     }
 
-    /// The same for a router that calls stores with `client` and hears of the map by `events`.
-    pub(crate) async fn with(
+    /// Like [`Self::join`], but calls stores through `client` and reads map updates from `events`.
+    pub(crate) async fn with_client(
         client: Client,
         events: BoxStream<'static, MapEvent>,
         settings: &Settings,
     ) -> Result<Self, Error> {
-        let metrics = Arc::new(Metrics::new());
-        let directory = Arc::new(Directory::new(vec![client], metrics.clone()));
-        let feed = tokio::spawn(map_feed::follow(events, directory.clone()));
+        let metrics = Arc::new(RouterMetrics::new());
+        let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
+        let feed = tokio::spawn(map_feed::apply_events(events, routing.clone()));
         let feed = AbortOnDropHandle::new(feed);
-        let mut changes = directory.changes();
-        let known = async { while !directory.is_ready() && changes.changed().await.is_ok() {} };
-        if clock::timeout(settings.timeout, known).await.is_err() {
+        let mut changes = routing.subscribe();
+        let map_loaded = async { while !routing.is_ready() && changes.changed().await.is_ok() {} };
+        if clock::timeout(settings.timeout, map_loaded).await.is_err() {
             let members = settings.placement.join(", ");
-            return Err(Error::NotApplied(format!("no map of the cluster from {members}")));
+            return Err(Error::NotApplied(format!(
+                "timed out waiting for the range map from {members}"
+            )));
         }
         Ok(Self {
-            sender: Sender::new(directory, metrics, settings.attempt_timeout, settings.wave_wait),
+            sender: RequestSender::new(
+                routing,
+                metrics,
+                settings.attempt_timeout,
+                settings.write_batch_max_delay,
+            ),
             timeout: settings.timeout,
             _feed: feed,
         })
     }
 
-    /// Reads a key; none if it does not exist.
+    /// Reads a key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error::NotApplied`]: nobody could answer in time.
+    /// [`Error::NotApplied`] if no replica could serve the read in time.
     pub async fn get(&self, key: Key, consistency: Consistency) -> Result<Option<Record>, Error> {
-        let mut get = Get::new(&self.sender, key, consistency);
-        let answer = self.sender.send(&mut get, clock::now() + self.timeout).await?;
-        Ok(answer.record)
+        let mut get = GetOp::new(&self.sender, key, consistency);
+        let response = self
+            .sender
+            .send(&mut get, clock::now() + self.timeout)
+            .await?;
+        Ok(response.record)
     }
 
-    /// Creates or replaces a key's record, which ceases to exist after `ttl` (whole milliseconds), if one is given.
+    /// Creates or replaces a key. If `ttl` is given, the key expires after that time (in whole
+    /// milliseconds).
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`], or that nothing was applied. A condition that does not hold is an outcome.
+    /// [`Error::OutcomeUnknown`] or [`Error::NotApplied`]. A failed condition is returned as an
+    /// outcome, not as an error.
     pub async fn put(
         &self,
         key: Key,
@@ -171,46 +190,61 @@ impl Embedded {
     ) -> Result<WriteOutcome, Error> {
         let value = value.into();
         if value.len() > MAX_VALUE_BYTES {
-            let reason = format!("a value has at most {MAX_VALUE_BYTES} bytes");
+            let reason = format!("value exceeds the limit of {MAX_VALUE_BYTES} bytes");
             return Err(Error::NotApplied(reason));
         }
-        // Zero stands for no end.
-        let ttl_ms = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
-        self.write(key, condition, Mutation::Put { value, ttl_ms }).await
+        // Zero means no expiry.
+        let ttl_ms = ttl.map_or(0, |ttl| {
+            u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+        });
+        self.write(key, condition, Mutation::Put { value, ttl_ms })
+            .await
     }
 
-    /// Removes a key's record.
+    /// Deletes a key.
     ///
     /// # Errors
-    /// As with [`put`](Self::put).
+    /// Same as [`put`](Self::put).
     pub async fn delete(&self, key: Key, condition: Condition) -> Result<WriteOutcome, Error> {
         self.write(key, condition, Mutation::Delete).await
     }
 
-    async fn write(&self, key: Key, condition: Condition, mutation: Mutation) -> Result<WriteOutcome, Error> {
-        let mut write = Write::new(&self.sender, key, condition, mutation);
-        Ok(self.sender.send(&mut write, clock::now() + self.timeout).await?)
+    async fn write(
+        &self,
+        key: Key,
+        condition: Condition,
+        mutation: Mutation,
+    ) -> Result<WriteOutcome, Error> {
+        let mut write = WriteOp::new(&self.sender, key, condition, mutation);
+        Ok(self
+            .sender
+            .send(&mut write, clock::now() + self.timeout)
+            .await?)
     }
 
-    /// Reads the first `limit` rows of a span in order, a page of at most a few MiB at a time, as they are asked for. Each page is
-    /// linearizable by itself, the whole is not a snapshot. It ends behind the first error.
+    /// Streams the first `limit` rows of `span` in key order, in pages of at most a few MiB that
+    /// are fetched on demand.
+    ///
+    /// Each page is linearizable, but the scan as a whole is not a snapshot. The stream ends after
+    /// the first error.
     pub fn scan(&self, span: Span, limit: usize) -> impl Stream<Item = Result<Vec<Row>, Error>> {
-        let walk = Walk::new(Plan {
+        let scanner = Scanner::new(ScanOptions {
             span: Some(span),
             reverse: false,
             keys_only: false,
-            freshness: Freshness::LINEARIZABLE,
+            read_consistency: ReadConsistency::LINEARIZABLE,
             limit,
         });
-        stream::try_unfold(walk, async |mut walk| {
-            // A page without rows is the end, or a range behind empty ones that failed: the next one tells which.
-            while !walk.is_over() {
+        stream::try_unfold(scanner, async |mut scanner| {
+            // An empty page means either the end of the scan or that a range failed after some
+            // empty ones were skipped. In the second case the next call retries that range.
+            while !scanner.is_finished() {
                 let deadline = clock::now() + self.timeout;
-                let rows = walk
+                let rows = scanner
                     .next_page(&self.sender, MAX_SCAN_PAGE_BYTES, deadline)
                     .await?;
                 if !rows.is_empty() {
-                    return Ok(Some((rows, walk)));
+                    return Ok(Some((rows, scanner)));
                 }
             }
             Ok(None)

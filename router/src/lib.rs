@@ -1,29 +1,39 @@
-//! The router: takes HTTP, and sends each operation to the leader of the range that holds its keys.
+//! The router: accepts HTTP requests and sends each operation to the leader of the range that holds
+//! its keys.
 //!
-//! It keeps nothing: any number of routers serve a cluster, and one that dies takes only its open connections with it.
+//! Routers are stateless. Any number of them can serve a cluster, and a crash loses only that
+//! router's open connections.
 //!
-//! # How it is built
+//! # Architecture
 //! ```text
-//! client ─▶ http (listener ─▶ front ─▶ kv │ scan │ watch │ health) ─▶ point │ scan │ watch ─▶ sender ─▶ store
-//!                                                                              sessions ─┘      │ ▲
-//!           placement driver ─▶ map_feed ─▶ directory (range_cache, addresses) ◀────────────────┘ └─ retry
+//! client ─▶ http ─▶ point │ scan │ txn │ watch ─▶ sender ─▶ store
+//!                                     sessions ───┘ │ ▲
+//! placement driver ─▶ map_feed ─▶ routing ◀─────────┘ └─ retry
 //! ```
-//! * `range_cache` knows which range holds a key, from descriptions of any age in any order. Pure.
-//! * `retry` decides what follows a failed attempt; no other place does. Pure.
-//! * `sessions` names writes, so that one can be sent twice and is applied once.
-//! * `sender` makes the attempts of one operation, and teaches the `directory` what stores refuse it with.
-//! * `waves` has writes leave together, while trials show that they are answered sooner for it.
-//! * `point` and `scan` are the operations; a scan walks range after range, a page at a time.
-//! * `cut` has all stores keep what they have at one moment, and reads it.
-//! * `txn` carries transactions out over any number of ranges, and deals with what others have left locked.
-//! * `watch` follows what changes in any number of ranges: a task and a stream for each.
-//! * [`embedded`] is all of this but `http`, for programs that route by themselves.
-//! * `workers` are the threads; a connection, its requests and what they ask of stores stay on one.
-//! * `gate` lets requests in by the rules that the driver tells; `quota` bounds what one principal may use. Pure decisions.
-//! * `http` parses, answers, and bounds what clients may ask for. There is no task a request, unless a transaction goes over several ranges: a
-//!   client's connection polls its request down to the store's answer.
+//! * `range_cache` maps keys to ranges, from descriptors of any age received in any order. Performs
+//!   no I/O.
+//! * `retry` is the retry policy, the only place that decides what follows a failed attempt.
+//!   Performs no I/O.
+//! * `sessions` assigns each write a session and a sequence number, so that a resent write is
+//!   applied only once.
+//! * `sender` runs the attempts of one operation and updates `routing` from the stores' rejections.
+//! * `write_batching` batches writes while A/B trials show that this lowers their latency.
+//! * `point` and `scan` implement the operations. A scan reads range after range, one page at a
+//!   time.
+//! * `export_snapshot` takes a consistent snapshot across all stores and reads it.
+//! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
+//! * `watch` streams changes from any number of ranges, with one task and one stream per range.
+//! * [`embedded`] provides all of this without `http`, for programs that route their own requests.
+//! * `workers` are the threads. A connection, its requests and their RPCs to stores stay on one
+//!   thread.
+//! * `authorizer` checks requests against the access rules from the placement driver, and `quota`
+//!   limits the resources of each principal. Their decisions perform no I/O.
+//! * `http` parses requests, writes responses and enforces request limits. Except for cross-range
+//!   transactions, no task is spawned per request: the connection's task polls the request until
+//!   the store responds.
 //!
-//! With the placement driver away everything goes on: routes are cached, and stores tell better ones.
+//! The router keeps serving while the placement driver is unavailable: routes are cached, and
+//! stores return newer ones when they reject a request.
 #![forbid(unsafe_code)]
 
 mod auth;
@@ -51,23 +61,25 @@ pub use self::config::{Config, Limits};
 pub use self::http::fuzzing;
 pub use self::server::{Error, Router};
 
-/// Renders every metric of the process in Prometheus' text format.
+/// Renders all metrics of the process in the Prometheus text format.
 pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
-/// Runs a router until `shutdown`, then finishes the requests in flight and returns.
+/// Runs a router until `shutdown` is cancelled, then finishes in-flight requests and returns.
 ///
-/// The recorder that `render_metrics` reads is installed before this is called. Clients are served by as many `threads`, of which
-/// the caller's runtime is one; it should have a single thread.
+/// The caller must first install the recorder that `render_metrics` reads. Clients are served by
+/// `threads` threads. The caller's runtime counts as one of them and should be single-threaded.
 ///
 /// # Errors
-/// The configuration is not valid, the HTTP address can't be bound, or there are no threads to be had.
+/// The configuration is invalid, the HTTP address cannot be bound, or the worker threads cannot be
+/// started.
 pub fn run(
     config: Config,
     threads: usize,
     render_metrics: RenderMetrics,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
-    // Boxed here, all that this does is compiled once, with this crate, and not again with each that awaits it.
+    // Boxing here compiles the future once, in this crate, instead of in every crate that awaits
+    // it.
     Box::pin(async move {
         Router::bind(config, threads, render_metrics)
             .await?

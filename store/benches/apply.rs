@@ -1,5 +1,5 @@
-//! What a replica takes to apply entries and to read rows, without Raft and the network: one range of 50,000 keys with values of 128
-//! bytes, written over and read in random order.
+//! Benchmarks the apply path and point reads of one replica, without Raft or the network. The range
+//! has 50,000 keys with 128-byte values, which are overwritten and read in random order.
 
 use std::io;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
-use holdfast_store::fsm::apply::{BIRTH_INDEX, ChildSeed};
-use holdfast_store::fsm::command::{Absorb, Write, encode_writes};
+use holdfast_store::fsm::apply::{INITIAL_LOG_INDEX, SplitChild};
+use holdfast_store::fsm::command::{CommitMerge, Write, encode_writes};
 use holdfast_store::fsm::range_row;
-use holdfast_store::fsm::state::{Identity, RangeState};
-use holdfast_store::fsm::state_machine::{RangeHost, RangeMachine, birth_log_id};
-use holdfast_store::storage::engine::{Batch, Engine, Options};
+use holdfast_store::fsm::state::{RangeState, ReplicaIdentity};
+use holdfast_store::fsm::state_machine::{RangeHost, RangeStateMachine, initial_log_id};
+use holdfast_store::storage::engine::{Engine, Options, WriteBatch};
 use holdfast_store::storage::keys;
 use holdfast_store::storage::keys::RecordKey;
 use openraft::storage::RaftStateMachine;
@@ -35,66 +35,71 @@ fn main() {
     divan::main();
 }
 
-/// One entry with so many writes.
+/// Applies one entry that contains `writes` writes.
 #[divan::bench(args = [1, 8, 64])]
 fn apply(bencher: Bencher, writes: usize) {
-    let mut bed = Bed::new();
-    let Bed {
+    let mut fixture = Fixture::new();
+    let Fixture {
         runtime,
         machine,
-        proposals,
+        generator,
         ..
-    } = &mut bed;
+    } = &mut fixture;
     bencher
         .counter(ItemsCount::new(writes))
-        .with_inputs(|| proposals.entry(writes))
+        .with_inputs(|| generator.entry(writes))
         .bench_local_values(|entry| {
             runtime
                 .block_on(machine.apply(stream::iter([Ok((entry, None))])))
-                .expect("a healthy disk")
+                .expect("disk I/O succeeds")
         });
-    bed.close();
+    fixture.close();
 }
 
-/// One row, by its key.
+/// Reads one row by key.
 #[divan::bench]
 fn read(bencher: Bencher) {
-    let mut bed = Bed::new();
-    let Bed {
-        engine, proposals, ..
-    } = &mut bed;
-    bencher.with_inputs(|| proposals.key()).bench_local_values(|key| {
-        let found = engine.get(RecordKey::new(key.as_bytes()).as_ref());
-        assert!(found.expect("a healthy disk").is_some(), "{key} is missing");
-    });
-    bed.close();
+    let mut fixture = Fixture::new();
+    let Fixture {
+        engine, generator, ..
+    } = &mut fixture;
+    bencher
+        .with_inputs(|| generator.key())
+        .bench_local_values(|key| {
+            let row = engine.get(RecordKey::new(key.as_bytes()).as_ref());
+            assert!(
+                row.expect("disk I/O succeeds").is_some(),
+                "{key} is missing"
+            );
+        });
+    fixture.close();
 }
 
-/// A replica with all keys written.
-struct Bed {
+/// A replica preloaded with all keys.
+struct Fixture {
     runtime: Runtime,
     engine: Engine,
-    machine: RangeMachine,
-    proposals: Proposals,
+    machine: RangeStateMachine,
+    generator: EntryGenerator,
     _dir: TempDir,
 }
 
-impl Bed {
+impl Fixture {
     fn new() -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
-        let mut proposals = Proposals::new();
+            .expect("build the runtime");
+        let mut generator = EntryGenerator::new();
         let (engine, machine) = runtime
-            .block_on(open(&dir, &mut proposals))
-            .expect("a new replica");
+            .block_on(open(&dir, &mut generator))
+            .expect("open the replica");
         Self {
             runtime,
             engine,
             machine,
-            proposals,
+            generator,
             _dir: dir,
         }
     }
@@ -104,76 +109,85 @@ impl Bed {
     }
 }
 
-async fn open(dir: &TempDir, proposals: &mut Proposals) -> io::Result<(Engine, RangeMachine)> {
+async fn open(
+    dir: &TempDir,
+    generator: &mut EntryGenerator,
+) -> io::Result<(Engine, RangeStateMachine)> {
     let engine = Engine::open(dir.path(), Options::default()).map_err(io::Error::other)?;
-    let identity = Identity {
+    let identity = ReplicaIdentity {
         range: RangeId(1),
         replica: ReplicaId(1),
         store: StoreId(1),
     };
-    give_birth(&engine, identity);
-    let mut machine = RangeMachine::open(identity, engine.clone(), Arc::new(Alone))
+    create_range(&engine, identity);
+    let mut machine = RangeStateMachine::open(identity, engine.clone(), Arc::new(NoopHost))
         .await
         .map_err(io::Error::other)?;
     for first in (0..KEYS).step_by(64) {
-        let entry = proposals.entry_of(first..KEYS.min(first + 64));
+        let entry = generator.entry_for_keys(first..KEYS.min(first + 64));
         machine.apply(stream::iter([Ok((entry, None))])).await?;
     }
     Ok((engine, machine))
 }
 
-/// Writes the row of a range over everything, as one is born.
-fn give_birth(engine: &Engine, identity: Identity) {
+/// Writes the initial range row of a range that covers the whole key space.
+fn create_range(engine: &Engine, identity: ReplicaIdentity) {
     let replicas = vec![Replica {
         id: identity.replica,
         store: identity.store,
         role: Role::Voter,
     }];
-    let membership = StoredMembership::new(Some(birth_log_id()), range_row::membership_of(&replicas));
+    let membership =
+        StoredMembership::new(Some(initial_log_id()), range_row::membership_of(&replicas));
     let descriptor = Descriptor {
         id: identity.range,
         span: Span::everything(),
         epoch: Epoch {
             bounds: 1,
-            membership: BIRTH_INDEX,
+            membership: INITIAL_LOG_INDEX,
         },
         replicas,
     };
     let state = RangeState::empty(descriptor, identity.replica, identity.store);
-    let mut batch = Batch::with_capacity(1);
+    let mut batch = WriteBatch::with_capacity(1);
     let key = Bytes::copy_from_slice(&keys::range_row(identity.range));
-    batch.put(key, range_row::encode(&state, Some(birth_log_id()), &membership));
+    batch.put(
+        key,
+        range_row::encode(&state, Some(initial_log_id()), &membership),
+    );
     engine.write(batch);
 }
 
-/// Makes entries as a leader would; writes of the last hundred sequence numbers are unfinished.
-struct Proposals {
+/// Builds entries as a leader would. The session reports its last 100 writes as in flight.
+struct EntryGenerator {
     index: u64,
     sequence: u64,
-    random: SmallRng,
+    rng: SmallRng,
 }
 
-impl Proposals {
+impl EntryGenerator {
     fn new() -> Self {
         Self {
-            index: BIRTH_INDEX,
+            index: INITIAL_LOG_INDEX,
             sequence: 0,
-            random: SmallRng::seed_from_u64(42),
+            rng: SmallRng::seed_from_u64(42),
         }
     }
 
-    /// Any key.
+    /// Returns a random key.
     fn key(&mut self) -> String {
-        name(self.random.random_range(0..KEYS))
+        key_name(self.rng.random_range(0..KEYS))
     }
 
-    /// An entry that writes `writes` keys over.
+    /// Returns an entry that overwrites `writes` random keys.
     fn entry(&mut self, writes: usize) -> Entry {
-        let keys: Vec<_> = (0..writes).map(|_| self.random.random_range(0..KEYS)).collect();
-        self.entry_of(keys)
+        let keys: Vec<_> = (0..writes)
+            .map(|_| self.rng.random_range(0..KEYS))
+            .collect();
+        self.entry_for_keys(keys)
     }
 
-    fn entry_of(&mut self, keys: impl IntoIterator<Item = u64>) -> Entry {
+    fn entry_for_keys(&mut self, keys: impl IntoIterator<Item = u64>) -> Entry {
         self.index += 1;
         let writes: Vec<Write> = keys
             .into_iter()
@@ -183,13 +197,13 @@ impl Proposals {
                     session: SessionId(1),
                     sequence: self.sequence,
                     finished_below: self.sequence.saturating_sub(100),
-                    key: Key::new(name(key)).expect("a short key"),
+                    key: Key::new(key_name(key)).expect("valid key"),
                     condition: Condition::None,
                     mutation: Mutation::Put {
                         value: Bytes::from_static(&[b'v'; 128]),
                         ttl_ms: 0,
                     },
-                    once: None,
+                    idempotency_key: None,
                 }
             })
             .collect();
@@ -201,27 +215,27 @@ impl Proposals {
     }
 }
 
-fn name(key: u64) -> String {
+fn key_name(key: u64) -> String {
     format!("key-{key:012}")
 }
 
-/// The store around the range, which has no part in this.
-struct Alone;
+/// A host that does nothing; the benchmark never splits or merges.
+struct NoopHost;
 
-impl RangeHost for Alone {
-    fn before_split<'a>(&'a self, _: &'a ChildSeed) -> BoxFuture<'a, io::Result<bool>> {
+impl RangeHost for NoopHost {
+    fn before_split<'a>(&'a self, _: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         Box::pin(async { Ok(true) })
     }
-    fn after_split(&self, _: ChildSeed) {}
-    fn take_over<'a>(&'a self, _: &'a Absorb) -> BoxFuture<'a, io::Result<RangeState>> {
-        Box::pin(async { Err(io::Error::other("it has no neighbour")) })
+    fn after_split(&self, _: SplitChild) {}
+    fn before_merge<'a>(&'a self, _: &'a CommitMerge) -> BoxFuture<'a, io::Result<RangeState>> {
+        Box::pin(async { Err(io::Error::other("the range has no neighbour")) })
     }
-    fn taken_over(&self, _: RangeId) {}
-    fn buried(&self, _: ReplicaId) -> bool {
+    fn after_merge(&self, _: RangeId) {}
+    fn is_tombstoned(&self, _: ReplicaId) -> bool {
         false
     }
-    fn overlaps(&self, _: ReplicaId, _: &Span) -> Option<RangeId> {
+    fn find_overlap(&self, _: ReplicaId, _: &Span) -> Option<RangeId> {
         None
     }
-    fn changed(&self, _: RangeId) {}
+    fn descriptor_changed(&self, _: RangeId) {}
 }

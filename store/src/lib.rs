@@ -1,16 +1,19 @@
-//! The store: many ranges on one machine, each a Raft group, over one log and one database.
+//! The store: a storage node that hosts many ranges, each a Raft group, over one shared Raft log
+//! engine and one data engine.
 //!
-//! Three layers, each in the words of the one below:
+//! The crate has three layers, each built on the previous one:
 //!
-//! - **state**: what a committed entry does, as a pure function ([`fsm::apply`], [`fsm::sessions`], [`fsm::idempotency`], [`fsm::transactions`]), what lies on disk
-//!   ([`storage::keys`], [`fsm::range_row`], [`storage::record`], [`fsm::snapshot`]), the database under it ([`storage::engine`]), and the shell that openraft drives
-//!   ([`fsm::state_machine`]);
-//! - **replicas**: one for each range here ([`replica`]), with its way of writes and reads around the Raft group, what it
-//!   remembers for those who watch ([`feed`]), and the host that starts and ends them;
-//! - **process**: configuration, identity, RPC and HTTP, the link to the placement driver, and the order in which all that
-//!   starts and stops ([`run`]).
+//! - **State machine**: the effect of a committed entry as a pure function ([`fsm::apply`],
+//!   [`fsm::sessions`], [`fsm::idempotency`], [`fsm::transactions`]), the on-disk formats
+//!   ([`storage::keys`], [`fsm::range_row`], [`storage::record`], [`fsm::snapshot`]), the LSM
+//!   engine ([`storage::engine`]), and the adapter that openraft drives ([`fsm::state_machine`]).
+//! - **Replicas**: one per local range ([`replica`]), with the write and read paths around its Raft
+//!   group, the change feed for watches ([`feed`]), and the host that creates and destroys
+//!   replicas.
+//! - **Process**: configuration, identity, RPC and HTTP servers, communication with the placement
+//!   driver, and the startup and shutdown order ([`run`]).
 //!
-//! `docs/internals/write-path.md` follows a write, and a read, through all of it.
+//! `docs/internals/write-path.md` traces a write and a read through all three layers.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -40,172 +43,187 @@ use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
 pub use self::server::config::Config;
+use self::server::http::HttpState;
 pub use self::server::http::Render;
-use self::server::http::Window;
 use self::server::identity::DataDir;
 use self::server::node::Store;
 
-/// Why a store ended, other than by having been told to.
+/// Error that prevents a store from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its configuration is wrong.
-    #[error("configuration: {0}")]
-    Config(#[from] server::config::Invalid),
-    /// Its directory is not its own.
+    /// The configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(#[from] server::config::ConfigError),
+    /// The data directory cannot be used by this store.
     #[error(transparent)]
     Identity(#[from] server::identity::Error),
-    /// HTTP can't be served.
-    #[error("http = {address:?}: {error}")]
+    /// The HTTP address cannot be bound.
+    #[error("cannot listen on http = {address:?}: {error}")]
     Http {
-        /// The address.
+        /// The configured address.
         address: String,
-        /// Why not.
+        /// The underlying error.
         error: std::io::Error,
     },
-    /// The placement driver does not take it.
-    #[error("the placement driver refuses this store: {0}")]
-    Refused(placement_client::Error),
-    /// It does not start.
+    /// The placement driver rejected the registration.
+    #[error("the placement driver rejected this store: {0}")]
+    Rejected(placement_client::Error),
+    /// Startup failed.
     #[error(transparent)]
     Start(#[from] server::node::Error),
-    /// Its certificate.
+    /// The TLS files cannot be loaded.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// It failed while it ran.
-    #[error("the store has failed: {0}")]
+    /// The store hit a fatal error while running.
+    #[error("fatal store error: {0}")]
     Failed(String),
-    /// What it has on disk is not what was written.
+    /// The data on disk is corrupt.
     #[error(
-        "the data of this store is damaged: {0}. Its directory is quarantined, and the store is not to take part again with it: start it \
-         with --rebuild-damaged, which sets the content aside and joins as a new store"
+        "store data is corrupt: {0}; the data directory is quarantined and must not be used again: \
+         restart with --rebuild-corrupt to move its contents aside and join as a new store"
     )]
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl Error {
-    /// Whether the store must be rebuilt, rather than started again.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the data is corrupt, so the store must be rebuilt rather than restarted.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Damaged(_) => true,
-            Self::Identity(error) => error.is_damage(),
+            Self::Corrupt(_) => true,
+            Self::Identity(error) => error.is_corruption(),
             _ => false,
         }
     }
 }
 
-/// Runs a store until `shutdown`, then stops it in order: no new requests, those in flight answered, leaderships handed
-/// over, groups shut down, databases closed. `render` gives the metrics of the process as text; its recorder is to be
-/// installed before this is called. Works on a runtime of one thread and of several.
+/// Runs a store until `shutdown` is cancelled, then shuts it down gracefully: transfers leaders
+/// away, stops accepting requests, completes those in flight, stops the Raft groups and closes the
+/// databases.
+///
+/// `render` returns the process's metrics as text; install the metrics recorder before calling this
+/// function. Works on both single-threaded and multi-threaded runtimes.
 ///
 /// # Errors
-/// The store could not start, or could not go on: the process should exit, at once, with a failure. What was acknowledged
-/// is on disk.
+/// Fails if the store cannot start or hits a fatal error. The process should then exit immediately
+/// with a failure status. All acknowledged writes are on disk.
 pub fn run(
     config: Config,
     render: Render,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
-    // Boxed here, all that this does is compiled once, with this crate, and not again with each that awaits it.
+    // Boxing compiles the future once, in this crate, instead of in every crate that awaits it.
     Box::pin(serve(config, render, shutdown))
 }
 
 async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
     config.validate()?;
-    server::memory::choose_pages(config.total_memory());
+    server::memory::configure_huge_pages(config.total_memory());
     metrics::init();
-    let tls = Tls::of_process(config.tls_files()?, Role::Store, Some(&config.name))?;
-    let Some(mut dir) = server::rebuild::claim(&config, tls.as_ref(), &shutdown).await? else {
+    let tls = Tls::load_for_process(config.tls_files()?, Role::Store, Some(&config.name))?;
+    let Some(mut dir) = server::rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await?
+    else {
         return Ok(());
     };
-    let ended = CancellationToken::new();
-    let _end_http = ended.clone().drop_guard();
-    let window = Window::new(render, shutdown.clone());
-    let served = server::http::serve(&config, tls.clone(), window.clone(), ended.clone()).await;
-    served.map_err(|error| Error::Http {
+    let exit = CancellationToken::new();
+    let _http_guard = exit.clone().drop_guard();
+    let http_state = HttpState::new(render, shutdown.clone());
+    let bind_result =
+        server::http::serve(&config, tls.clone(), http_state.clone(), exit.clone()).await;
+    bind_result.map_err(|error| Error::Http {
         address: config.http.clone(),
         error,
     })?;
 
     let cluster = ClusterIdCell::default();
-    let node = dir.known().map_or(0, |(_, store)| store.0);
-    let identity = PeerInfo::new(Role::Store, node, config.name.clone());
+    let node = dir.ids().map_or(0, |(_, store)| store.0);
+    let peer_info = PeerInfo::new(Role::Store, node, config.name.clone());
     let client_config = ClientConfig {
         tls: tls.clone(),
         ..ClientConfig::default()
     };
-    let client = Client::new(client_config, cluster.clone(), identity);
+    let client = Client::new(client_config, cluster.clone(), peer_info);
     let placement = PlacementClient::new(config.placement.clone(), client.clone());
-    let is_new = dir.known().is_none();
+    let is_new = dir.ids().is_none();
     if is_new {
-        let introduction = placement::client::introduction(&config, &dir);
-        let registering = placement::client::register(&placement, &introduction);
+        let registration = placement::client::register_request(&config, &dir);
+        let registering = placement::client::register(&placement, &registration);
         let Some(registered) = shutdown.run_until_cancelled(registering).await else {
             return Ok(());
         };
-        let (cluster, store) = registered.map_err(Error::Refused)?;
-        holdfast_common::testing::failpoint::reached(holdfast_common::testing::failpoint::Step::StoreNamed);
-        dir.registered(cluster, store)?;
+        let (cluster, store) = registered.map_err(Error::Rejected)?;
+        holdfast_common::testing::failpoint::reached(
+            holdfast_common::testing::failpoint::Step::StoreIdAssigned,
+        );
+        dir.record_registration(cluster, store)?;
     }
-    let Some((cluster_id, store_id)) = dir.known() else {
+    let Some((cluster_id, store_id)) = dir.ids() else {
         return Ok(());
     };
-    // A cell that was just made takes any cluster.
+    // Setting a new cell cannot fail.
     let _ = cluster.set(cluster_id);
-    tracing::info!(cluster = %cluster_id, store = %store_id, name = config.name, "this store is known");
+    tracing::info!(cluster = %cluster_id, store = %store_id, name = config.name, "store identity established");
 
-    let numbered = client.numbered(store_id.0);
-    let started = Store::start(&config, dir.path(), store_id, cluster, (numbered, tls)).await;
-    let store = match started {
+    let store_client = client.with_node_id(store_id.0);
+    let start_result =
+        Store::start(&config, dir.path(), store_id, cluster, (store_client, tls)).await;
+    let store = match start_result {
         Ok(store) => store,
-        Err(error) => return Err(not_started(&dir, &placement, error).await),
+        Err(error) => return Err(handle_start_error(&dir, &placement, error).await),
     };
-    if let Err(error) = server::quarantine::dispel_doubt(dir.path()) {
-        tracing::warn!(%error, "everything will be read again at the next start");
+    if let Err(error) = server::quarantine::clear_verification_request(dir.path()) {
+        tracing::warn!(%error, "failed to remove the DOUBT file; the next start will verify all \
+            SSTs again");
     }
-    window.open(store.host.clone());
-    tracing::info!(rpc = %store.rpc, http = config.http, "the store runs");
-    let introduction = placement::client::introduction(&config, &dir);
-    let after = Duration::from_millis(config.split_alone_after_ms);
-    let ended = tokio::select! {
-        reason = store.failed() => return Err(failed(&dir, &store, reason)),
-        ended = placement::client::keep(&store, placement, (introduction, is_new), after, shutdown) => ended,
+    http_state.set_host(store.host.clone());
+    tracing::info!(rpc = %store.rpc, http = config.http, "store started");
+    let registration = placement::client::register_request(&config, &dir);
+    let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
+    let exit = tokio::select! {
+        reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
+        exit = placement::client::run(&store, placement, (registration, is_new), emergency_split_after, shutdown) => exit,
     };
     store.stop().await;
     client.close();
-    ended.map_err(Error::Refused)
+    exit.map_err(Error::Rejected)
 }
 
-/// A start that met damage marks the directory, and the placement driver hears of it. Where the cause is not known, the next start has
-/// to look at everything.
-async fn not_started(dir: &DataDir, placement: &PlacementClient, error: server::node::Error) -> Error {
-    let Some(found) = error.damage() else {
-        if error.is_doubtful()
-            && let Err(error) = dir.doubt(&error.to_string())
+/// Handles a startup error. On corruption, quarantines the data directory and notifies the
+/// placement driver. If the cause is unknown, requests a full verification at the next start.
+async fn handle_start_error(
+    dir: &DataDir,
+    placement: &PlacementClient,
+    error: server::node::Error,
+) -> Error {
+    let Some(corruption) = error.corruption() else {
+        if error.needs_verification()
+            && let Err(error) = dir.request_verification(&error.to_string())
         {
-            tracing::error!(%error, "the directory could not be marked");
+            tracing::error!(%error, "failed to mark the data directory for verification");
         }
         return error.into();
     };
-    let reason = found.reason.clone();
-    match dir.quarantine(found) {
-        Ok(mark) => server::rebuild::part(placement, &mark).await,
-        Err(error) => tracing::error!(%error, "the directory could not be marked as damaged"),
+    let reason = corruption.reason.clone();
+    match dir.quarantine(corruption) {
+        Ok(marker) => server::rebuild::notify_corruption(placement, &marker).await,
+        Err(error) => tracing::error!(%error, "failed to quarantine the corrupt data directory"),
     }
-    Error::Damaged(reason)
+    Error::Corrupt(reason)
 }
 
-/// A store that has failed ends at once: it may lead. Damage is marked; of anything else the next start has to make sure that it left
-/// none.
-fn failed(dir: &DataDir, store: &Store, reason: String) -> Error {
-    let marked = match store.damage() {
-        Some(found) => dir.quarantine(found).map(|_| true),
-        None => dir.doubt(&reason).map(|()| false),
+/// Handles a fatal error. The store exits without a graceful shutdown because it may still hold
+/// leaderships. Corruption quarantines the data directory; after any other error, the next start
+/// verifies that no corruption was left behind.
+fn handle_fatal_error(dir: &DataDir, store: &Store, reason: String) -> Error {
+    let marked = match store.corruption() {
+        Some(corruption) => dir.quarantine(corruption).map(|_| true),
+        None => dir.request_verification(&reason).map(|()| false),
     };
     match marked {
-        Ok(true) => Error::Damaged(reason),
+        Ok(true) => Error::Corrupt(reason),
         Ok(false) => Error::Failed(reason),
         Err(error) => {
-            tracing::error!(%error, "the directory could not be marked");
+            tracing::error!(%error, "failed to mark the data directory for quarantine or \
+                verification");
             Error::Failed(reason)
         }
     }

@@ -1,15 +1,15 @@
-//! The cluster on its machines: three placement members, four stores, two routers, and the machine of the clients.
+//! The simulated cluster: three placement members, four stores, two routers and one client machine.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::testing::failpoint::Step;
-use holdfast_common::testing::simulation::World;
-use holdfast_common::testing::simulation::volume::Crash;
+use holdfast_common::testing::simulation::SimWorld;
+use holdfast_common::testing::simulation::volume::CrashKind;
 use rand::Rng;
 
-use crate::machine::{Life, Machine, Role, life, never};
+use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
 
 const PLACEMENTS: u8 = 3;
 const STORES: u8 = 4;
@@ -21,57 +21,62 @@ const STORE_HTTP: u16 = 7420;
 const STORE_RPC: u16 = 7460;
 const ROUTER_HTTP: u16 = 7400;
 
-/// All machines, and the time.
+/// All simulated machines and the simulated clock.
 pub(crate) struct Cluster {
-    pub(crate) world: Arc<World>,
+    pub(crate) world: Arc<SimWorld>,
     pub(crate) machines: Vec<Machine>,
-    /// Milliseconds since the simulation began.
+    /// Milliseconds since the start of the simulation.
     pub(crate) now: u64,
-    /// Processes that ended by themselves, and why.
-    pub(crate) ended: Vec<String>,
-    /// Who has fallen at which step, and when.
-    pub(crate) fallen: Vec<(u64, String, Step)>,
-    /// When machines that are down start again.
+    /// Processes that exited unexpectedly, with the reason.
+    pub(crate) unexpected_exits: Vec<String>,
+    /// Crashes injected at crash points: time, machine name and crash point.
+    pub(crate) injected_crashes: Vec<(u64, String, Step)>,
+    /// Pending restarts: time and machine index.
     restarts: Vec<(u64, usize)>,
-    /// So many replicas that are awake on a store are no crowd yet.
-    crowd: usize,
+    /// The stores' `hibernate_max_active_replicas` setting.
+    max_active_replicas: usize,
 }
 
 impl Cluster {
-    /// Starts every process, each on an empty disk, with what is done by the clients.
-    pub(crate) fn start(seed: u64, below: &Path, clients: Life) -> anyhow::Result<Self> {
+    /// Starts every process on an empty disk. The client machine runs `clients`.
+    pub(crate) fn start(
+        seed: u64,
+        root_dir: &Path,
+        clients: ProcessFuture,
+    ) -> anyhow::Result<Self> {
         let mut machines = Vec::new();
-        let mut add = |role, name: &str, count: u8, first: u8| {
+        let mut add = |role, name: &str, count: u8, base_octet: u8| {
             for number in 1..=count {
                 machines.push(Machine::new(
                     &format!("{name}{number}"),
                     role,
-                    first + number,
-                    below,
+                    base_octet + number,
+                    root_dir,
                 ));
             }
         };
-        add(Role::Placement, "p", PLACEMENTS, 10);
-        add(Role::Store, "s", STORES, 20);
-        add(Role::Router, "r", ROUTERS, 30);
-        add(Role::Clients, "c", 1, 40);
+        add(MachineRole::Placement, "p", PLACEMENTS, 10);
+        add(MachineRole::Store, "s", STORES, 20);
+        add(MachineRole::Router, "r", ROUTERS, 30);
+        add(MachineRole::Clients, "c", 1, 40);
         let mut cluster = Self {
-            world: World::new(seed),
+            world: SimWorld::new(seed),
             machines,
             now: 0,
-            ended: Vec::new(),
-            fallen: Vec::new(),
+            unexpected_exits: Vec::new(),
+            injected_crashes: Vec::new(),
             restarts: Vec::new(),
-            // There are never hundreds here: in every third play two are too many.
-            crowd: if seed % 3 == 2 {
+            // The simulation never has hundreds of replicas, so every third seed lowers the limit
+            // to exercise overload mode.
+            max_active_replicas: if seed % 3 == 2 {
                 1
             } else {
-                holdfast_store::Config::default().hibernate_crowd
+                holdfast_store::Config::default().hibernate_max_active_replicas
             },
         };
-        for at in 0..cluster.machines.len() {
-            if cluster.machines[at].role != Role::Clients {
-                cluster.boot(at)?;
+        for index in 0..cluster.machines.len() {
+            if cluster.machines[index].role != MachineRole::Clients {
+                cluster.boot(index)?;
             }
         }
         let now = cluster.now;
@@ -81,29 +86,29 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// HTTP addresses of the routers.
-    pub(crate) fn routers() -> Vec<String> {
+    /// Returns the HTTP addresses of the routers.
+    pub(crate) fn router_urls() -> Vec<String> {
         (1..=ROUTERS)
             .map(|number| format!("http://127.0.0.{}:{ROUTER_HTTP}", 30 + number))
             .collect()
     }
 
-    /// HTTP addresses of the placement members.
-    pub(crate) fn admins() -> Vec<String> {
+    /// Returns the HTTP addresses of the placement members.
+    pub(crate) fn admin_urls() -> Vec<String> {
         (1..=PLACEMENTS)
             .map(|number| format!("http://127.0.0.{}:{PLACEMENT_HTTP}", 10 + number))
             .collect()
     }
 
-    /// The machines of a role, by their places.
-    pub(crate) fn of(&self, role: Role) -> Vec<usize> {
+    /// Returns the indexes of the machines with this role.
+    pub(crate) fn with_role(&self, role: MachineRole) -> Vec<usize> {
         let all = self.machines.iter().enumerate();
         all.filter(|(_, machine)| machine.role == role)
-            .map(|(at, _)| at)
+            .map(|(index, _)| index)
             .collect()
     }
 
-    /// A millisecond passes.
+    /// Advances the simulation by one millisecond.
     pub(crate) fn tick(&mut self) -> anyhow::Result<()> {
         self.now += 1;
         let now = self.now;
@@ -115,43 +120,45 @@ impl Cluster {
             self.boot(machine)?;
         }
         let count = self.machines.len();
-        for turn in 0..count {
-            let machine = &mut self.machines[(turn + now as usize) % count];
-            let outcome = machine.step(&self.world, now);
-            if let Some(step) = machine.fallen(&self.world) {
-                machine.crash(&self.world, now, Crash::Process);
-                let down = self.world.random().random_range(20..1_500);
-                self.restarts.push((now + down, (turn + now as usize) % count));
-                self.fallen.push((now, machine.name.clone(), step));
+        for offset in 0..count {
+            let machine = &mut self.machines[(offset + now as usize) % count];
+            let exit = machine.step(&self.world, now);
+            if let Some(step) = machine.crashed_at(&self.world) {
+                machine.crash(&self.world, now, CrashKind::Process);
+                let downtime_ms = self.world.random().random_range(20..1_500);
+                self.restarts
+                    .push((now + downtime_ms, (offset + now as usize) % count));
+                self.injected_crashes
+                    .push((now, machine.name.clone(), step));
                 continue;
             }
-            if let Some(outcome) = outcome {
+            if let Some(exit) = exit {
                 let name = machine.name.clone();
-                machine.crash(&self.world, now, Crash::Process);
-                if machine.role != Role::Clients || outcome.is_err() {
-                    self.ended
-                        .push(format!("{now} ms: {name} ended by itself: {outcome:?}"));
+                machine.crash(&self.world, now, CrashKind::Process);
+                if machine.role != MachineRole::Clients || exit.is_err() {
+                    self.unexpected_exits
+                        .push(format!("{now} ms: {name} exited unexpectedly: {exit:?}"));
                 }
             }
         }
         Ok(())
     }
 
-    /// Takes a machine down, and up again after a while.
-    pub(crate) fn crash(&mut self, machine: usize, crash: Crash, for_ms: u64) {
-        if self.machines[machine].runs() {
+    /// Crashes a machine and schedules its restart.
+    pub(crate) fn crash(&mut self, machine: usize, crash: CrashKind, downtime_ms: u64) {
+        if self.machines[machine].is_running() {
             self.machines[machine].crash(&self.world, self.now, crash);
-            self.restarts.push((self.now + for_ms.max(1), machine));
+            self.restarts.push((self.now + downtime_ms.max(1), machine));
         }
     }
 
-    /// Takes a machine down, removes all that is on its disks, and starts it again after a while.
-    pub(crate) fn wipe(&mut self, machine: usize, for_ms: u64) {
-        self.crash(machine, Crash::Process, for_ms);
+    /// Crashes a machine, erases its disks and schedules its restart.
+    pub(crate) fn wipe(&mut self, machine: usize, downtime_ms: u64) {
+        self.crash(machine, CrashKind::Process, downtime_ms);
         self.machines[machine].wipe(&self.world);
     }
 
-    /// Starts what is down.
+    /// Immediately starts every machine that is waiting to restart.
     pub(crate) fn start_all(&mut self) -> anyhow::Result<()> {
         for (_, machine) in std::mem::take(&mut self.restarts) {
             self.boot(machine)?;
@@ -159,58 +166,69 @@ impl Cluster {
         Ok(())
     }
 
-    fn boot(&mut self, at: usize) -> anyhow::Result<()> {
-        let life = self.life(&self.machines[at]);
+    fn boot(&mut self, index: usize) -> anyhow::Result<()> {
+        let process = self.process_for(&self.machines[index]);
         let now = self.now;
-        self.machines[at].start(&self.world, now, life)
+        self.machines[index].start(&self.world, now, process)
     }
 
-    fn life(&self, machine: &Machine) -> Life {
+    fn process_for(&self, machine: &Machine) -> ProcessFuture {
         let placement: Vec<String> = (1..=PLACEMENTS)
             .map(|number| format!("127.0.0.{}:{PLACEMENT_RPC}", 10 + number))
             .collect();
         let name = machine.name.clone();
         match machine.role {
-            Role::Placement => {
+            MachineRole::Placement => {
                 let member = |(number, rpc): (usize, &String)| format!("p{}={rpc}", number + 1);
                 let config = holdfast_placement::Config {
                     bootstrap: name == "p1" && self.now == 0,
                     name,
                     data_dir: machine.dir().to_owned(),
-                    http: machine.port(PLACEMENT_HTTP),
-                    rpc: machine.port(PLACEMENT_RPC),
+                    http: machine.address(PLACEMENT_HTTP),
+                    rpc: machine.address(PLACEMENT_RPC),
                     members: placement.iter().enumerate().map(member).collect(),
                     ..holdfast_placement::Config::default()
                 };
-                life(holdfast_placement::run(config, Arc::new(Bytes::new), never()))
+                process_future(holdfast_placement::run(
+                    config,
+                    Arc::new(Bytes::new),
+                    never_cancelled(),
+                ))
             }
-            Role::Store => {
+            MachineRole::Store => {
                 let config = holdfast_store::Config {
                     name,
                     data_dir: machine.dir().to_owned(),
-                    http: machine.port(STORE_HTTP),
-                    rpc: machine.port(STORE_RPC),
+                    http: machine.address(STORE_HTTP),
+                    rpc: machine.address(STORE_RPC),
                     placement,
                     hibernate_after_ms: 1_500,
-                    hibernate_crowd: self.crowd,
-                    // Its disks are small, and never full.
+                    hibernate_max_active_replicas: self.max_active_replicas,
+                    // Simulated disks are small and never fill up.
                     disk_reserve_bytes: 0,
-                    // Not what this machine has: a seed plays the same everywhere.
+                    // Fixed rather than detected, so that a seed behaves the same on every host.
                     memory_bytes: 1 << 30,
                     ..holdfast_store::Config::default()
                 };
-                life(holdfast_store::run(config, Arc::new(Bytes::new), never()))
+                process_future(holdfast_store::run(
+                    config,
+                    Arc::new(Bytes::new),
+                    never_cancelled(),
+                ))
             }
-            Role::Router => {
-                let at = machine.port(ROUTER_HTTP);
-                life(async move {
-                    let config = serde_json::json!({"http": at, "placement": placement, "name": name});
-                    let config = serde_json::from_value(config).map_err(|error| error.to_string())?;
-                    let run = holdfast_router::run(config, 1, Arc::new(Bytes::new), never());
+            MachineRole::Router => {
+                let address = machine.address(ROUTER_HTTP);
+                process_future(async move {
+                    let config =
+                        serde_json::json!({"http": address, "placement": placement, "name": name});
+                    let config =
+                        serde_json::from_value(config).map_err(|error| error.to_string())?;
+                    let run =
+                        holdfast_router::run(config, 1, Arc::new(Bytes::new), never_cancelled());
                     run.await.map_err(|error| error.to_string())
                 })
             }
-            Role::Clients => life(std::future::ready(Ok::<_, String>(()))),
+            MachineRole::Clients => process_future(std::future::ready(Ok::<_, String>(()))),
         }
     }
 }

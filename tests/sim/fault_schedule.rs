@@ -1,25 +1,26 @@
-//! What goes wrong, as the seed has it: the safety phase of a play.
+//! The seeded fault schedule, which drives the safety phase of a simulation run.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::testing::failpoint::Step;
-use holdfast_common::testing::simulation::network::Weather;
-use holdfast_common::testing::simulation::volume::Crash;
+use holdfast_common::testing::simulation::network::LinkConditions;
+use holdfast_common::testing::simulation::volume::CrashKind;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::cluster::Cluster;
-use crate::machine::Role;
+use crate::machine::MachineRole;
 
-/// How long things go wrong, milliseconds.
-const FAULTS_MS: u64 = 12_000;
+/// Length of the fault phase, in milliseconds.
+const FAULT_PHASE_MS: u64 = 12_000;
 
-/// How long nothing is broken before a store loses all that it has, milliseconds: ranges have leaders by then, and keep them.
-const CALM_MS: u64 = 3_000;
+/// Fault-free time before a store is wiped, in milliseconds. Every range has a stable leader by
+/// then.
+const WIPE_DELAY_MS: u64 = 3_000;
 
-/// Steps that are done all the time.
-const HOT: [Step; 9] = [
+/// Crash points that are reached constantly.
+const FREQUENT_STEPS: [Step; 9] = [
     Step::LogWritten,
     Step::LogSynced,
     Step::DataWritten,
@@ -31,270 +32,295 @@ const HOT: [Step; 9] = [
     Step::TxnFinished,
 ];
 
-/// Steps that are done when the cluster comes to be.
-const FOUNDING: [Step; 4] = [
-    Step::RangeFounded,
+/// Crash points that are reached while the cluster bootstraps.
+const BOOTSTRAP_STEPS: [Step; 4] = [
+    Step::RangeBootstrapped,
     Step::StoreRegistered,
-    Step::StoreNamed,
-    Step::OperatorBegun,
+    Step::StoreIdAssigned,
+    Step::OperatorStarted,
 ];
 
-/// What a play has go wrong that others have not.
+/// Optional faults for a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Wish {
-    /// Processes end where they reach this step, and then at others, too.
-    pub(crate) fall: Option<Step>,
-    /// No process is killed; power is cut instead.
-    pub(crate) power_alone: bool,
-    /// With everything else whole again, a store loses all that it has.
-    pub(crate) wipes: bool,
+pub(crate) struct FaultOptions {
+    /// Crash processes at this crash point, and afterwards at others too.
+    pub(crate) crash_at: Option<Step>,
+    /// Replace process kills with power loss.
+    pub(crate) power_loss_only: bool,
+    /// Erase one store's disks after all other faults have healed.
+    pub(crate) wipe_store: bool,
 }
 
-impl Wish {
-    /// Has processes fall that found the cluster, if that is wished for.
-    pub(crate) fn at_first(self, cluster: &Cluster) {
-        if let Some(step) = self.fall.filter(|step| FOUNDING.contains(step)) {
-            cluster.world.falls().arm(step, Some(1));
+impl FaultOptions {
+    /// Arms the requested crash point before bootstrap, if it is reached during bootstrap.
+    pub(crate) fn arm_bootstrap_crash(self, cluster: &Cluster) {
+        if let Some(step) = self.crash_at.filter(|step| BOOTSTRAP_STEPS.contains(step)) {
+            cluster.world.crash_injector().arm(step, Some(1));
         }
     }
 }
 
-/// The faults of a play.
-pub(crate) struct Script {
-    wish: Wish,
-    /// Falls until now, once the first is prepared.
-    fallen: Option<usize>,
-    /// Where, after one fall, another is to come.
-    second: Option<Step>,
-    random: StdRng,
-    ends: u64,
-    next: u64,
-    /// When the network is whole again, and the weather fair.
-    network_until: u64,
-    weather_until: u64,
-    pub(crate) done: Vec<String>,
-    /// How often what was done.
+/// Chooses and injects the faults of a run.
+pub(crate) struct FaultSchedule {
+    options: FaultOptions,
+    /// Number of injected crashes when the crash points were last armed. `None` before the first
+    /// time.
+    crashes_seen: Option<usize>,
+    /// The additional crash point armed after the last crash.
+    secondary_step: Option<Step>,
+    rng: StdRng,
+    ends_at: u64,
+    next_fault_at: u64,
+    /// End times of the current partition and of the degraded link conditions; 0 if there is none.
+    partition_until: u64,
+    degraded_until: u64,
+    pub(crate) log: Vec<String>,
+    /// Number of injected faults by kind.
     pub(crate) counts: BTreeMap<&'static str, usize>,
 }
 
-impl Script {
-    /// Begins at `now`.
-    pub(crate) fn new(seed: u64, now: u64, wish: Wish) -> Self {
+impl FaultSchedule {
+    /// Creates a schedule that starts at `now`.
+    pub(crate) fn new(seed: u64, now: u64, options: FaultOptions) -> Self {
         Self {
-            wish,
-            fallen: None,
-            second: None,
-            random: StdRng::seed_from_u64(seed ^ 0x0073_6372_6970_7400),
-            ends: now + FAULTS_MS,
-            next: now + 100,
-            network_until: 0,
-            weather_until: 0,
-            done: Vec::new(),
+            options,
+            crashes_seen: None,
+            secondary_step: None,
+            rng: StdRng::seed_from_u64(seed ^ 0x0073_6372_6970_7400),
+            ends_at: now + FAULT_PHASE_MS,
+            next_fault_at: now + 100,
+            partition_until: 0,
+            degraded_until: 0,
+            log: Vec::new(),
             counts: BTreeMap::new(),
         }
     }
 
-    /// Breaks what is due now; whether there is more to come.
-    pub(crate) fn act(&mut self, cluster: &mut Cluster) -> anyhow::Result<bool> {
+    /// Injects the faults that are due. Returns true if more will follow.
+    pub(crate) fn tick(&mut self, cluster: &mut Cluster) -> anyhow::Result<bool> {
         let now = cluster.now;
-        if now >= self.ends {
+        if now >= self.ends_at {
             self.heal(cluster)?;
-            return Ok(self.wish.wipes && !self.wipe(cluster));
+            return Ok(self.options.wipe_store && !self.wipe(cluster));
         }
-        if self.network_until != 0 && now >= self.network_until {
+        if self.partition_until != 0 && now >= self.partition_until {
             cluster.world.network().heal();
-            self.network_until = 0;
+            self.partition_until = 0;
         }
-        if self.weather_until != 0 && now >= self.weather_until {
-            cluster.world.network().set_weather(Weather::default());
-            self.weather_until = 0;
+        if self.degraded_until != 0 && now >= self.degraded_until {
+            cluster
+                .world
+                .network()
+                .set_link_conditions(LinkConditions::default());
+            self.degraded_until = 0;
         }
-        self.prepare_falls(cluster);
-        if now >= self.next {
-            self.next = now + self.random.random_range(50..1_200);
-            let (kind, what) = self.fault(cluster);
+        self.arm_crash_points(cluster);
+        if now >= self.next_fault_at {
+            self.next_fault_at = now + self.rng.random_range(50..1_200);
+            let (kind, description) = self.inject_fault(cluster);
             *self.counts.entry(kind).or_default() += 1;
-            self.done.push(format!("{now} ms: {what}"));
+            self.log.push(format!("{now} ms: {description}"));
         }
         Ok(true)
     }
 
-    /// Has the next process fall at the step that is wished for, and after each fall one at some other step, which the first
-    /// is then recovering at.
-    fn prepare_falls(&mut self, cluster: &mut Cluster) {
-        let Some(step) = self.wish.fall else { return };
-        if self.fallen == Some(cluster.fallen.len()) {
+    /// Arms the requested crash point. After each crash, also arms a random one, so that a second
+    /// crash can hit during recovery from the first.
+    fn arm_crash_points(&mut self, cluster: &mut Cluster) {
+        let Some(step) = self.options.crash_at else {
+            return;
+        };
+        if self.crashes_seen == Some(cluster.injected_crashes.len()) {
             return;
         }
-        let mut falls = cluster.world.falls();
-        if self.fallen.is_some() {
-            if let Some(second) = self.second.take() {
-                falls.arm(second, None);
+        let mut injector = cluster.world.crash_injector();
+        if self.crashes_seen.is_some() {
+            if let Some(secondary_step) = self.secondary_step.take() {
+                injector.arm(secondary_step, None);
             }
-            let second = Step::ALL.choose(&mut self.random).copied().unwrap_or(step);
-            falls.arm(second, Some(nth(&mut self.random, second)));
-            self.second = Some(second);
+            let secondary_step = Step::ALL.choose(&mut self.rng).copied().unwrap_or(step);
+            injector.arm(
+                secondary_step,
+                Some(random_hit_count(&mut self.rng, secondary_step)),
+            );
+            self.secondary_step = Some(secondary_step);
         }
-        falls.arm(step, Some(nth(&mut self.random, step)));
-        self.fallen = Some(cluster.fallen.len());
+        injector.arm(step, Some(random_hit_count(&mut self.rng, step)));
+        self.crashes_seen = Some(cluster.injected_crashes.len());
     }
 
-    /// Everything is whole again.
+    /// Ends all faults.
     fn heal(&mut self, cluster: &mut Cluster) -> anyhow::Result<()> {
         cluster.world.network().heal();
-        cluster.world.network().set_weather(Weather::default());
+        cluster
+            .world
+            .network()
+            .set_link_conditions(LinkConditions::default());
         for step in Step::ALL {
-            cluster.world.falls().arm(*step, None);
+            cluster.world.crash_injector().arm(*step, None);
         }
         for machine in &mut cluster.machines {
-            machine.stopped_until = 0;
-            machine.wrong_by_ms = 0;
+            machine.paused_until = 0;
+            machine.clock_skew_ms = 0;
         }
         cluster.start_all()
     }
 
-    /// Its kind, and what it did.
-    fn fault(&mut self, cluster: &mut Cluster) -> (&'static str, String) {
-        match self.random.random_range(0..100) {
-            0..22 if self.wish.power_alone => ("power", self.kill(cluster, Crash::Power)),
-            0..22 => ("kill", self.kill(cluster, Crash::Process)),
-            22..40 => ("power", self.kill(cluster, Crash::Power)),
-            40..45 => ("power of all stores", self.all_stores_lose_power(cluster)),
-            45..62 => ("cut", self.cut(cluster)),
-            62..72 => ("reset", self.reset(cluster)),
-            72..82 => ("weather", self.weather(cluster)),
-            82..91 => ("stop", self.stop(cluster)),
-            _ => ("clock", self.clock(cluster)),
+    /// Injects a random fault. Returns its kind and a description.
+    fn inject_fault(&mut self, cluster: &mut Cluster) -> (&'static str, String) {
+        match self.rng.random_range(0..100) {
+            0..22 if self.options.power_loss_only => {
+                ("power loss", self.kill(cluster, CrashKind::PowerLoss))
+            }
+            0..22 => ("kill", self.kill(cluster, CrashKind::Process)),
+            22..40 => ("power loss", self.kill(cluster, CrashKind::PowerLoss)),
+            40..45 => (
+                "power loss on all stores",
+                self.all_stores_lose_power(cluster),
+            ),
+            45..62 => ("partition", self.partition(cluster)),
+            62..72 => ("reset", self.reset_connections(cluster)),
+            72..82 => ("degraded network", self.degrade_network(cluster)),
+            82..91 => ("pause", self.pause(cluster)),
+            _ => ("clock skew", self.skew_clock(cluster)),
         }
     }
 
-    fn any(&mut self, cluster: &Cluster) -> usize {
-        let role = match self.random.random_range(0..10) {
-            0..7 => Role::Store,
-            7..9 => Role::Placement,
-            _ => Role::Router,
+    fn random_machine(&mut self, cluster: &Cluster) -> usize {
+        let role = match self.rng.random_range(0..10) {
+            0..7 => MachineRole::Store,
+            7..9 => MachineRole::Placement,
+            _ => MachineRole::Router,
         };
         cluster
-            .of(role)
-            .choose(&mut self.random)
+            .with_role(role)
+            .choose(&mut self.rng)
             .copied()
             .unwrap_or_default()
     }
 
-    fn kill(&mut self, cluster: &mut Cluster, crash: Crash) -> String {
-        let machine = self.any(cluster);
-        let down = self.random.random_range(20..2_500);
-        cluster.crash(machine, crash, down);
-        format!("{crash:?} of {} for {down} ms", cluster.machines[machine].name)
+    fn kill(&mut self, cluster: &mut Cluster, crash: CrashKind) -> String {
+        let machine = self.random_machine(cluster);
+        let downtime_ms = self.rng.random_range(20..2_500);
+        cluster.crash(machine, crash, downtime_ms);
+        format!(
+            "{crash:?} crash of {} for {downtime_ms} ms",
+            cluster.machines[machine].name
+        )
     }
 
-    /// Has a store lose all that it has, unless it is too soon for that; whether it has.
+    /// Erases a random store's disks once `WIPE_DELAY_MS` has passed. Returns true if it did.
     fn wipe(&mut self, cluster: &mut Cluster) -> bool {
-        if cluster.now < self.ends + CALM_MS {
+        if cluster.now < self.ends_at + WIPE_DELAY_MS {
             return false;
         }
-        let stores = cluster.of(Role::Store);
-        let store = stores.choose(&mut self.random).copied().unwrap_or_default();
-        let down = self.random.random_range(20..1_000);
-        cluster.wipe(store, down);
+        let stores = cluster.with_role(MachineRole::Store);
+        let store = stores.choose(&mut self.rng).copied().unwrap_or_default();
+        let downtime_ms = self.rng.random_range(20..1_000);
+        cluster.wipe(store, downtime_ms);
         let (now, name) = (cluster.now, &cluster.machines[store].name);
-        self.done.push(format!("{now} ms: {name} loses all that it has"));
+        self.log.push(format!("{now} ms: {name} wiped"));
         true
     }
 
     fn all_stores_lose_power(&mut self, cluster: &mut Cluster) -> String {
-        for store in cluster.of(Role::Store) {
-            let down = self.random.random_range(50..800);
-            cluster.crash(store, Crash::Power, down);
+        for store in cluster.with_role(MachineRole::Store) {
+            let downtime_ms = self.rng.random_range(50..800);
+            cluster.crash(store, CrashKind::PowerLoss, downtime_ms);
         }
-        "every store lost its power".to_owned()
+        "all stores lost power".to_owned()
     }
 
-    fn cut(&mut self, cluster: &mut Cluster) -> String {
-        let took = self.random.random_range(300..4_000);
-        self.network_until = cluster.now + took;
+    fn partition(&mut self, cluster: &mut Cluster) -> String {
+        let duration_ms = self.rng.random_range(300..4_000);
+        self.partition_until = cluster.now + duration_ms;
         let servers: Vec<_> = cluster
             .machines
             .iter()
-            .filter(|machine| machine.role != Role::Clients)
-            .map(|machine| (machine.name.clone(), machine.at))
+            .filter(|machine| machine.role != MachineRole::Clients)
+            .map(|machine| (machine.name.clone(), machine.ip))
             .collect();
-        let alone = self.any(cluster);
-        let (name, at) = {
-            let machine = &cluster.machines[alone];
-            (machine.name.clone(), machine.at)
+        let victim = self.random_machine(cluster);
+        let (name, ip) = {
+            let machine = &cluster.machines[victim];
+            (machine.name.clone(), machine.ip)
         };
         let mut network = cluster.world.network();
-        let kind = self.random.random_range(0..4);
-        let mut halves = Vec::new();
-        for (other, there) in &servers {
+        let kind = self.rng.random_range(0..4);
+        let mut one_side = Vec::new();
+        for (other, other_ip) in &servers {
             match kind {
                 0 => {
-                    network.cut(at, *there);
-                    network.cut(*there, at);
+                    network.partition(ip, *other_ip);
+                    network.partition(*other_ip, ip);
                 }
-                1 => network.cut(at, *there),
-                2 => network.cut(*there, at),
-                _ if self.random.random_bool(0.5) => halves.push((other.clone(), *there)),
+                1 => network.partition(ip, *other_ip),
+                2 => network.partition(*other_ip, ip),
+                _ if self.rng.random_bool(0.5) => one_side.push((other.clone(), *other_ip)),
                 _ => {}
             }
         }
-        for (_, one) in &halves {
-            for (_, other) in servers.iter().filter(|server| !halves.contains(server)) {
-                network.cut(*one, *other);
-                network.cut(*other, *one);
+        for (_, one) in &one_side {
+            for (_, other) in servers.iter().filter(|server| !one_side.contains(server)) {
+                network.partition(*one, *other);
+                network.partition(*other, *one);
             }
         }
-        let what = match kind {
-            0 => format!("{name} alone"),
-            1 => format!("{name} not heard"),
-            2 => format!("{name} deaf"),
+        let description = match kind {
+            0 => format!("{name} isolated"),
+            1 => format!("packets from {name} dropped"),
+            2 => format!("packets to {name} dropped"),
             _ => format!(
-                "{:?} apart",
-                halves.iter().map(|(name, _)| name).collect::<Vec<_>>()
+                "{:?} partitioned from the rest",
+                one_side.iter().map(|(name, _)| name).collect::<Vec<_>>()
             ),
         };
-        format!("{what} for {took} ms")
+        format!("{description} for {duration_ms} ms")
     }
 
-    fn reset(&mut self, cluster: &mut Cluster) -> String {
-        let (one, other) = (self.any(cluster), self.any(cluster));
+    fn reset_connections(&mut self, cluster: &mut Cluster) -> String {
+        let (one, other) = (self.random_machine(cluster), self.random_machine(cluster));
         let (one, other) = (&cluster.machines[one], &cluster.machines[other]);
-        cluster.world.network().reset(one.at, other.at);
-        format!("connections between {} and {} broken", one.name, other.name)
+        cluster.world.network().reset(one.ip, other.ip);
+        format!("connections between {} and {} reset", one.name, other.name)
     }
 
-    fn weather(&mut self, cluster: &mut Cluster) -> String {
-        let took = self.random.random_range(500..4_000);
-        self.weather_until = cluster.now + took;
-        let weather = Weather {
-            min_ms: self.random.random_range(0..20),
-            max_ms: self.random.random_range(20..300),
-            loss: self.random.random_range(0.0..0.2),
+    fn degrade_network(&mut self, cluster: &mut Cluster) -> String {
+        let duration_ms = self.rng.random_range(500..4_000);
+        self.degraded_until = cluster.now + duration_ms;
+        let conditions = LinkConditions {
+            min_ms: self.rng.random_range(0..20),
+            max_ms: self.rng.random_range(20..300),
+            loss: self.rng.random_range(0.0..0.2),
         };
-        cluster.world.network().set_weather(weather);
-        format!("{weather:?} for {took} ms")
+        cluster.world.network().set_link_conditions(conditions);
+        format!("{conditions:?} for {duration_ms} ms")
     }
 
-    fn stop(&mut self, cluster: &mut Cluster) -> String {
-        let machine = self.any(cluster);
-        let took = self.random.random_range(100..3_000);
+    fn pause(&mut self, cluster: &mut Cluster) -> String {
+        let machine = self.random_machine(cluster);
+        let duration_ms = self.rng.random_range(100..3_000);
         let machine = &mut cluster.machines[machine];
-        machine.stopped_until = cluster.now + took;
-        format!("{} stands still for {took} ms", machine.name)
+        machine.paused_until = cluster.now + duration_ms;
+        format!("{} paused for {duration_ms} ms", machine.name)
     }
 
-    fn clock(&mut self, cluster: &mut Cluster) -> String {
-        let machine = self.any(cluster);
-        let wrong = self.random.random_range(-600_000..600_000);
+    fn skew_clock(&mut self, cluster: &mut Cluster) -> String {
+        let machine = self.random_machine(cluster);
+        let skew_ms = self.rng.random_range(-600_000..600_000);
         let machine = &mut cluster.machines[machine];
-        machine.wrong_by_ms = wrong;
-        format!("the clock of {} is {wrong} ms ahead", machine.name)
+        machine.clock_skew_ms = skew_ms;
+        format!("clock of {} skewed by {skew_ms} ms", machine.name)
     }
 }
 
-/// At which time that a step is done it ends a process: seldom soon where it is done all the time.
-fn nth(random: &mut StdRng, step: Step) -> u64 {
-    let most: f64 = if HOT.contains(&step) { 1_500.0 } else { 3.0 };
-    random.random_range(0.0..most.ln()).exp() as u64
+/// Chooses which hit of a crash point crashes the process. The distribution is log-uniform, with a
+/// much higher bound for frequent crash points.
+fn random_hit_count(rng: &mut StdRng, step: Step) -> u64 {
+    let max_hits: f64 = if FREQUENT_STEPS.contains(&step) {
+        1_500.0
+    } else {
+        3.0
+    };
+    rng.random_range(0.0..max_hits.ln()).exp() as u64
 }

@@ -1,4 +1,4 @@
-//! A machine of the simulation: a process of the cluster, its runtime and its clocks.
+//! A simulated machine: one process, with its own runtime and clocks.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::testing::failpoint::Step;
-use holdfast_common::testing::simulation::World;
-use holdfast_common::testing::simulation::volume::Crash;
+use holdfast_common::testing::simulation::SimWorld;
+use holdfast_common::testing::simulation::volume::CrashKind;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;
@@ -18,15 +18,16 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-/// The wall clock of a machine whose clock is right, when the simulation begins: milliseconds since the Unix epoch.
+/// Wall-clock time at the start of the simulation, without skew, in milliseconds since the Unix
+/// epoch.
 const EPOCH_MS: u64 = 1_750_000_000_000;
 
-/// What a process ends with.
-pub(crate) type Life = Pin<Box<dyn Future<Output = Result<(), String>>>>;
+/// The main future of a process, which resolves to its exit result.
+pub(crate) type ProcessFuture = Pin<Box<dyn Future<Output = Result<(), String>>>>;
 
-/// What runs on a machine.
+/// The kind of process that a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum MachineRole {
     Placement,
     Store,
     Router,
@@ -34,51 +35,51 @@ pub(crate) enum Role {
 }
 
 thread_local! {
-    static SHOWN: Cell<(u64, IpAddr)> = const { Cell::new((0, IpAddr::V4(Ipv4Addr::UNSPECIFIED))) };
+    static LOG_CONTEXT: Cell<(u64, IpAddr)> = const { Cell::new((0, IpAddr::V4(Ipv4Addr::UNSPECIFIED))) };
 }
 
-/// The time and the machine, in logs.
-pub(crate) struct Shown;
+/// Prefixes log lines with the simulated time and the machine's IP address.
+pub(crate) struct LogPrefix;
 
-impl FormatTime for Shown {
+impl FormatTime for LogPrefix {
     fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
-        let (now, machine) = SHOWN.get();
+        let (now, machine) = LOG_CONTEXT.get();
         write!(writer, "{now} ms {machine}")
     }
 }
 
-/// A machine.
+/// A simulated machine.
 pub(crate) struct Machine {
     pub(crate) name: String,
-    pub(crate) role: Role,
-    pub(crate) at: IpAddr,
+    pub(crate) role: MachineRole,
+    pub(crate) ip: IpAddr,
     dir: PathBuf,
-    process: Option<Process>,
-    /// What its wall clock is wrong by, milliseconds.
-    pub(crate) wrong_by_ms: i64,
-    /// It stands still until then.
-    pub(crate) stopped_until: u64,
+    process: Option<SimProcess>,
+    /// Offset of the wall clock from the true time, in milliseconds.
+    pub(crate) clock_skew_ms: i64,
+    /// The machine does not run until this simulated time.
+    pub(crate) paused_until: u64,
 }
 
-struct Process {
-    // Dropped in this order: what a task holds may need the runtime.
+struct SimProcess {
+    // Fields drop in this order, because a task's destructors may need the runtime.
     tasks: LocalSet,
-    life: JoinHandle<Result<(), String>>,
+    main: JoinHandle<Result<(), String>>,
     runtime: Runtime,
-    /// When it was started, by the clock of the simulation and by its own.
-    begun: (u64, Instant),
+    /// Start time, on the simulation's clock and on the runtime's clock.
+    started: (u64, Instant),
 }
 
 impl Machine {
-    pub(crate) fn new(name: &str, role: Role, number: u8, below: &Path) -> Self {
+    pub(crate) fn new(name: &str, role: MachineRole, last_octet: u8, root_dir: &Path) -> Self {
         Self {
             name: name.to_owned(),
             role,
-            at: Ipv4Addr::new(127, 0, 0, number).into(),
-            dir: below.join(name),
+            ip: Ipv4Addr::new(127, 0, 0, last_octet).into(),
+            dir: root_dir.join(name),
             process: None,
-            wrong_by_ms: 0,
-            stopped_until: 0,
+            clock_skew_ms: 0,
+            paused_until: 0,
         }
     }
 
@@ -86,121 +87,133 @@ impl Machine {
         &self.dir
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// An address on it.
-    pub(crate) fn port(&self, port: u16) -> String {
-        SocketAddr::new(self.at, port).to_string()
+    /// Returns the socket address of a port on this machine.
+    pub(crate) fn address(&self, port: u16) -> String {
+        SocketAddr::new(self.ip, port).to_string()
     }
 
     fn wall_ms(&self, now: u64) -> u64 {
-        (EPOCH_MS + now).saturating_add_signed(self.wrong_by_ms)
+        (EPOCH_MS + now).saturating_add_signed(self.clock_skew_ms)
     }
 
-    /// Starts its process.
-    pub(crate) fn start(&mut self, world: &Arc<World>, now: u64, life: Life) -> anyhow::Result<()> {
+    /// Starts the machine's process.
+    pub(crate) fn start(
+        &mut self,
+        world: &Arc<SimWorld>,
+        now: u64,
+        main: ProcessFuture,
+    ) -> anyhow::Result<()> {
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
             .build()?;
-        world.network().start(self.at);
-        world.falls().start(self.at, &self.dir);
+        world.network().start(self.ip);
+        world.crash_injector().start(self.ip, &self.dir);
         let tasks = LocalSet::new();
-        let process = world.run(self.at, self.wall_ms(now), || {
-            let (begun, life) = runtime.block_on(async { (Instant::now(), tasks.spawn_local(life)) });
-            Process {
+        let process = world.run(self.ip, self.wall_ms(now), || {
+            let (started, main) =
+                runtime.block_on(async { (Instant::now(), tasks.spawn_local(main)) });
+            SimProcess {
                 tasks,
-                life,
+                main,
                 runtime,
-                begun: (now, begun),
+                started: (now, started),
             }
         });
         self.process = Some(process);
         Ok(())
     }
 
-    /// Lets it run until `now`; what its process ended with, if it ended.
-    pub(crate) fn step(&mut self, world: &Arc<World>, now: u64) -> Option<Result<(), String>> {
+    /// Runs the process until `now`. Returns its result if it exited.
+    pub(crate) fn step(&mut self, world: &Arc<SimWorld>, now: u64) -> Option<Result<(), String>> {
         let wall_ms = self.wall_ms(now);
-        SHOWN.set((now, self.at));
-        if self.stopped_until > now {
+        LOG_CONTEXT.set((now, self.ip));
+        if self.paused_until > now {
             return None;
         }
-        let Process {
+        let SimProcess {
             tasks,
-            life,
+            main,
             runtime,
-            begun: (begun, base),
+            started: (started, base),
         } = self.process.as_mut()?;
-        let until = *base + Duration::from_millis(now - *begun);
-        world.run(self.at, wall_ms, || {
+        let until = *base + Duration::from_millis(now - *started);
+        world.run(self.ip, wall_ms, || {
             runtime.block_on(tasks.run_until(async {
                 let behind = until.saturating_duration_since(Instant::now());
                 if behind > Duration::from_millis(1) {
-                    // It stood still, and finds that all this time has passed.
+                    // The machine was paused, so its clock jumps forward on resume.
                     tokio::time::advance(behind - Duration::from_millis(1)).await;
                 }
                 tokio::time::sleep_until(until).await;
             }));
-            if !life.is_finished() {
+            if !main.is_finished() {
                 return None;
             }
-            let ended = runtime.block_on(life);
-            Some(ended.unwrap_or_else(|error| Err(error.to_string())))
+            let result = runtime.block_on(main);
+            Some(result.unwrap_or_else(|error| Err(error.to_string())))
         })
     }
 
-    /// The step at which its process has fallen, if it has.
-    pub(crate) fn fallen(&self, world: &World) -> Option<Step> {
+    /// Returns the crash point at which the process crashed, if any.
+    pub(crate) fn crashed_at(&self, world: &SimWorld) -> Option<Step> {
         self.process.as_ref()?;
-        world.falls().fallen(self.at)
+        world.crash_injector().crashed_at(self.ip)
     }
 
-    /// Has it lose everything on its disks. It must not run.
-    pub(crate) fn wipe(&self, world: &World) {
+    /// Erases the machine's disks. The process must not be running.
+    pub(crate) fn wipe(&self, world: &SimWorld) {
         world.volumes().wipe(&self.dir);
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 
-    /// Ends its process, or its power.
-    pub(crate) fn crash(&mut self, world: &Arc<World>, now: u64, crash: Crash) {
-        let has_fallen = self.fallen(world).is_some();
+    /// Kills the process or cuts the machine's power.
+    pub(crate) fn crash(&mut self, world: &Arc<SimWorld>, now: u64, crash: CrashKind) {
+        let hit_crash_point = self.crashed_at(world).is_some();
         let wall_ms = self.wall_ms(now);
         if let Some(process) = self.process.take() {
-            world.run(self.at, wall_ms, || {
-                let Process {
-                    tasks, life, runtime, ..
+            world.run(self.ip, wall_ms, || {
+                let SimProcess {
+                    tasks,
+                    main,
+                    runtime,
+                    ..
                 } = process;
                 let entered = runtime.enter();
-                drop((tasks, life));
+                drop((tasks, main));
                 drop(entered);
                 drop(runtime);
             });
         }
-        self.stopped_until = 0;
-        if crash == Crash::Power {
-            // They are not synced, and so may be as old as they like after a power cut: as old as can be.
+        self.paused_until = 0;
+        if crash == CrashKind::PowerLoss {
+            // These files are never synced, so they may be arbitrarily stale after a power loss.
+            // Simulate the worst case.
             for database in ["raft", "data"] {
                 let _ = std::fs::remove_file(self.dir.join(database).join("acknowledged"));
             }
         }
-        world.network().stop(self.at, crash == Crash::Power);
-        if has_fallen {
-            return; // Its disks crashed when it fell.
+        world.network().stop(self.ip, crash == CrashKind::PowerLoss);
+        if hit_crash_point {
+            return; // The crash point already crashed its disks.
         }
-        let (mut volumes, mut random) = (world.volumes(), world.random());
-        volumes.crash(&self.dir, crash, &mut *random);
+        let (mut volumes, mut rng) = (world.volumes(), world.random());
+        volumes.crash(&self.dir, crash, &mut *rng);
     }
 }
 
-/// The life of a process that runs a role.
-pub(crate) fn life<E: std::fmt::Display>(run: impl Future<Output = Result<(), E>> + 'static) -> Life {
+/// Wraps a server's `run` future as the main future of a process.
+pub(crate) fn process_future<E: std::fmt::Display>(
+    run: impl Future<Output = Result<(), E>> + 'static,
+) -> ProcessFuture {
     Box::pin(async move { run.await.map_err(|error| error.to_string()) })
 }
 
-/// Nobody asks a simulated process to stop.
-pub(crate) fn never() -> CancellationToken {
+/// Returns a token that is never cancelled: simulated processes do not shut down gracefully.
+pub(crate) fn never_cancelled() -> CancellationToken {
     CancellationToken::new()
 }

@@ -1,7 +1,9 @@
-//! Seeded simulation: the code of placement driver, stores and routers, on simulated machines in one thread.
+//! Deterministic simulation testing: runs the real placement driver, store and router code on
+//! simulated machines in a single thread.
 //!
-//! Each seed is a play of its own, in a process of its own, whose every source of chance is that seed (`random.c`), so that a seed
-//! that finds something finds it again. Some seeds, and one of them twice, are an ordinary test; `just sim --seeds N` plays more.
+//! Each seed runs in its own process, and all randomness in that process derives from the seed
+//! (`random.c`), so a failing seed fails again when replayed. By default the test runs a few seeds
+//! and repeats one to check determinism; `just sim --seeds N` runs more.
 
 mod cluster;
 mod fault_schedule;
@@ -18,55 +20,57 @@ use anyhow::{Context, ensure};
 use clap::Parser;
 use holdfast_common::testing::failpoint::Step;
 
-use crate::fault_schedule::Wish;
+use crate::fault_schedule::FaultOptions;
 
-/// Plays clusters in one thread, and breaks them.
+/// Simulates a cluster in a single thread, injects faults and checks invariants.
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// Plays this seed alone, and tells what happened
+    /// Run only this seed and show its output
     #[arg(long, value_name = "SEED")]
     seed: Option<u64>,
-    /// Plays so many seeds
+    /// Number of seeds to run
     #[arg(long, value_name = "N", default_value_t = 4)]
     seeds: u64,
-    /// The first of them
+    /// First seed to run
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
-    /// A bug that is planted; it is to be found
+    /// Enable this planted bug, and succeed only if it is detected
     #[arg(long, value_name = "BUG")]
     planted: Option<String>,
-    /// Has processes end at this step of theirs, and then at others while they recover
-    #[arg(long, value_name = "STEP", value_parser = step)]
-    fall: Option<Step>,
-    /// Has processes end at every step there is, each at least so often, with at most as many plays a step as --seeds says
-    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "planted", "fall"])]
-    falls: Option<usize>,
-    /// Kills no process, but cuts its power
+    /// Crash processes at this crash point, and then at others while they recover
+    #[arg(long, value_name = "STEP", value_parser = parse_step)]
+    crash_at: Option<Step>,
+    /// Crash processes at least N times at every crash point, using at most --seeds runs per crash
+    /// point
+    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "planted", "crash_at"])]
+    crash_points: Option<usize>,
+    /// Replace process kills with power loss
     #[arg(long)]
-    power_alone: bool,
-    /// Has a store lose all that it has once the faults are over, which it is to notice and end: for planted bugs
+    power_loss_only: bool,
+    /// Erase one store's disks after the other faults end; the store must detect this and exit. For
+    /// use with planted bugs
     #[arg(long)]
-    wipes: bool,
-    /// What the machines log, as RUST_LOG says it
+    wipe_store: bool,
+    /// Log filter for the simulated machines, in RUST_LOG syntax
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
-    /// Set in the process that plays
+    /// Set in the child process that runs the simulation
     #[arg(long, hide = true)]
-    on_stage: bool,
-    /// Ignored: what cargo gives to every test
+    child: bool,
+    /// Ignored: arguments that cargo passes to every test
     #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
     _rest: Vec<String>,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let done = match (args.on_stage, args.seed) {
-        (true, Some(seed)) => perform(seed, &args),
-        (_, Some(seed)) => show(seed, &args),
-        (_, None) if args.falls.is_some() => every_step(&args),
-        (_, None) => season(&args),
+    let result = match (args.child, args.seed) {
+        (true, Some(seed)) => run_in_process(seed, &args),
+        (_, Some(seed)) => run_single_seed(seed, &args),
+        (_, None) if args.crash_points.is_some() => run_crash_points(&args),
+        (_, None) => run_seeds(&args),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error:#}");
@@ -75,185 +79,209 @@ fn main() -> ExitCode {
     }
 }
 
-/// Plays one seed in this process.
-fn perform(seed: u64, args: &Args) -> anyhow::Result<()> {
-    // Whether it is shown or not: it draws from the same randomness as the rest.
+/// Runs one seed in this process.
+fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
+    // Installed even when logging is off, because the subscriber draws from the shared random
+    // source.
     tracing_subscriber::fmt()
         .with_env_filter(args.log.as_deref().unwrap_or("off"))
-        .with_timer(machine::Shown)
+        .with_timer(machine::LogPrefix)
         .with_ansi(false)
         .with_writer(std::io::stderr)
         .init();
-    let _planted = fail::FailScenario::setup();
-    let below = scratch(seed)?;
-    let wish = Wish {
-        fall: args.fall,
-        power_alone: args.power_alone,
-        wipes: args.wipes,
+    let _failpoints = fail::FailScenario::setup();
+    let root_dir = scratch_dir(seed)?;
+    let options = FaultOptions {
+        crash_at: args.crash_at,
+        power_loss_only: args.power_loss_only,
+        wipe_store: args.wipe_store,
     };
-    let outcome = run::play(seed, &below, wish);
-    let _ = std::fs::remove_dir_all(&below);
-    let outcome = outcome?;
+    let report = run::run_seed(seed, &root_dir, options);
+    let _ = std::fs::remove_dir_all(&root_dir);
+    let report = report?;
     if args.log.is_some() {
-        outcome.faults.iter().for_each(|fault| eprintln!("  {fault}"));
+        report
+            .faults
+            .iter()
+            .for_each(|fault| eprintln!("  {fault}"));
     }
-    println!("{:016x} {}", outcome.fingerprint, outcome.figures);
-    if args.fall.is_some() {
-        println!("falls {}", outcome.falls);
+    println!("{:016x} {}", report.fingerprint, report.stats);
+    if args.crash_at.is_some() {
+        println!("crashes {}", report.crashes);
     }
-    for finding in outcome.findings.iter().take(20) {
-        println!("    {finding}");
+    for violation in report.violations.iter().take(20) {
+        println!("    {violation}");
     }
     ensure!(
-        outcome.findings.is_empty(),
-        "seed {seed}: {} findings",
-        outcome.findings.len()
+        report.violations.is_empty(),
+        "seed {seed}: {} violations",
+        report.violations.len()
     );
     Ok(())
 }
 
-/// The same directory for a seed each time: paths are part of what happens.
-fn scratch(seed: u64) -> anyhow::Result<PathBuf> {
-    let memory = Path::new("/dev/shm");
-    let root = if memory.is_dir() {
-        memory.to_owned()
+/// Creates an empty scratch directory named after the seed. Paths are an input to the run.
+fn scratch_dir(seed: u64) -> anyhow::Result<PathBuf> {
+    let shm = Path::new("/dev/shm");
+    let root = if shm.is_dir() {
+        shm.to_owned()
     } else {
         std::env::temp_dir()
     };
-    let below = root.join(format!("holdfast-sim-{seed}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&below);
-    std::fs::create_dir_all(&below)?;
-    Ok(below)
+    let root_dir = root.join(format!("holdfast-sim-{seed}-{}", std::process::id()));
+    let _ = std::fs::remove_dir_all(&root_dir);
+    std::fs::create_dir_all(&root_dir)?;
+    Ok(root_dir)
 }
 
-/// Plays one seed, with what its process says.
-fn show(seed: u64, args: &Args) -> anyhow::Result<()> {
-    let played = stage(seed, args)?.status()?;
-    ensure!(played.success(), "seed {seed} found something");
+/// Runs one seed in a child process that inherits stdout and stderr.
+fn run_single_seed(seed: u64, args: &Args) -> anyhow::Result<()> {
+    let status = child_command(seed, args)?.status()?;
+    ensure!(status.success(), "seed {seed} failed");
     Ok(())
 }
 
-/// Plays the seeds, the first of them twice; with a planted bug, no more than it takes to find it.
-fn season(args: &Args) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    let (mut found, mut first, mut played) = (Vec::new(), None, 0);
+/// Runs all seeds, then repeats the first to check determinism. With a planted bug, stops as soon
+/// as the bug is detected.
+fn run_seeds(args: &Args) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let (mut failed_seeds, mut first_fingerprint, mut seeds_run) = (Vec::new(), None, 0);
     for seed in (args.from..args.from + args.seeds).chain([args.from]) {
-        let output = stage(seed, args)?.stderr(Stdio::piped()).output()?;
-        played = played.max(seed + 1 - args.from);
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        print!("seed {seed}: {said}");
-        let fingerprint = said.split(' ').next().unwrap_or_default().to_owned();
-        let differs = seed == args.from && first.as_ref().is_some_and(|first| *first != fingerprint);
+        let output = child_command(seed, args)?.stderr(Stdio::piped()).output()?;
+        seeds_run = seeds_run.max(seed + 1 - args.from);
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        print!("seed {seed}: {stdout}");
+        let fingerprint = stdout.split(' ').next().unwrap_or_default().to_owned();
+        let differs = seed == args.from
+            && first_fingerprint
+                .as_ref()
+                .is_some_and(|first_fingerprint| *first_fingerprint != fingerprint);
         ensure!(
             !differs,
-            "seed {seed} played twice is not the same twice: {first:?}, then {fingerprint}"
+            "seed {seed} is not deterministic: fingerprint {first_fingerprint:?}, then \
+             {fingerprint}"
         );
-        first.get_or_insert(fingerprint);
+        first_fingerprint.get_or_insert(fingerprint);
         if !output.status.success() {
             print!("{}", String::from_utf8_lossy(&output.stderr));
-            found.push(seed);
+            failed_seeds.push(seed);
             if args.planted.is_some() {
                 break;
             }
         }
     }
     println!(
-        "{played} seeds in {:.0} s; findings in {found:?}",
-        begun.elapsed().as_secs_f64()
+        "{seeds_run} seeds in {:.0} s; failed seeds: {failed_seeds:?}",
+        started.elapsed().as_secs_f64()
     );
     match &args.planted {
-        Some(bug) => ensure!(!found.is_empty(), "{bug} was not found"),
-        None => ensure!(found.is_empty(), "replay with: just sim --seed {}", found[0]),
+        Some(bug) => ensure!(
+            !failed_seeds.is_empty(),
+            "planted bug {bug} was not detected"
+        ),
+        None => ensure!(
+            failed_seeds.is_empty(),
+            "replay with: just sim --seed {}",
+            failed_seeds[0]
+        ),
     }
     Ok(())
 }
 
-/// Plays seeds until processes have fallen at each step often enough.
-fn every_step(args: &Args) -> anyhow::Result<()> {
-    let (begun, least) = (Instant::now(), args.falls.unwrap_or(1));
+/// Runs seeds until every crash point has been hit the requested number of times.
+fn run_crash_points(args: &Args) -> anyhow::Result<()> {
+    let (started, min_crashes) = (Instant::now(), args.crash_points.unwrap_or(1));
     for step in Step::ALL {
-        let with = Args {
-            fall: Some(*step),
+        let step_args = Args {
+            crash_at: Some(*step),
             ..args.clone()
         };
-        let (mut falls, mut plays) = (0, 0);
+        let (mut crashes, mut runs) = (0, 0);
         for seed in args.from..args.from + args.seeds {
-            let output = stage(seed, &with)?.stderr(Stdio::piped()).output()?;
-            let said = String::from_utf8_lossy(&output.stdout).into_owned();
+            let output = child_command(seed, &step_args)?
+                .stderr(Stdio::piped())
+                .output()?;
+            let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
             ensure!(
                 output.status.success(),
-                "{said}{}\nreplay with: just sim --seed {seed} --fall {}",
+                "{stdout}{}\nreplay with: just sim --seed {seed} --crash-at {}",
                 String::from_utf8_lossy(&output.stderr),
                 step.name()
             );
-            let fell = said.lines().find_map(|line| line.strip_prefix("falls "));
-            falls += fell.context("a count of falls")?.parse::<usize>()?;
-            plays += 1;
-            if falls >= least {
+            let count = stdout
+                .lines()
+                .find_map(|line| line.strip_prefix("crashes "));
+            crashes += count
+                .context("no crash count in the output")?
+                .parse::<usize>()?;
+            runs += 1;
+            if crashes >= min_crashes {
                 break;
             }
         }
-        println!("{}: {falls} falls in {plays} plays", step.name());
+        println!("{}: {crashes} crashes in {runs} runs", step.name());
         ensure!(
-            falls >= least,
-            "no more than {falls} processes fell at {}",
+            crashes >= min_crashes,
+            "only {crashes} crashes at {}",
             step.name()
         );
     }
     println!(
-        "{} steps in {:.0} s",
+        "{} crash points in {:.0} s",
         Step::ALL.len(),
-        begun.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
-fn step(name: &str) -> Result<Step, String> {
+fn parse_step(name: &str) -> Result<Step, String> {
     let names = || Step::ALL.iter().map(|step| step.name()).collect::<Vec<_>>();
-    let known = Step::ALL.iter().find(|step| step.name() == name);
-    known
+    let matching = Step::ALL.iter().find(|step| step.name() == name);
+    matching
         .copied()
-        .ok_or_else(|| format!("one of {}", names().join(", ")))
+        .ok_or_else(|| format!("expected one of {}", names().join(", ")))
 }
 
-/// The command that plays a seed: this program, with its randomness in hand.
-fn stage(seed: u64, args: &Args) -> anyhow::Result<Command> {
+/// Builds the command that runs one seed: this executable, with the OS random source replaced by a
+/// seeded one.
+fn child_command(seed: u64, args: &Args) -> anyhow::Result<Command> {
     let mut command = Command::new("setarch");
     command
-        .arg("-R") // The addresses of things are chance, too.
+        .arg("-R") // Disables ASLR, another source of randomness.
         .arg(std::env::current_exe()?)
-        .args(["--on-stage", "--seed", &seed.to_string()])
-        .env("LD_PRELOAD", randomness()?)
+        .args(["--child", "--seed", &seed.to_string()])
+        .env("LD_PRELOAD", build_random_library()?)
         .env("HOLDFAST_SIM_SEED", seed.to_string());
     if let Some(filter) = &args.log {
         command.args(["--log", filter]);
     }
-    if let Some(step) = args.fall {
-        command.args(["--fall", step.name()]);
+    if let Some(step) = args.crash_at {
+        command.args(["--crash-at", step.name()]);
     }
-    command.args(args.power_alone.then_some("--power-alone"));
-    command.args(args.wipes.then_some("--wipes"));
+    command.args(args.power_loss_only.then_some("--power-loss-only"));
+    command.args(args.wipe_store.then_some("--wipe-store"));
     if let Some(bug) = &args.planted {
         command.env("FAILPOINTS", format!("{bug}=return"));
     }
     Ok(command)
 }
 
-/// Builds the library that answers for the operating system's randomness, with the compiler that cargo links with.
-fn randomness() -> anyhow::Result<PathBuf> {
+/// Builds the `LD_PRELOAD` library that replaces the OS random source. Uses `cc`, which cargo
+/// already needs for linking.
+fn build_random_library() -> anyhow::Result<PathBuf> {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/sim/random.c");
     let library = Path::new(env!("CARGO_TARGET_TMPDIR")).join("holdfast-sim-random.so");
     if library.exists() {
         return Ok(library);
     }
-    let building = library.with_extension(std::process::id().to_string());
-    let built = Command::new("cc")
+    let temp_path = library.with_extension(std::process::id().to_string());
+    let status = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])
-        .arg(&building)
+        .arg(&temp_path)
         .arg(source)
         .status()
-        .context("cc, which cargo links with, is needed for the simulation's randomness")?;
-    ensure!(built.success(), "cc did not build {source}");
-    std::fs::rename(&building, &library)?;
+        .context("failed to run cc, which is needed to build the simulation's random source")?;
+    ensure!(status.success(), "cc failed to build {source}");
+    std::fs::rename(&temp_path, &library)?;
     Ok(library)
 }

@@ -1,4 +1,4 @@
-//! One play: a cluster in one thread, from its founding to its judgement.
+//! One simulation run: bootstraps a cluster, injects faults and checks the invariants.
 
 use std::panic;
 use std::path::Path;
@@ -6,123 +6,132 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::ensure;
 use holdfast_common::testing::failpoint::Step;
-use holdfast_common::testing::simulation::crash_points::Fallen;
-use holdfast_tests::history::watches::Watch;
+use holdfast_common::testing::simulation::crash_points::InjectedCrash;
+use holdfast_tests::history::watches::WatchHistory;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cluster::Cluster;
-use crate::fault_schedule::{Script, Wish};
-use crate::invariants::{atomicity, linearizability, liveness, replica_consistency, tiling, watch_delivery};
-use crate::scenario::{Act, Scene};
+use crate::fault_schedule::{FaultOptions, FaultSchedule};
+use crate::invariants::{
+    atomicity, linearizability, liveness, replica_consistency, tiling, watch_delivery,
+};
+use crate::scenario::{Scenario, SimPhase};
 
-/// No play takes longer, milliseconds of its own time.
-const LONGEST_MS: u64 = 300_000;
+/// Maximum length of a run, in simulated milliseconds.
+const MAX_RUN_MS: u64 = 300_000;
 
-/// What came of a play.
-pub(crate) struct Outcome {
-    /// What was done, in order.
+/// The result of a simulation run.
+pub(crate) struct RunReport {
+    /// Descriptions of the injected faults, in order.
     pub(crate) faults: Vec<String>,
-    /// What is wrong.
-    pub(crate) findings: Vec<String>,
-    /// One line of figures.
-    pub(crate) figures: String,
-    /// How often a process fell at the step that was wished for.
-    pub(crate) falls: usize,
-    /// A number that stands for all that happened: the same seed has the same one.
+    /// Invariant violations.
+    pub(crate) violations: Vec<String>,
+    /// A one-line summary of statistics.
+    pub(crate) stats: String,
+    /// Number of crashes at the requested crash point.
+    pub(crate) crashes: usize,
+    /// A hash of the run. The same seed must always produce the same fingerprint.
     pub(crate) fingerprint: u64,
 }
 
-/// Plays what the seed says, with the machines' files below a directory.
-pub(crate) fn play(seed: u64, below: &Path, wish: Wish) -> anyhow::Result<Outcome> {
-    let panics = watch_panics();
-    let scene = Scene::new();
-    let mut cluster = Cluster::start(seed, below, scene.clients(seed))?;
-    wish.at_first(&cluster);
-    let mut script = None;
-    while scene.act() != Act::Over {
+/// Runs the simulation for `seed`, keeping the machines' files under `root_dir`.
+pub(crate) fn run_seed(
+    seed: u64,
+    root_dir: &Path,
+    options: FaultOptions,
+) -> anyhow::Result<RunReport> {
+    let panics = record_panics();
+    let scenario = Scenario::new();
+    let mut cluster = Cluster::start(seed, root_dir, scenario.clients(seed))?;
+    options.arm_bootstrap_crash(&cluster);
+    let mut schedule = None;
+    while scenario.phase() != SimPhase::Finished {
         ensure!(
-            cluster.now < LONGEST_MS,
-            "the play does not come to its end: {:?}",
-            scene.act()
+            cluster.now < MAX_RUN_MS,
+            "the run timed out in phase {:?}",
+            scenario.phase()
         );
         cluster.tick()?;
-        if scene.act() == Act::Faults {
+        if scenario.phase() == SimPhase::Faults {
             let now = cluster.now;
-            let script = script.get_or_insert_with(|| Script::new(seed, now, wish));
-            if !script.act(&mut cluster)? {
-                scene.begin(Act::Healed);
+            let schedule = schedule.get_or_insert_with(|| FaultSchedule::new(seed, now, options));
+            if !schedule.tick(&mut cluster)? {
+                scenario.enter_phase(SimPhase::Healed);
             }
         }
     }
-    let told = scene.told.lock();
-    let mut findings = linearizability::violations(&told);
-    // A store that has lost everything ends, and stays away: no range on it has all its replicas again in time.
-    if !wish.wipes {
-        findings.extend(liveness::violations(&told));
-        findings.extend(tiling::violations(&told));
-        findings.extend(replica_consistency::violations(&cluster, &told));
-        findings.extend(watch_delivery::violations(&told));
-        findings.extend(atomicity::violations(&told));
-        findings.extend(cluster.ended.iter().cloned());
+    let results = scenario.results.lock();
+    let mut violations = linearizability::violations(&results);
+    // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
+    if !options.wipe_store {
+        violations.extend(liveness::violations(&results));
+        violations.extend(tiling::violations(&results));
+        violations.extend(replica_consistency::violations(&cluster, &results));
+        violations.extend(watch_delivery::violations(&results));
+        violations.extend(atomicity::violations(&results));
+        violations.extend(cluster.unexpected_exits.iter().cloned());
     }
-    findings.extend(
+    violations.extend(
         panics
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
             .drain(..),
     );
-    let history = serde_json::to_vec(&told.recorded.history)?;
+    let history = serde_json::to_vec(&results.recording.history)?;
     let delivered = cluster.world.network().delivered();
-    let (mut faults, counts) = script
-        .map(|script| (script.done, script.counts))
+    let (mut faults, counts) = schedule
+        .map(|schedule| (schedule.log, schedule.counts))
         .unwrap_or_default();
     faults.extend(
         cluster
-            .fallen
+            .injected_crashes
             .iter()
-            .map(|(at, name, step)| format!("{at} ms: {name} fell at {}", step.name())),
+            .map(|(at, name, step)| format!("{at} ms: {name} crashed at {}", step.name())),
     );
-    let at_wish = |fall: &&(u64, String, Step)| Some(fall.2) == wish.fall;
-    let falls = cluster.fallen.iter().filter(at_wish).count();
-    let watches = &told.recorded.history.watches;
-    let figures = format!(
-        "{:.1} s simulated, {} packets, {} faults {:?}, {} operations, {} pages, {} transfers, {} changes told in {} watches, changes {:?}, writable after {:.1} s, replicated after {:.1} s",
+    let is_requested = |crash: &&(u64, String, Step)| Some(crash.2) == options.crash_at;
+    let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
+    let watches = &results.recording.history.watches;
+    let stats = format!(
+        "{:.1} s simulated, {} packets, {} faults {:?}, {} operations, {} scan pages, {} \
+         transfers, {} events in {} watches, admin operations {:?}, writable after {:.1} s, \
+         replicated after {:.1} s",
         cluster.now as f64 / 1_000.0,
         delivered,
         faults.len(),
         counts,
-        told.recorded.history.events.len(),
-        told.recorded.history.pages.len(),
-        told.bank.transfers(),
-        watches.iter().map(Watch::changes).sum::<usize>(),
+        results.recording.history.events.len(),
+        results.recording.history.pages.len(),
+        results.bank.transfers(),
+        watches.iter().map(WatchHistory::event_count).sum::<usize>(),
         watches.len(),
-        told.changes,
-        told.writable_after.as_secs_f64(),
-        told.replicated_after.as_secs_f64(),
+        results.changes,
+        results.writable_after.as_secs_f64(),
+        results.replicated_after.as_secs_f64(),
     );
-    let fingerprint = xxh3_64(&[history, format!("{} {delivered}", cluster.now).into_bytes()].concat());
-    Ok(Outcome {
+    let fingerprint =
+        xxh3_64(&[history, format!("{} {delivered}", cluster.now).into_bytes()].concat());
+    Ok(RunReport {
         faults,
-        findings,
-        figures,
-        falls,
+        violations,
+        stats,
+        crashes,
         fingerprint,
     })
 }
 
-/// Whatever panics is a finding, also where a runtime would pass over it.
-fn watch_panics() -> Arc<Mutex<Vec<String>>> {
+/// Records every panic as a violation, including those that a runtime would catch.
+fn record_panics() -> Arc<Mutex<Vec<String>>> {
     let panics = Arc::<Mutex<Vec<String>>>::default();
-    let seen = panics.clone();
-    let before = panic::take_hook();
+    let recorded = panics.clone();
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        if info.payload().is::<Fallen>() {
-            return; // It was asked to.
+        if info.payload().is::<InjectedCrash>() {
+            return; // An injected crash, not a bug.
         }
-        if let Ok(mut seen) = seen.lock() {
-            seen.push(info.to_string());
+        if let Ok(mut recorded) = recorded.lock() {
+            recorded.push(info.to_string());
         }
-        before(info);
+        previous_hook(info);
     }));
     panics
 }

@@ -1,141 +1,147 @@
-//! What happens on the machine of the clients: load, changes and, with the faults over, everything that has to hold then.
+//! The client side of a simulation run: the workload, random admin operations, and the recovery
+//! checks after the faults end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use holdfast_tests::bank::{Bank, Statement};
+use holdfast_tests::bank::{Bank, BankHistory};
 use holdfast_tests::nemesis::admin_ops;
-use holdfast_tests::nemesis::admin_ops::Made;
-use holdfast_tests::workload::{Clocks, Load, Recorded};
+use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
+use holdfast_tests::workload::{ClockMode, Recording, Workload};
 use holdfast_tests::{Admin, Range, liveness, replica_check};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
-use crate::machine::Life;
+use crate::machine::ProcessFuture;
 
-/// Clients that read and write: one group that shares keys.
+/// Number of read/write clients. They form one group that shares keys.
 const CLIENTS: usize = 8;
 
-/// Clients that move money between ranges.
-const TELLERS: usize = 4;
+/// Number of bank clients, which transfer money across ranges.
+const BANK_CLIENTS: usize = 4;
 
-/// Where the play is.
+/// The phase of a simulation run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Act {
-    /// The cluster comes to be.
-    Founding,
-    /// It is broken.
+pub(crate) enum SimPhase {
+    /// The cluster is starting for the first time.
+    Bootstrap,
+    /// Faults are being injected.
     Faults,
-    /// Nothing is broken any more.
+    /// All faults have ended.
     Healed,
-    /// All that clients have to do is done.
-    Over,
+    /// The clients have finished.
+    Finished,
 }
 
-/// What the clients' machine and the rest of the play have in common.
-pub(crate) struct Scene {
-    act: watch::Sender<Act>,
-    pub(crate) told: Mutex<Told>,
+/// State shared between the client machine and the simulation loop.
+pub(crate) struct Scenario {
+    phase: watch::Sender<SimPhase>,
+    pub(crate) results: Mutex<ClientResults>,
 }
 
-/// What the clients have to tell.
+/// Everything the clients observed during a run.
 #[derive(Default)]
-pub(crate) struct Told {
-    pub(crate) recorded: Recorded,
-    pub(crate) bank: Statement,
-    pub(crate) changes: Made,
+pub(crate) struct ClientResults {
+    pub(crate) recording: Recording,
+    pub(crate) bank: BankHistory,
+    pub(crate) changes: AdminOpCounts,
     pub(crate) writable_after: Duration,
     pub(crate) replicated_after: Duration,
-    /// In the end, with nobody writing and nothing moving.
+    /// The final ranges, listed after all writes and operators have stopped.
     pub(crate) ranges: Vec<Range>,
-    /// Stores by their ids.
+    /// Store IDs and names.
     pub(crate) stores: Vec<(u64, String)>,
-    pub(crate) findings: Vec<String>,
+    pub(crate) errors: Vec<String>,
 }
 
-impl Scene {
+impl Scenario {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            act: watch::Sender::new(Act::Founding),
-            told: Mutex::default(),
+            phase: watch::Sender::new(SimPhase::Bootstrap),
+            results: Mutex::default(),
         })
     }
 
-    pub(crate) fn act(&self) -> Act {
-        *self.act.borrow()
+    pub(crate) fn phase(&self) -> SimPhase {
+        *self.phase.borrow()
     }
 
-    pub(crate) fn begin(&self, act: Act) {
-        self.act.send_replace(act);
+    pub(crate) fn enter_phase(&self, phase: SimPhase) {
+        self.phase.send_replace(phase);
     }
 
-    /// What the clients do, from beginning to end.
-    pub(crate) fn clients(self: &Arc<Self>, seed: u64) -> Life {
-        let scene = self.clone();
+    /// Returns the future that the client machine runs.
+    pub(crate) fn clients(self: &Arc<Self>, seed: u64) -> ProcessFuture {
+        let scenario = self.clone();
         Box::pin(async move {
-            if let Err(error) = scene.play(seed).await {
-                scene.told.lock().findings.push(format!("{error:#}"));
+            if let Err(error) = scenario.run(seed).await {
+                scenario.results.lock().errors.push(format!("{error:#}"));
             }
-            scene.begin(Act::Over);
+            scenario.enter_phase(SimPhase::Finished);
             Ok(())
         })
     }
 
-    async fn play(&self, seed: u64) -> anyhow::Result<()> {
-        let admins: Vec<Admin> = Cluster::admins().into_iter().map(Admin::new).collect();
-        let admin = admins.first().context("a member")?;
+    async fn run(&self, seed: u64) -> anyhow::Result<()> {
+        let admins: Vec<Admin> = Cluster::admin_urls().into_iter().map(Admin::new).collect();
+        let admin = admins.first().context("no placement member")?;
         admin
-            .settled(3, Duration::from_secs(30))
+            .wait_settled(3, Duration::from_secs(30))
             .await
-            .context("the cluster does not come to be")?;
-        let mut load = Load::start(Cluster::routers(), CLIENTS, seed, 1, Clocks::AreSet);
-        load.watch(seed);
-        let bank = Bank::open(Cluster::routers(), TELLERS, seed).await?;
-        load.progress(50, Duration::from_secs(30)).await?;
+            .context("the cluster did not bootstrap")?;
+        let mut workload =
+            Workload::start(Cluster::router_urls(), CLIENTS, seed, 1, ClockMode::Skewed);
+        workload.start_watchers(seed);
+        let bank = Bank::open(Cluster::router_urls(), BANK_CLIENTS, seed).await?;
+        workload
+            .wait_for_progress(50, Duration::from_secs(30))
+            .await?;
         let stop = Arc::new(AtomicBool::new(false));
-        let changing = tokio::task::spawn_local(admin_ops::make(admins.clone(), seed, stop.clone()));
-        self.begin(Act::Faults);
-        let mut acts = self.act.subscribe();
-        acts.wait_for(|act| *act >= Act::Healed).await?;
+        let changes_task =
+            tokio::task::spawn_local(admin_ops::run(admins.clone(), seed, stop.clone()));
+        self.enter_phase(SimPhase::Faults);
+        let mut phases = self.phase.subscribe();
+        phases.wait_for(|phase| *phase >= SimPhase::Healed).await?;
         stop.store(true, Ordering::Relaxed);
-        let writable = liveness::writable(&Cluster::routers()).await;
-        let changes = changing.await?;
-        let replicated = liveness::replicated(admin).await;
+        let writable = liveness::wait_writable(&Cluster::router_urls()).await;
+        let changes = changes_task.await?;
+        let replicated = liveness::wait_replicated(admin).await;
         let bank = bank.close().await;
-        let mut stopped = load.stop().await?;
-        let compared = replica_check::read_each(admin, &mut stopped).await;
-        stopped.hear_out().await;
+        let mut stopped = workload.stop().await?;
+        let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
+        stopped.drain_watchers().await;
         {
-            let mut told = self.told.lock();
-            told.recorded = stopped.recorded();
-            told.changes = changes;
-            told.writable_after = *writable.as_ref().unwrap_or(&Duration::ZERO);
-            told.replicated_after = *replicated.as_ref().unwrap_or(&Duration::ZERO);
+            let mut results = self.results.lock();
+            results.recording = stopped.into_recording();
+            results.changes = changes;
+            results.writable_after = *writable.as_ref().unwrap_or(&Duration::ZERO);
+            results.replicated_after = *replicated.as_ref().unwrap_or(&Duration::ZERO);
         }
         writable?;
         replicated?;
-        self.told.lock().bank = bank?;
-        compared.context("replicas read one by one")?;
-        self.stand_still(admin).await
+        self.results.lock().bank = bank?;
+        compared.context("failed to verify each replica")?;
+        self.record_final_state(admin).await
     }
 
-    /// Has nothing move any more, and tells what there is.
-    async fn stand_still(&self, admin: &Admin) -> anyhow::Result<()> {
-        admin.place_by_hand().await?;
-        let ranges = admin.settled(3, Duration::from_secs(30)).await?;
+    /// Stops rebalancing and records the final ranges and stores.
+    async fn record_final_state(&self, admin: &Admin) -> anyhow::Result<()> {
+        admin.disable_schedulers().await?;
+        let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
         let stores = admin.get("/v1/stores").await?;
         let stores = stores["items"].as_array().into_iter().flatten();
-        let named =
-            |store: &serde_json::Value| Some((store["id"].as_u64()?, store["name"].as_str()?.to_owned()));
+        let id_and_name = |store: &serde_json::Value| {
+            Some((store["id"].as_u64()?, store["name"].as_str()?.to_owned()))
+        };
         {
-            let mut told = self.told.lock();
-            told.ranges = ranges;
-            told.stores = stores.filter_map(named).collect();
+            let mut results = self.results.lock();
+            results.ranges = ranges;
+            results.stores = stores.filter_map(id_and_name).collect();
         }
-        // What has been applied is in memory, and goes to the disk within a while.
+        // Applied writes are buffered in memory; wait for them to reach the disk.
         tokio::time::sleep(Duration::from_secs(2)).await;
         Ok(())
     }

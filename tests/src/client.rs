@@ -1,4 +1,4 @@
-//! The router's HTTP API, as a test speaks it.
+//! Test client for the router's HTTP API.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use serde_json::Value;
 
 use crate::transport::Transport;
 
-/// An answer, whole.
+/// A fully read HTTP response.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// The status.
+pub struct HttpResponse {
+    /// HTTP status code.
     pub status: u16,
-    /// The revision in the ETag, if there is one.
+    /// The revision from the `ETag` header, if present.
     pub revision: Option<u64>,
-    /// The body.
+    /// Response body.
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The problem document's code, for an answer that is a problem.
+impl HttpResponse {
+    /// Returns the error code, if the body is a problem document.
     pub fn code(&self) -> Option<String> {
         let problem: Value = serde_json::from_slice(&self.body).ok()?;
         problem["code"].as_str().map(str::to_owned)
     }
 }
 
-/// A client of one router.
+/// An HTTP client for one router.
 #[derive(Clone)]
 pub struct Client {
     base: String,
@@ -37,9 +37,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// For this address, `http://HOST:PORT`.
+    /// Creates a client for `base`, of the form `http://HOST:PORT`.
     pub fn new(base: String) -> Self {
-        // Building can only fail for TLS, which is not compiled in.
+        // Only TLS setup can make this fail, and this client configures none.
         let http = reqwest::Client::builder()
             .timeout(Duration::from_secs(30))
             .no_proxy()
@@ -53,61 +53,69 @@ impl Client {
         }
     }
 
-    /// The router's address.
+    /// Returns the router's base URL.
     pub fn url(&self) -> &str {
         &self.base
     }
 
-    /// A request for a path as it stands.
+    /// Builds a request for `path`, which is not escaped.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// PUT.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> anyhow::Result<Answer> {
-        self.send(self.request(Method::PUT, &path(key)).body(value.into()))
+    /// Writes a key.
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Vec<u8>>,
+    ) -> anyhow::Result<HttpResponse> {
+        self.send(self.request(Method::PUT, &key_path(key)).body(value.into()))
             .await
     }
 
-    /// PUT if the revision is this one.
+    /// Writes a key if its current revision is `revision`.
     pub async fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
         revision: u64,
         value: impl Into<Vec<u8>>,
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<HttpResponse> {
         let request = self
-            .request(Method::PUT, &path(key))
+            .request(Method::PUT, &key_path(key))
             .header(header::IF_MATCH, format!("\"{revision}\""));
         self.send(request.body(value.into())).await
     }
 
-    /// GET.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> anyhow::Result<Answer> {
-        self.send(self.request(Method::GET, &path(key))).await
+    /// Reads a key.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> anyhow::Result<HttpResponse> {
+        self.send(self.request(Method::GET, &key_path(key))).await
     }
 
-    /// DELETE.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> anyhow::Result<Answer> {
-        self.send(self.request(Method::DELETE, &path(key))).await
+    /// Deletes a key.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> anyhow::Result<HttpResponse> {
+        self.send(self.request(Method::DELETE, &key_path(key)))
+            .await
     }
 
-    /// Every row, page by page.
-    pub async fn scan_everything(&self) -> anyhow::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    /// Returns all keys and values, using a paginated scan.
+    pub async fn scan_all(&self) -> anyhow::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let (mut rows, mut cursor) = (Vec::new(), String::new());
         loop {
-            let answer = self
+            let response = self
                 .send(self.request(Method::GET, &format!("/v1/kv?limit=5000{cursor}")))
                 .await?;
             ensure!(
-                answer.status == 200,
+                response.status == 200,
                 "scan: {} {}",
-                answer.status,
-                String::from_utf8_lossy(&answer.body)
+                response.status,
+                String::from_utf8_lossy(&response.body)
             );
-            let page: Value = serde_json::from_slice(&answer.body)?;
-            for item in page["items"].as_array().context("no items")? {
-                rows.push((field(item, "key")?, field(item, "value")?));
+            let page: Value = serde_json::from_slice(&response.body)?;
+            for item in page["items"]
+                .as_array()
+                .context("response has no `items`")?
+            {
+                rows.push((bytes_field(item, "key")?, bytes_field(item, "value")?));
             }
             match page["next_cursor"].as_str() {
                 Some(next) => cursor = format!("&cursor={next}"),
@@ -116,33 +124,33 @@ impl Client {
         }
     }
 
-    /// Sends a request and takes the whole answer.
-    pub async fn send(&self, request: RequestBuilder) -> anyhow::Result<Answer> {
-        let received = self.transport.send(request).await?;
-        let etag = received
+    /// Sends a request and reads the whole response.
+    pub async fn send(&self, request: RequestBuilder) -> anyhow::Result<HttpResponse> {
+        let raw = self.transport.send(request).await?;
+        let etag = raw
             .headers
             .get(header::ETAG)
             .and_then(|etag| etag.to_str().ok());
         let revision = etag.and_then(|etag| etag.trim_matches('"').parse().ok());
-        Ok(Answer {
-            status: received.status.as_u16(),
+        Ok(HttpResponse {
+            status: raw.status.as_u16(),
             revision,
-            body: received.body,
+            body: raw.body,
         })
     }
 }
 
-fn path(key: impl AsRef<[u8]>) -> String {
+fn key_path(key: impl AsRef<[u8]>) -> String {
     format!("/v1/kv/{}", percent_encode(key.as_ref(), NON_ALPHANUMERIC))
 }
 
-fn field(item: &Value, name: &str) -> anyhow::Result<Vec<u8>> {
+fn bytes_field(item: &Value, name: &str) -> anyhow::Result<Vec<u8>> {
     use base64::Engine as _;
     if let Some(text) = item[name].as_str() {
         return Ok(text.as_bytes().to_vec());
     }
     let base64 = item[format!("{name}_base64")]
         .as_str()
-        .with_context(|| format!("no {name}"))?;
+        .with_context(|| format!("item has no `{name}`"))?;
     Ok(base64::engine::general_purpose::STANDARD.decode(base64)?)
 }

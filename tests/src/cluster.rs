@@ -1,4 +1,4 @@
-//! `holdfast up`, started and stopped by a test.
+//! A local cluster that a test starts and stops through `holdfast up`.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
@@ -13,80 +13,85 @@ use serde::Deserialize;
 
 use crate::{Admin, Client};
 
-/// One cluster at a time: tests share few processors, and several clusters would starve each other.
-static TURN: Mutex<()> = Mutex::new(());
+/// Allows one cluster at a time. Tests share few CPUs, and concurrent clusters would starve each
+/// other.
+static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
-/// Waits until no other cluster runs.
-pub(crate) fn turn() -> MutexGuard<'static, ()> {
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+/// Blocks until no other cluster is running in this process.
+pub(crate) fn lock_cluster() -> MutexGuard<'static, ()> {
+    CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How large a cluster.
+/// Size and configuration of a test cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// Stores.
+pub struct ClusterOptions {
+    /// Number of stores.
     pub stores: u16,
-    /// Placement members.
+    /// Number of placement members.
     pub placements: u16,
-    /// Routers.
+    /// Number of routers.
     pub routers: u16,
-    /// What goes wrong, as `FAILPOINTS` has it: see `store/src/failpoint.rs`.
-    pub faults: &'static str,
-    /// Settings of all its processes, as the environment has them.
+    /// Value of the `FAILPOINTS` environment variable for all processes.
+    pub failpoints: &'static str,
+    /// Additional environment variables for all processes.
     pub environment: &'static [(&'static str, &'static str)],
 }
 
-impl Default for Options {
+impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
             stores: 3,
             placements: 1,
             routers: 1,
-            faults: "",
+            failpoints: "",
             environment: &[],
         }
     }
 }
 
-/// A member, as `cluster.json` has it.
+/// A member's entry in `cluster.json`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Member {
-    /// placement, store or router.
+pub struct MemberInfo {
+    /// `placement`, `store` or `router`.
     pub role: String,
-    /// Its name.
+    /// Member name.
     pub name: String,
-    /// A store's id.
+    /// Store ID, for stores.
     pub id: Option<u64>,
-    /// Its process, while it runs.
+    /// Process ID, while the member is running.
     pub pid: Option<u32>,
-    /// Where it serves HTTP.
+    /// Base URL of the HTTP server.
     pub http: String,
-    /// Where it keeps its data.
+    /// Data directory, if the member has one.
     pub data_dir: Option<PathBuf>,
-    /// running, stopped or exited.
+    /// `running`, `stopped` or `exited`.
     pub state: String,
 }
 
 #[derive(Deserialize)]
 struct ClusterFile {
-    members: Vec<Member>,
+    members: Vec<MemberInfo>,
 }
 
-/// A running cluster. Dropping it stops it and removes its directory; a test that fails prints what its logs complain about.
+/// A running cluster. Dropping it stops the cluster and removes its directory. If the test is
+/// panicking, it also prints the errors from the logs.
 pub struct Cluster {
-    options: Options,
+    options: ClusterOptions,
     program: PathBuf,
     base_port: u16,
     dir: tempfile::TempDir,
     launcher: Option<Child>,
-    _turn: MutexGuard<'static, ()>,
+    _guard: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
-    /// Starts a cluster with `program`, the `holdfast` under test, and returns once its first write would succeed.
-    pub fn start(program: &str, options: Options) -> anyhow::Result<Self> {
-        let turn = turn();
-        let dir = tempfile::Builder::new().prefix("holdfast-test-").tempdir()?;
+    /// Starts a cluster with `program`, the `holdfast` binary under test. Returns once the cluster
+    /// accepts writes.
+    pub fn start(program: &str, options: ClusterOptions) -> anyhow::Result<Self> {
+        let guard = lock_cluster();
+        let dir = tempfile::Builder::new()
+            .prefix("holdfast-test-")
+            .tempdir()?;
         let base_port = free_ports()?;
         let mut cluster = Self {
             options,
@@ -94,19 +99,19 @@ impl Cluster {
             base_port,
             dir,
             launcher: None,
-            _turn: turn,
+            _guard: guard,
         };
         cluster.up()?;
         Ok(cluster)
     }
 
-    /// Starts the launcher again, on the same directory.
+    /// Starts the launcher on the cluster's existing directory.
     pub fn up(&mut self) -> anyhow::Result<()> {
-        ensure!(self.launcher.is_none(), "it runs already");
+        ensure!(self.launcher.is_none(), "the cluster is already running");
         let mut launcher = Command::new(&self.program)
             .arg("up")
-            .env("FAILPOINTS", self.options.faults)
-            // Whatever the machine: what threads share is to be under test, too.
+            .env("FAILPOINTS", self.options.failpoints)
+            // Use two threads on every host, so that state shared between threads is tested too.
             .env("HOLDFAST_ROUTER_THREADS", "2")
             .envs(self.options.environment.iter().copied())
             .arg("--data-dir")
@@ -119,162 +124,175 @@ impl Cluster {
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(self.dir().join("launcher.log"))?)
             .spawn()?;
-        let stdout = launcher.stdout.take().context("no standard output")?;
+        let stdout = launcher
+            .stdout
+            .take()
+            .context("the launcher has no stdout")?;
         self.launcher = Some(launcher);
         for line in BufReader::new(stdout).lines() {
             if line?.contains("Ctrl-C stops it") {
                 return Ok(());
             }
         }
-        bail!("the cluster did not come up:\n{}", self.complaints())
+        bail!("the cluster did not start:\n{}", self.log_errors())
     }
 
-    /// Has the next [`Cluster::up`] ask for so many placement members.
-    pub fn grow(&mut self, placements: u16) {
+    /// Sets the number of placement members for the next [`Cluster::up`].
+    pub fn set_placements(&mut self, placements: u16) {
         self.options.placements = placements;
     }
 
-    /// Stops everything in order.
+    /// Shuts the cluster down gracefully.
     pub fn down(&mut self) -> anyhow::Result<()> {
-        let mut launcher = self.launcher.take().context("it does not run")?;
-        send(launcher.id(), Signal::TERM)?;
+        let mut launcher = self.launcher.take().context("the cluster is not running")?;
+        send_signal(launcher.id(), Signal::TERM)?;
         let status = launcher.wait()?;
         ensure!(
             status.success(),
-            "the launcher ended with {status}:\n{}",
-            self.complaints()
+            "the launcher exited with {status}:\n{}",
+            self.log_errors()
         );
         Ok(())
     }
 
-    /// kill -9 of every process, the launcher too.
-    pub fn kill_everything(&mut self) -> anyhow::Result<()> {
-        let mut launcher = self.launcher.take().context("it does not run")?;
-        let pids: Vec<u32> = self.members()?.iter().filter_map(|member| member.pid).collect();
-        send(launcher.id(), Signal::KILL)?;
+    /// Sends SIGKILL to every process, including the launcher.
+    pub fn kill_all(&mut self) -> anyhow::Result<()> {
+        let mut launcher = self.launcher.take().context("the cluster is not running")?;
+        let pids: Vec<u32> = self
+            .members()?
+            .iter()
+            .filter_map(|member| member.pid)
+            .collect();
+        send_signal(launcher.id(), Signal::KILL)?;
         for pid in &pids {
-            // Some may have died with the launcher already.
-            let _ = send(*pid, Signal::KILL);
+            // Some members may already have died with the launcher.
+            let _ = send_signal(*pid, Signal::KILL);
         }
         launcher.wait()?;
-        wait_until(Duration::from_secs(10), "the members are gone", || {
-            Ok(pids.iter().all(|pid| !alive(*pid)))
+        wait_until(Duration::from_secs(10), "all members have exited", || {
+            Ok(pids.iter().all(|pid| !is_alive(*pid)))
         })
     }
 
-    /// kill -9 of one member.
+    /// Sends SIGKILL to one member and waits for the launcher to notice.
     pub fn kill(&self, name: &str) -> anyhow::Result<()> {
         let pid = self
             .member(name)?
             .pid
-            .with_context(|| format!("{name} does not run"))?;
-        send(pid, Signal::KILL)?;
-        wait_until(Duration::from_secs(10), "the launcher has noticed", || {
-            Ok(self.member(name)?.pid.is_none())
-        })
+            .with_context(|| format!("{name} is not running"))?;
+        send_signal(pid, Signal::KILL)?;
+        wait_until(
+            Duration::from_secs(10),
+            "the launcher has noticed the exit",
+            || Ok(self.member(name)?.pid.is_none()),
+        )
     }
 
-    /// Asks the launcher to start a member that does not run.
+    /// Starts a stopped member through the launcher.
     pub async fn start_member(&self, name: &str) -> anyhow::Result<()> {
         self.control(&format!("start/{name}"), serde_json::json!({}))
             .await
     }
 
-    /// Asks the launcher to stop a member in order.
+    /// Stops a member gracefully through the launcher.
     pub async fn stop_member(&self, name: &str) -> anyhow::Result<()> {
-        self.control(&format!("stop/{name}"), serde_json::json!({})).await
+        self.control(&format!("stop/{name}"), serde_json::json!({}))
+            .await
     }
 
-    /// Asks the launcher to add a store.
+    /// Adds a store through the launcher.
     pub async fn add_store(&self, name: &str) -> anyhow::Result<()> {
-        self.control("add", serde_json::json!({"node_id": name})).await
+        self.control("add", serde_json::json!({"node_id": name}))
+            .await
     }
 
     async fn control(&self, path: &str, body: serde_json::Value) -> anyhow::Result<()> {
         let url = format!("http://127.0.0.1:{}/api/control/{path}", self.base_port + 9);
-        let answer = reqwest::Client::new().post(url).json(&body).send().await?;
-        let (status, text) = (answer.status(), answer.text().await?);
+        let response = reqwest::Client::new().post(url).json(&body).send().await?;
+        let (status, text) = (response.status(), response.text().await?);
         ensure!(status.is_success(), "{path}: {status}: {text}");
         Ok(())
     }
 
-    /// Who there is, according to `cluster.json`.
-    pub fn members(&self) -> anyhow::Result<Vec<Member>> {
+    /// Returns the members listed in `cluster.json`.
+    pub fn members(&self) -> anyhow::Result<Vec<MemberInfo>> {
         let text = std::fs::read(self.dir().join("cluster.json"))?;
         Ok(serde_json::from_slice::<ClusterFile>(&text)?.members)
     }
 
-    /// One of them.
-    pub fn member(&self, name: &str) -> anyhow::Result<Member> {
+    /// Returns the member with this name.
+    pub fn member(&self, name: &str) -> anyhow::Result<MemberInfo> {
         self.members()?
             .into_iter()
             .find(|member| member.name == name)
             .with_context(|| format!("no member {name}"))
     }
 
-    /// The store with this id.
-    pub fn store(&self, id: u64) -> anyhow::Result<Member> {
+    /// Returns the store with this ID.
+    pub fn store(&self, id: u64) -> anyhow::Result<MemberInfo> {
         let mut members = self.members()?.into_iter();
         members
             .find(|member| member.role == "store" && member.id == Some(id))
             .with_context(|| format!("no store {id}"))
     }
 
-    /// A client of the first router.
+    /// Returns a client for the first router.
     pub fn client(&self) -> Client {
         Client::new(format!("http://127.0.0.1:{}", self.base_port))
     }
 
-    /// A client of the first placement member.
+    /// Returns a client for the first placement member.
     pub fn admin(&self) -> Admin {
         self.admin_of(1)
     }
 
-    /// A client of the placement member with this number, from one.
+    /// Returns a client for the placement member with this 1-based number.
     pub fn admin_of(&self, number: u16) -> Admin {
         Admin::new(format!("http://127.0.0.1:{}", self.base_port + 9 + number))
     }
 
-    /// Where it keeps its data.
+    /// Returns the cluster's data directory.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The program under test.
+    /// Returns the path of the binary under test.
     pub fn program(&self) -> &Path {
         &self.program
     }
 
-    /// Where the first placement member takes RPC.
+    /// Returns the RPC address of the first placement member.
     pub fn placement_rpc(&self) -> String {
         format!("127.0.0.1:{}", self.base_port + 50)
     }
 
-    /// Waits until a member's metrics have this line. A process gives all who ask within a moment the same text, so a single look
-    /// may be at one from before.
+    /// Waits until a member's `/metrics` contains `line`. A process caches the rendered text
+    /// briefly, so a single scrape may be stale.
     pub async fn await_metric(&self, name: &str, line: &str) -> anyhow::Result<()> {
         let url = format!("{}/metrics", self.member(name)?.http);
-        let is_told = async || {
+        let has_line = async || {
             let text = reqwest::get(&url).await?.text().await?;
-            Ok(text.lines().any(|told| told == line))
+            Ok(text.lines().any(|actual| actual == line))
         };
-        let what = format!("{name} tells {line}");
-        self.admin().until(&what, Duration::from_secs(30), is_told).await
+        let description = format!("{name} reports {line}");
+        self.admin()
+            .wait_until(&description, Duration::from_secs(30), has_line)
+            .await
     }
 
-    /// Fails when any member has panicked or logged an error.
+    /// Fails if any member has panicked or logged an error.
     pub fn assert_no_errors(&self) -> anyhow::Result<()> {
-        let complaints = self.complaints();
+        let log_errors = self.log_errors();
         ensure!(
-            complaints.is_empty(),
-            "unexpected errors in the logs:\n{complaints}"
+            log_errors.is_empty(),
+            "unexpected errors in the logs:\n{log_errors}"
         );
         Ok(())
     }
 
-    /// Lines of the logs that tell of errors.
-    fn complaints(&self) -> String {
-        let mut found = String::new();
+    /// Returns the log lines that report errors or panics.
+    fn log_errors(&self) -> String {
+        let mut errors = String::new();
         let logs = std::fs::read_dir(self.dir().join("logs"))
             .into_iter()
             .flatten()
@@ -283,65 +301,74 @@ impl Cluster {
         for path in logs.chain([self.dir().join("launcher.log")]) {
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             for line in text.lines().filter(|line| {
-                line.contains("ERROR") || line.contains("panicked at") || line.starts_with("holdfast: not")
+                line.contains("ERROR")
+                    || line.contains("panicked at")
+                    || line.starts_with("holdfast: not")
             }) {
                 let name = path.file_stem().unwrap_or_default().to_string_lossy();
-                found.push_str(&format!("{name}: {line}\n"));
+                errors.push_str(&format!("{name}: {line}\n"));
             }
         }
-        found
+        errors
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("logs of the failed test:\n{}", self.complaints());
+            eprintln!(
+                "errors logged during the failed test:\n{}",
+                self.log_errors()
+            );
         }
         if self.launcher.is_some() && self.down().is_err() {
-            eprintln!("the cluster had to be killed");
-            let _ = self.kill_everything();
+            eprintln!("graceful shutdown failed; killing the cluster");
+            let _ = self.kill_all();
         }
     }
 }
 
-/// Polls until `holds`: for what a test can only see from outside.
+/// Polls `condition` until it returns true. For state that a test can only observe from outside.
 pub(crate) fn wait_until(
-    within: Duration,
-    what: &str,
-    mut holds: impl FnMut() -> anyhow::Result<bool>,
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + within;
-    while !holds()? {
-        ensure!(Instant::now() < deadline, "not within {within:?}: {what}");
+    let deadline = Instant::now() + timeout;
+    while !condition()? {
+        ensure!(
+            Instant::now() < deadline,
+            "timed out after {timeout:?} waiting until: {description}"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
 }
 
-fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
+fn send_signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = i32::try_from(pid)
         .ok()
         .and_then(Pid::from_raw)
-        .context("not a pid")?;
+        .context("invalid pid")?;
     Ok(kill_process(pid, signal)?)
 }
 
-fn alive(pid: u32) -> bool {
-    // A zombie that its parent has not collected yet has no command line any more.
+fn is_alive(pid: u32) -> bool {
+    // An unreaped zombie has an empty command line.
     std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
-/// A base port with the ports that a cluster needs behind it free, below those that the kernel gives to clients.
+/// Returns the first port of a free block that is large enough for a cluster and below the
+/// ephemeral port range.
 pub(crate) fn free_ports() -> anyhow::Result<u16> {
     for _ in 0..200 {
         let base = rand::random_range(100..320) * 100;
-        let held: Vec<_> = (base..base + 95)
+        let listeners: Vec<_> = (base..base + 95)
             .map_while(|port| TcpListener::bind(("127.0.0.1", port)).ok())
             .collect();
-        if held.len() == 95 {
+        if listeners.len() == 95 {
             return Ok(base);
         }
     }
-    bail!("no block of free ports")
+    bail!("no free block of ports found")
 }

@@ -1,4 +1,4 @@
-//! The example data set of the repository.
+//! The repository's example dataset.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use flate2::read::GzDecoder;
 
-/// A data set: where it is, and its rows.
+/// A dataset's file and contents.
 pub struct Dataset {
-    /// The compressed file.
+    /// Path of the compressed file.
     pub file: PathBuf,
-    /// Its content as text: one `key TAB value` a line, in key order.
+    /// The decompressed text: one `key TAB value` per line, in key order.
     pub text: Vec<u8>,
 }
 
 impl Dataset {
-    /// Keys and values, in key order.
+    /// Returns the keys and values, in key order.
     pub fn rows(&self) -> anyhow::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let lines = self
             .text
@@ -23,14 +23,17 @@ impl Dataset {
             .filter(|line| !line.is_empty());
         lines
             .map(|line| {
-                let tab = line.iter().position(|&byte| byte == b'\t').context("no tab")?;
+                let tab = line
+                    .iter()
+                    .position(|&byte| byte == b'\t')
+                    .context("line has no tab")?;
                 Ok((line[..tab].to_vec(), line[tab + 1..].to_vec()))
             })
             .collect()
     }
 }
 
-/// The Unicode character database's main file: 34,924 rows.
+/// Loads the main file of the Unicode Character Database (34,924 rows).
 pub fn unicode() -> anyhow::Result<Dataset> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/unicode.tsv.gz");
     let mut text = Vec::new();
@@ -43,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_set_is_large_enough_and_sorted() {
+    fn dataset_is_complete_and_sorted() {
         let rows = unicode().unwrap().rows().unwrap();
         assert_eq!(rows.len(), 34_924);
         assert!(rows.is_sorted());

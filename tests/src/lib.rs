@@ -1,10 +1,13 @@
-//! Clusters of real processes under test.
+//! Test harness for clusters of real processes.
 //!
-//! [`Cluster`] is `holdfast up` in a temporary directory on free ports, with its members' pids to kill; [`Client`] speaks the
-//! router's HTTP API, [`Admin`] the placement driver's; [`Writers`] put load on and remember what was acknowledged.
+//! [`Cluster`] runs `holdfast up` in a temporary directory on free ports and can kill its members.
+//! [`Client`] calls the router's HTTP API and [`Admin`] the placement driver's. [`Writers`]
+//! generates write load and tracks the acknowledged writes.
 //!
-//! [`netns_cluster::Site`] is a cluster whose every member has a network of its own; [`nemesis`] breaks it, while [`workload::Load`] records what
-//! clients are told, and [`history`] holds that to the promises. [`bank::Bank`] does both for transactions over several ranges.
+//! For Jepsen-style tests, [`netns_cluster::NetnsCluster`] runs each member in its own network
+//! namespace. [`nemesis`] injects faults, [`workload::Workload`] records the clients' operations,
+//! and [`history`] checks them for linearizability. [`bank::Bank`] is the workload and checker for
+//! cross-range transactions.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -24,9 +27,9 @@ pub mod workload;
 mod writers;
 
 pub use admin::{Admin, Range, check_tiling};
-pub use client::{Answer, Client};
-pub use cluster::{Cluster, Member, Options};
+pub use client::{Client, HttpResponse};
+pub use cluster::{Cluster, ClusterOptions, MemberInfo};
 pub use dataset::{Dataset, unicode};
-pub use tls_cluster::Secured;
-pub use watch::{Block, Watching};
-pub use writers::{History, Writers};
+pub use tls_cluster::TlsCluster;
+pub use watch::{SseBlock, WatchStream};
+pub use writers::{WriteHistory, Writers};

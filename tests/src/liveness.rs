@@ -1,71 +1,79 @@
-//! What has to come back by itself once every fault is over.
+//! Liveness checks: the cluster must recover on its own after all faults end.
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use tokio::time::Instant;
 
-use crate::workload::{LETTERS, probe};
+use crate::workload::{KEY_PREFIXES, probe_key};
 use crate::{Admin, Client};
 
-/// After the last fault, every range takes writes within this,
-const WRITABLE: Duration = Duration::from_secs(15);
+/// Maximum time after the last fault until every range accepts writes.
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// and has all its replicas within this.
-const REPLICATED: Duration = Duration::from_secs(60);
+/// Maximum time after the last fault until every range is fully replicated.
+const REPLICATED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Every letter takes a write through every router: how long that took.
+/// Waits until a write under every key prefix succeeds through every router. Returns the elapsed
+/// time.
 ///
 /// # Errors
-/// It took too long.
-pub async fn writable(routers: &[String]) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
+/// Fails on timeout.
+pub async fn wait_writable(routers: &[String]) -> anyhow::Result<Duration> {
+    let started = Instant::now();
     for router in routers {
         let client = Client::new(router.clone());
-        for letter in LETTERS {
-            let key = probe(letter);
-            while !matches!(client.put(&key, "alive").await, Ok(answer) if answer.status < 300) {
+        for prefix in KEY_PREFIXES {
+            let key = probe_key(prefix);
+            while !matches!(client.put(&key, "alive").await, Ok(response) if response.status < 300)
+            {
                 ensure!(
-                    begun.elapsed() < WRITABLE,
-                    "{key} takes no write {WRITABLE:?} after the last fault"
+                    started.elapsed() < WRITABLE_TIMEOUT,
+                    "{key} is still not writable {WRITABLE_TIMEOUT:?} after the last fault"
                 );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     ensure!(
-        took < WRITABLE,
-        "writes took {took:?} to resume after the last fault"
+        elapsed < WRITABLE_TIMEOUT,
+        "writes took {elapsed:?} to resume after the last fault"
     );
-    Ok(took)
+    Ok(elapsed)
 }
 
-/// Every store takes part again, and every range has all its replicas: how long that took.
+/// Resumes drained stores and waits until every range is fully replicated. Returns the elapsed
+/// time.
 ///
 /// # Errors
-/// It took too long.
-pub async fn replicated(admin: &Admin) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
-    while !all_resumed(admin).await {
-        ensure!(begun.elapsed() < REPLICATED, "a drained store can't be resumed");
+/// Fails on timeout.
+pub async fn wait_replicated(admin: &Admin) -> anyhow::Result<Duration> {
+    let started = Instant::now();
+    while !resume_drained_stores(admin).await {
+        ensure!(
+            started.elapsed() < REPLICATED_TIMEOUT,
+            "failed to resume a drained store"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    admin.settled(3, REPLICATED).await?;
-    Ok(begun.elapsed())
+    admin.wait_settled(3, REPLICATED_TIMEOUT).await?;
+    Ok(started.elapsed())
 }
 
-/// Resumes what a change has left drained.
-async fn all_resumed(admin: &Admin) -> bool {
+/// Resumes the stores that an admin operation left drained. Returns true if there were none.
+async fn resume_drained_stores(admin: &Admin) -> bool {
     let Ok(stores) = admin.get("/v1/stores").await else {
         return false;
     };
-    let mut all = true;
+    let mut none_drained = true;
     for store in stores["items"].as_array().into_iter().flatten() {
         if store["state"] == "draining" || store["state"] == "drained" {
-            all = false;
-            let _ = admin.post(&format!("/v1/stores/{}/resume", store["id"])).await;
+            none_drained = false;
+            let _ = admin
+                .post(&format!("/v1/stores/{}/resume", store["id"]))
+                .await;
         }
     }
-    all
+    none_drained
 }

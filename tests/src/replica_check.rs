@@ -1,33 +1,38 @@
-//! Replicas of a range have the same contents: each in turn is made its leader, and everything is read. What differs from what
-//! clients were told, or from what another replica said, is found with the rest of the history. And each range's replicas are
-//! compared by what they hold at one entry, everything that no client can see included.
+//! Verifies that all replicas of a range have the same contents.
+//!
+//! Each replica is made leader in turn and all keys are read. The reads join the history, so the
+//! checkers catch any conflict with earlier responses or with another replica. A consistency check
+//! also compares the replicas at the same log index, which covers state that clients cannot see.
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::workload::Stopped;
+use crate::workload::StoppedWorkload;
 use crate::{Admin, Range};
 
-/// Voters of a range.
+/// Number of voters per range.
 const VOTERS: usize = 3;
 
-/// Reads everything from each replica of every range.
+/// Runs a consistency check on every range, then reads all keys from each of its replicas.
 ///
 /// # Errors
-/// A replica can't be made the leader, or what it has can't be read.
-pub async fn read_each(admin: &Admin, load: &mut Stopped) -> anyhow::Result<()> {
-    admin.place_by_hand().await?;
-    for range in admin.settled(VOTERS, Duration::from_secs(60)).await? {
-        compare(admin, range.id).await?;
+/// Fails if replicas have diverged, or if a replica cannot be made leader or cannot be read.
+pub async fn verify_each_replica(
+    admin: &Admin,
+    workload: &mut StoppedWorkload,
+) -> anyhow::Result<()> {
+    admin.disable_schedulers().await?;
+    for range in admin.wait_settled(VOTERS, Duration::from_secs(60)).await? {
+        check_consistency(admin, range.id).await?;
     }
-    for place in 0..VOTERS {
-        let ranges = admin.settled(VOTERS, Duration::from_secs(60)).await?;
+    for voter_index in 0..VOTERS {
+        let ranges = admin.wait_settled(VOTERS, Duration::from_secs(60)).await?;
         for range in &ranges {
-            lead(admin, range, range.voters()[place]).await?;
+            make_leader(admin, range, range.voters()[voter_index]).await?;
         }
-        load.read_everything().await?;
+        workload.read_all().await?;
     }
     let on = json!({
         "balance": true, "balance_leaders": true, "hot": true, "merge": true, "split_by_load": true
@@ -35,31 +40,45 @@ pub async fn read_each(admin: &Admin, load: &mut Stopped) -> anyhow::Result<()> 
     admin.configure(json!({ "schedulers": on })).await
 }
 
-/// Has a range's replicas compared until all of them could tell; they must agree.
-async fn compare(admin: &Admin, range: u64) -> anyhow::Result<()> {
+/// Repeats a range's consistency check until it is conclusive. Fails if the replicas have diverged.
+async fn check_consistency(admin: &Admin, range: u64) -> anyhow::Result<()> {
     let path = format!("/v1/ranges/{range}/check");
-    let mut last = Value::Null;
-    let agreed = admin
-        .until("they agree", Duration::from_secs(60), async || {
-            (_, last) = admin.post(&path).await?;
-            ensure!(
-                last["verdict"] != "differ",
-                "the replicas of range {range} differ: {last}"
-            );
-            Ok(last["verdict"] == "agree")
-        })
+    let mut last_response = Value::Null;
+    let result = admin
+        .wait_until(
+            "the replicas are consistent",
+            Duration::from_secs(60),
+            async || {
+                (_, last_response) = admin.post(&path).await?;
+                ensure!(
+                    last_response["verdict"] != "differ",
+                    "the replicas of range {range} diverged: {last_response}"
+                );
+                Ok(last_response["verdict"] == "agree")
+            },
+        )
         .await;
-    agreed.with_context(|| format!("range {range} is compared; last answer: {last}"))
+    result.with_context(|| {
+        format!("consistency check of range {range} failed; last response: {last_response}")
+    })
 }
 
-async fn lead(admin: &Admin, range: &Range, store: u64) -> anyhow::Result<()> {
+async fn make_leader(admin: &Admin, range: &Range, store: u64) -> anyhow::Result<()> {
     let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
-    let mut last = Value::Null;
-    let led = admin
-        .until("it leads", Duration::from_secs(30), async || {
-            (_, last) = admin.post_json(&path, &json!({"to_store": store})).await?;
-            Ok(last["state"] == "done")
-        })
+    let mut last_response = Value::Null;
+    let result = admin
+        .wait_until(
+            "the leader transfer is done",
+            Duration::from_secs(30),
+            async || {
+                (_, last_response) = admin.post_json(&path, &json!({"to_store": store})).await?;
+                Ok(last_response["state"] == "done")
+            },
+        )
         .await;
-    led.with_context(|| format!("store {store} is to lead {range:?}; last answer: {last}"))
+    result.with_context(|| {
+        format!(
+            "failed to make store {store} the leader of {range:?}; last response: {last_response}"
+        )
+    })
 }

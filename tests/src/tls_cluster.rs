@@ -1,4 +1,5 @@
-//! A cluster with TLS and credentials, each member a process of its own, with certificates that `holdfast cert` made.
+//! A test cluster with TLS and authentication. Each member is a separate process and uses a
+//! certificate from `holdfast cert`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,9 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::admin::Admin;
-use crate::cluster::{free_ports, turn};
+use crate::cluster::{free_ports, lock_cluster};
 
-/// Who there is: role, name.
+/// Role and name of each member.
 const MEMBERS: [(&str, &str); 6] = [
     ("placement", "placement-1"),
     ("store", "store-1"),
@@ -24,28 +25,30 @@ const MEMBERS: [(&str, &str); 6] = [
     ("router", "router-2"),
 ];
 
-/// Long enough for anything that is going to happen at all.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A generous timeout for every wait.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running cluster. Dropped, it stops, and its directory is removed.
-pub struct Secured {
+/// A running TLS cluster. Dropping it stops the cluster and removes its directory.
+pub struct TlsCluster {
     program: PathBuf,
     dir: tempfile::TempDir,
-    /// HTTP and RPC of each member, in the order of [`MEMBERS`].
+    /// HTTP and RPC port of each member, in the order of [`MEMBERS`].
     ports: Vec<(u16, u16)>,
     processes: Vec<Child>,
-    /// Speaks with an admin's certificate, on a connection of its own for each request.
+    /// Uses an admin certificate and opens a new connection for each request.
     admin: reqwest::Client,
-    _turn: MutexGuard<'static, ()>,
+    _guard: MutexGuard<'static, ()>,
 }
 
-impl Secured {
-    /// Starts a cluster with `program`, and returns once all its members are ready.
+impl TlsCluster {
+    /// Starts a cluster with `program` and waits until all members are ready.
     pub async fn start(program: &str) -> anyhow::Result<Self> {
-        let turn = turn();
-        let dir = tempfile::Builder::new().prefix("holdfast-test-").tempdir()?;
+        let guard = lock_cluster();
+        let dir = tempfile::Builder::new()
+            .prefix("holdfast-test-")
+            .tempdir()?;
         let pki = dir.path().join("pki");
-        let cert = |args: &[&str]| certify(program, &pki, args);
+        let cert = |args: &[&str]| run_cert_command(program, &pki, args);
         cert(&["create-ca", "--out", "."])?;
         for (role, name) in MEMBERS {
             cert(&["create-node", "--role", role, "--name", name])?;
@@ -55,10 +58,14 @@ impl Secured {
             .use_rustls_tls()
             .add_root_certificate(Certificate::from_pem(&fs::read(pki.join("ca.pem"))?)?)
             .identity(Identity::from_pem(
-                &[fs::read(pki.join("ops.pem"))?, fs::read(pki.join("ops-key.pem"))?].concat(),
+                &[
+                    fs::read(pki.join("ops.pem"))?,
+                    fs::read(pki.join("ops-key.pem"))?,
+                ]
+                .concat(),
             )?)
             .pool_max_idle_per_host(0)
-            .timeout(PATIENCE)
+            .timeout(TIMEOUT)
             .no_proxy()
             .build()?;
         let base = free_ports()?;
@@ -70,27 +77,29 @@ impl Secured {
             dir,
             processes: Vec::new(),
             admin,
-            _turn: turn,
+            _guard: guard,
         };
-        for at in 0..MEMBERS.len() {
-            let process = cluster.spawn(at)?;
+        for index in 0..MEMBERS.len() {
+            let process = cluster.spawn(index)?;
             cluster.processes.push(process);
         }
         for (_, name) in MEMBERS {
-            cluster.ready(name).await?;
+            cluster.wait_ready(name).await?;
         }
         Ok(cluster)
     }
 
-    fn spawn(&self, at: usize) -> anyhow::Result<Child> {
-        let (role, name) = MEMBERS[at];
-        let (http, rpc) = self.ports[at];
+    fn spawn(&self, index: usize) -> anyhow::Result<Child> {
+        let (role, name) = MEMBERS[index];
+        let (http, rpc) = self.ports[index];
         let address = |port| format!("127.0.0.1:{port}");
         let placement = address(self.ports[0].1);
         let mut command = Command::new(&self.program);
         command.arg(role).args(["--http", &address(http)]);
         for (flag, file) in [("--tls-ca", "ca"), ("--tls-cert", name)] {
-            command.arg(flag).arg(self.pki().join(format!("{file}.pem")));
+            command
+                .arg(flag)
+                .arg(self.pki().join(format!("{file}.pem")));
         }
         command
             .arg("--tls-key")
@@ -101,7 +110,7 @@ impl Secured {
         }
         match role {
             "placement" => {
-                // As a script does that finds no data.
+                // Like a startup script that bootstraps whenever it finds no data.
                 if !self.data_dir(name).exists() {
                     command.arg("--bootstrap");
                 }
@@ -116,21 +125,28 @@ impl Secured {
             "store" => command.args(["--placement", &placement]),
             _ => command.args(["--placement", &placement, "--auth"]),
         };
-        // Wordy, so that a secret that would be logged anywhere is.
+        // Log verbosely, so that any log statement that leaks a secret is triggered.
         command.env(
             "HOLDFAST_LOG",
             "debug,openraft=debug,openraft::raft=debug,fjall=debug,lsm_tree=debug",
         );
         let log = File::create(self.log(name))?;
-        let command = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let command = command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
         Ok(command.spawn()?)
     }
 
-    async fn ready(&self, name: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn wait_ready(&self, name: &str) -> anyhow::Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let answer = self.admin.get(format!("{}/ready", self.url(name)?)).send().await;
-            if answer.is_ok_and(|answer| answer.status().is_success()) {
+            let response = self
+                .admin
+                .get(format!("{}/ready", self.url(name)?))
+                .send()
+                .await;
+            if response.is_ok_and(|response| response.status().is_success()) {
                 return Ok(());
             }
             let log = fs::read_to_string(self.log(name))?;
@@ -139,39 +155,39 @@ impl Secured {
         }
     }
 
-    /// kill -9 of a member.
+    /// Sends SIGKILL to a member.
     pub fn kill(&mut self, name: &str) -> anyhow::Result<()> {
-        let process = &mut self.processes[place(name)?];
+        let process = &mut self.processes[member_index(name)?];
         process.kill()?;
         process.wait()?;
         Ok(())
     }
 
-    /// Starts a member that was killed, with a log of its own, and returns once it is ready. The placement member founds a cluster if it has no
-    /// directory.
-    pub async fn start_again(&mut self, name: &str) -> anyhow::Result<()> {
-        let at = place(name)?;
-        self.processes[at] = self.spawn(at)?;
-        self.ready(name).await
+    /// Restarts a killed member with an empty log file and waits until it is ready. The placement
+    /// member bootstraps a new cluster if its data directory is missing.
+    pub async fn restart(&mut self, name: &str) -> anyhow::Result<()> {
+        let index = member_index(name)?;
+        self.processes[index] = self.spawn(index)?;
+        self.wait_ready(name).await
     }
 
-    /// Where a member keeps its data.
+    /// Returns a member's data directory.
     pub fn data_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Where a member serves HTTP.
+    /// Returns a member's HTTPS base URL.
     pub fn url(&self, name: &str) -> anyhow::Result<String> {
-        let (http, _) = self.ports[place(name)?];
+        let (http, _) = self.ports[member_index(name)?];
         Ok(format!("https://127.0.0.1:{http}"))
     }
 
-    /// The certificates.
+    /// Returns the certificate directory.
     pub fn pki(&self) -> PathBuf {
         self.dir.path().join("pki")
     }
 
-    /// The authority, PEM.
+    /// Returns the CA certificate in PEM format.
     pub fn ca(&self) -> anyhow::Result<Vec<u8>> {
         Ok(fs::read(self.pki().join("ca.pem"))?)
     }
@@ -180,39 +196,48 @@ impl Secured {
         self.dir.path().join(format!("{name}.log"))
     }
 
-    /// The admin API, for an operator.
+    /// Returns an admin API client that uses the admin certificate.
     pub fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::speaking(self.url("placement-1")?, self.admin.clone()))
+        Ok(Admin::with_client(
+            self.url("placement-1")?,
+            self.admin.clone(),
+        ))
     }
 
-    /// What every member has logged so far.
+    /// Returns each member's name and log so far.
     pub fn logs(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
         let log = |(_, name): (_, &'static str)| Ok((name, fs::read_to_string(self.log(name))?));
         MEMBERS.into_iter().map(log).collect()
     }
 
-    /// Makes a token for all keys: its id and itself.
+    /// Creates a token for all keys. Returns its ID and the token.
     pub async fn create_token(&self, name: &str, role: &str) -> anyhow::Result<(u64, String)> {
         self.create_token_for(name, role, &[]).await
     }
 
-    /// Makes a token for these prefixes, or for all keys if there are none: its id and itself.
+    /// Creates a token for `prefixes`, or for all keys if that is empty. Returns its ID and the
+    /// token.
     pub async fn create_token_for(
         &self,
         name: &str,
         role: &str,
         prefixes: &[&str],
     ) -> anyhow::Result<(u64, String)> {
-        let wish = json!({"name": name, "role": role, "prefixes": prefixes});
+        let request = json!({"name": name, "role": role, "prefixes": prefixes});
         let url = format!("{}/v1/tokens", self.url("placement-1")?);
-        let answer = self.admin.post(url).json(&wish).send().await?;
-        let (status, made) = (answer.status(), answer.json::<Value>().await?);
-        ensure!(status.is_success(), "{status}: {made}");
-        let token = made["token"].as_str().context("a token")?;
-        Ok((made["id"].as_u64().context("an id")?, token.to_owned()))
+        let response = self.admin.post(url).json(&request).send().await?;
+        let (status, created) = (response.status(), response.json::<Value>().await?);
+        ensure!(status.is_success(), "{status}: {created}");
+        let token = created["token"]
+            .as_str()
+            .context("response has no `token`")?;
+        Ok((
+            created["id"].as_u64().context("response has no `id`")?,
+            token.to_owned(),
+        ))
     }
 
-    /// Revokes it.
+    /// Revokes a token.
     pub async fn revoke_token(&self, id: u64) -> anyhow::Result<()> {
         let url = format!("{}/v1/tokens/{id}", self.url("placement-1")?);
         let status = self.admin.delete(url).send().await?.status();
@@ -220,10 +245,11 @@ impl Secured {
         Ok(())
     }
 
-    /// Gives every member a new certificate, good for `days`, and waits until each uses it.
-    pub async fn exchange_certificates(&self, days: u32) -> anyhow::Result<()> {
+    /// Issues every member a new certificate, valid for `days`, and waits until each has reloaded
+    /// it.
+    pub async fn rotate_certificates(&self, days: u32) -> anyhow::Result<()> {
         for (role, name) in MEMBERS {
-            let before = self.good_until(name).await?;
+            let before = self.certificate_expiry(name).await?;
             let days = days.to_string();
             let args = [
                 "create-node",
@@ -235,12 +261,12 @@ impl Secured {
                 &days,
                 "--force",
             ];
-            certify(&self.program.to_string_lossy(), &self.pki(), &args)?;
-            let deadline = Instant::now() + PATIENCE;
-            while self.good_until(name).await? == before {
+            run_cert_command(&self.program.to_string_lossy(), &self.pki(), &args)?;
+            let deadline = Instant::now() + TIMEOUT;
+            while self.certificate_expiry(name).await? == before {
                 ensure!(
                     Instant::now() < deadline,
-                    "{name} goes on with its old certificate"
+                    "{name} still uses its old certificate"
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -248,32 +274,35 @@ impl Secured {
         Ok(())
     }
 
-    /// When the certificate ends that a member uses, as its metrics have it.
-    async fn good_until(&self, name: &str) -> anyhow::Result<String> {
-        let answer = self
+    /// Returns the metric line with the expiry time of the member's current certificate.
+    async fn certificate_expiry(&self, name: &str) -> anyhow::Result<String> {
+        let response = self
             .admin
             .get(format!("{}/metrics", self.url(name)?))
             .send()
             .await?;
-        let metrics = answer.text().await?;
+        let metrics = response.text().await?;
         let mut lines = metrics.lines();
-        let line = lines.find(|line| line.starts_with("holdfast_tls_certificate_not_after_seconds"));
-        Ok(line.context("no such metric")?.to_owned())
+        let line =
+            lines.find(|line| line.starts_with("holdfast_tls_certificate_not_after_seconds"));
+        Ok(line
+            .context("certificate expiry metric not found")?
+            .to_owned())
     }
 
-    /// Fails when a member has panicked or logged an error.
+    /// Fails if any member has panicked or logged an error.
     pub fn assert_no_errors(&self) -> anyhow::Result<()> {
         for (name, log) in self.logs()? {
-            let bad = log
+            let error_line = log
                 .lines()
                 .find(|line| line.contains(" ERROR ") || line.contains("panicked at"));
-            ensure!(bad.is_none(), "{name}: {bad:?}");
+            ensure!(error_line.is_none(), "{name}: {error_line:?}");
         }
         Ok(())
     }
 }
 
-impl Drop for Secured {
+impl Drop for TlsCluster {
     fn drop(&mut self) {
         let all = || {
             self.processes
@@ -281,10 +310,10 @@ impl Drop for Secured {
                 .filter_map(|child| i32::try_from(child.id()).ok())
         };
         for pid in all().filter_map(Pid::from_raw) {
-            // One that has ended already is what is wanted.
+            // Ignore errors: the process may already have exited.
             let _ = kill_process(pid, Signal::TERM);
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         for process in &mut self.processes {
             while process.try_wait().is_ok_and(|status| status.is_none()) {
                 if Instant::now() > deadline {
@@ -296,21 +325,21 @@ impl Drop for Secured {
     }
 }
 
-/// The place of a member in [`MEMBERS`].
-fn place(name: &str) -> anyhow::Result<usize> {
-    let at = MEMBERS.iter().position(|(_, member)| *member == name);
-    at.with_context(|| format!("no member {name}"))
+/// Returns the index of a member in [`MEMBERS`].
+fn member_index(name: &str) -> anyhow::Result<usize> {
+    let index = MEMBERS.iter().position(|(_, member)| *member == name);
+    index.with_context(|| format!("no member {name}"))
 }
 
-/// Runs `holdfast cert` in the folder of certificates.
-fn certify(program: &str, pki: &Path, args: &[&str]) -> anyhow::Result<()> {
+/// Runs `holdfast cert` in the certificate directory.
+fn run_cert_command(program: &str, pki: &Path, args: &[&str]) -> anyhow::Result<()> {
     fs::create_dir_all(pki)?;
-    let made = Command::new(program)
+    let output = Command::new(program)
         .arg("cert")
         .args(args)
         .current_dir(pki)
         .output()?;
-    let said = String::from_utf8_lossy(&made.stderr);
-    ensure!(made.status.success(), "{args:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{args:?}: {stderr}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Requests of tests on their way: over the operating system's network, or a simulated machine's.
+//! HTTP transport for test clients, over the real network or the simulated one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,64 +18,64 @@ use reqwest::{RequestBuilder, StatusCode};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long an answer is waited for in a simulation, unless the request says otherwise.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Response timeout in a simulation, unless the request sets its own.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer, whole.
-pub(crate) struct Received {
+/// A fully read HTTP response, with headers.
+pub(crate) struct RawResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Received {
+impl RawResponse {
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 
-/// The request never left.
+/// The request was never sent.
 #[derive(Debug, thiserror::Error)]
 #[error("not sent: {0}")]
-pub(crate) struct Unsent(String);
+pub(crate) struct NotSent(String);
 
-/// Connections to be used again.
+/// Sends requests and pools idle simulated connections.
 #[derive(Clone, Default)]
 pub(crate) struct Transport(Arc<Mutex<Vec<SendRequest<Full<Bytes>>>>>);
 
 impl Transport {
-    /// Sends a request and takes the whole answer.
-    pub(crate) async fn send(&self, request: RequestBuilder) -> anyhow::Result<Received> {
-        if simulation::is_on() {
+    /// Sends a request and reads the whole response.
+    pub(crate) async fn send(&self, request: RequestBuilder) -> anyhow::Result<RawResponse> {
+        if simulation::is_active() {
             return self.send_simulated(request.build()?).await;
         }
         let response = request.send().await?;
-        Ok(Received {
+        Ok(RawResponse {
             status: response.status(),
             headers: response.headers().clone(),
             body: response.bytes().await?.to_vec(),
         })
     }
 
-    async fn send_simulated(&self, request: reqwest::Request) -> anyhow::Result<Received> {
-        // A simulated machine that lost its power never ends a connection, as a real one would not.
-        let patience = request.timeout().copied().unwrap_or(PATIENCE);
+    async fn send_simulated(&self, request: reqwest::Request) -> anyhow::Result<RawResponse> {
+        // Like a real machine, a simulated one does not close its connections when it loses power.
+        let timeout = request.timeout().copied().unwrap_or(DEFAULT_TIMEOUT);
         let exchange = self.exchange(request);
-        clock::timeout(patience, exchange)
+        clock::timeout(timeout, exchange)
             .await
-            .context("no answer in time")?
+            .context("request timed out")?
     }
 
-    async fn exchange(&self, request: reqwest::Request) -> anyhow::Result<Received> {
-        let (address, wanted) = plain(&request)?;
+    async fn exchange(&self, request: reqwest::Request) -> anyhow::Result<RawResponse> {
+        let (address, http_request) = to_http_request(&request)?;
         let mut sender = self.connection(&address).await?;
-        let response = sender.send_request(wanted).await?;
+        let response = sender.send_request(http_request).await?;
         let (head, body) = response.into_parts();
         let body = body.collect().await?.to_bytes().to_vec();
         if !sender.is_closed() {
             self.0.lock().push(sender);
         }
-        Ok(Received {
+        Ok(RawResponse {
             status: head.status,
             headers: head.headers,
             body,
@@ -96,21 +96,21 @@ impl Transport {
     }
 }
 
-/// An answer that comes piece by piece, over a connection of its own. Dropping it breaks the connection.
-pub(crate) struct Stream {
+/// A streaming response on a dedicated connection. Dropping it closes the connection.
+pub(crate) struct StreamingResponse {
     pub(crate) status: StatusCode,
     body: Incoming,
     _sender: SendRequest<Full<Bytes>>,
     _connection: AbortOnDropHandle<()>,
 }
 
-impl Stream {
-    /// Sends a request and takes the head of its answer. Whoever asks says how long that may take.
+impl StreamingResponse {
+    /// Sends a request and reads the response headers. The caller must apply its own timeout.
     pub(crate) async fn open(request: RequestBuilder) -> anyhow::Result<Self> {
-        let (address, wanted) = plain(&request.build()?)?;
+        let (address, http_request) = to_http_request(&request.build()?)?;
         let (mut sender, connection) = dial(&address).await?;
         let connection = AbortOnDropHandle::new(connection);
-        let response = sender.send_request(wanted).await?;
+        let response = sender.send_request(http_request).await?;
         Ok(Self {
             status: response.status(),
             body: response.into_body(),
@@ -119,24 +119,26 @@ impl Stream {
         })
     }
 
-    /// The next piece; none at the end.
+    /// Returns the next chunk of the body, or `None` at the end.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
         while let Some(frame) = self.body.frame().await {
-            if let Ok(piece) = frame?.into_data() {
-                return Ok(Some(piece));
+            if let Ok(chunk) = frame?.into_data() {
+                return Ok(Some(chunk));
             }
         }
         Ok(None)
     }
 }
 
-/// Where a request goes, and the request as it goes over a connection.
-fn plain(request: &reqwest::Request) -> anyhow::Result<(String, http::Request<Full<Bytes>>)> {
+/// Converts a request for use with hyper. Returns the target address and the converted request.
+fn to_http_request(
+    request: &reqwest::Request,
+) -> anyhow::Result<(String, http::Request<Full<Bytes>>)> {
     let url = request.url();
     let address = format!(
         "{}:{}",
-        url.host_str().context("a host")?,
-        url.port().context("a port")?
+        url.host_str().context("URL has no host")?,
+        url.port().context("URL has no port")?
     );
     let body = request
         .body()
@@ -146,26 +148,26 @@ fn plain(request: &reqwest::Request) -> anyhow::Result<(String, http::Request<Fu
         Some(query) => format!("{}?{query}", url.path()),
         None => url.path().to_owned(),
     };
-    let mut plain = http::Request::builder()
+    let mut http_request = http::Request::builder()
         .method(request.method().clone())
         .uri(path);
-    if let Some(headers) = plain.headers_mut() {
+    if let Some(headers) = http_request.headers_mut() {
         headers.clone_from(request.headers());
         headers.insert(HOST, HeaderValue::from_str(&address)?);
     }
-    let plain = plain.body(Full::new(body.unwrap_or_default()))?;
-    Ok((address, plain))
+    let http_request = http_request.body(Full::new(body.unwrap_or_default()))?;
+    Ok((address, http_request))
 }
 
-/// A new connection, and the task that carries it.
+/// Opens a connection. Returns its sender and the task that drives it.
 async fn dial(address: &str) -> anyhow::Result<(SendRequest<Full<Bytes>>, JoinHandle<()>)> {
-    let unsent = |error: &dyn std::fmt::Display| Unsent(error.to_string());
+    let not_sent = |error: &dyn std::fmt::Display| NotSent(error.to_string());
     let stream = TcpStream::connect(address)
         .await
-        .map_err(|error| unsent(&error))?;
+        .map_err(|error| not_sent(&error))?;
     let (sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| unsent(&error))?;
-    let carried = tokio::spawn(async move { drop(connection.await) });
-    Ok((sender, carried))
+        .map_err(|error| not_sent(&error))?;
+    let task = tokio::spawn(async move { drop(connection.await) });
+    Ok((sender, task))
 }

@@ -1,77 +1,82 @@
-//! `GET /v1/watch`, as a test speaks it.
+//! Test client for `GET /v1/watch` (server-sent events).
 
 use anyhow::Context;
 use reqwest::{Method, StatusCode};
 
-use crate::transport::Stream;
-use crate::{Answer, Client};
+use crate::transport::StreamingResponse;
+use crate::{Client, HttpResponse};
 
-/// A watch that has begun. Dropping it breaks its connection.
-pub struct Watching {
-    answer: Stream,
-    blocks: Blocks,
+/// An open watch. Dropping it closes the connection.
+pub struct WatchStream {
+    response: StreamingResponse,
+    parser: SseParser,
 }
 
-/// What stands between two empty lines of an answer: an event, a newer id, or both.
+/// One SSE block, terminated by a blank line. Carries an event, a new event ID, or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Block {
-    /// With this, a later watch goes on behind it.
+pub struct SseBlock {
+    /// The event ID. A later watch can resume after it.
     pub id: Option<String>,
-    /// The kind of event; empty if there is none.
+    /// The event type. Empty if the block has no event.
     pub event: String,
-    /// The event's data, as JSON.
+    /// The event data, as JSON.
     pub data: String,
 }
 
 impl Client {
-    /// Watches what the query says, from now on or from behind an id. Refused, it returns the answer.
+    /// Opens a watch with `query`, starting now or after `last_event_id`. The inner `Err` is the
+    /// router's response if it rejects the watch.
     ///
     /// # Errors
-    /// The router can't be asked, or broke off.
-    pub async fn watch(&self, query: &str, behind: Option<&str>) -> anyhow::Result<Result<Watching, Answer>> {
+    /// Fails if the router is unreachable or the connection breaks.
+    pub async fn watch(
+        &self,
+        query: &str,
+        last_event_id: Option<&str>,
+    ) -> anyhow::Result<Result<WatchStream, HttpResponse>> {
         let mut request = self.request(Method::GET, &format!("/v1/watch?{query}"));
-        if let Some(id) = behind {
+        if let Some(id) = last_event_id {
             request = request.header("last-event-id", id);
         }
-        let mut answer = Stream::open(request).await?;
-        if answer.status == StatusCode::OK {
-            let blocks = Blocks::default();
-            return Ok(Ok(Watching { answer, blocks }));
+        let mut response = StreamingResponse::open(request).await?;
+        if response.status == StatusCode::OK {
+            let parser = SseParser::default();
+            return Ok(Ok(WatchStream { response, parser }));
         }
         let mut body = Vec::new();
-        while let Some(piece) = answer.next().await? {
-            body.extend_from_slice(&piece);
+        while let Some(chunk) = response.next().await? {
+            body.extend_from_slice(&chunk);
         }
-        Ok(Err(Answer {
-            status: answer.status.as_u16(),
+        Ok(Err(HttpResponse {
+            status: response.status.as_u16(),
             revision: None,
             body,
         }))
     }
 }
 
-impl Watching {
-    /// The next block; none when the answer ends.
+impl WatchStream {
+    /// Returns the next block, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The connection broke.
-    pub async fn next(&mut self) -> anyhow::Result<Option<Block>> {
+    /// Fails if the connection breaks.
+    pub async fn next(&mut self) -> anyhow::Result<Option<SseBlock>> {
         loop {
-            if let Some(block) = self.blocks.next() {
+            if let Some(block) = self.parser.next() {
                 return Ok(Some(block));
             }
-            match self.answer.next().await? {
-                Some(piece) => self.blocks.unread.extend_from_slice(&piece),
+            match self.response.next().await? {
+                Some(chunk) => self.parser.buffer.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
         }
     }
 
-    /// The next block with an event.
+    /// Returns the next block that has an event.
     ///
     /// # Errors
-    /// The answer ended before there was one, or the connection broke.
-    pub async fn next_event(&mut self) -> anyhow::Result<Block> {
+    /// Fails if the stream ends or the connection breaks first.
+    pub async fn next_event(&mut self) -> anyhow::Result<SseBlock> {
         loop {
             let block = self.next().await?.context("the watch ended")?;
             if !block.event.is_empty() {
@@ -81,20 +86,20 @@ impl Watching {
     }
 }
 
-/// Blocks out of pieces that are cut anywhere.
+/// Incremental SSE parser. Input chunks may be split at any byte.
 #[derive(Default)]
-struct Blocks {
-    unread: Vec<u8>,
-    /// As far as its lines have come.
-    block: Block,
+struct SseParser {
+    buffer: Vec<u8>,
+    /// The block being assembled.
+    block: SseBlock,
 }
 
-impl Blocks {
-    fn next(&mut self) -> Option<Block> {
-        while let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.unread.drain(..=end).collect();
+impl SseParser {
+    fn next(&mut self) -> Option<SseBlock> {
+        while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.buffer.drain(..=end).collect();
             let line = String::from_utf8_lossy(&line[..end]);
-            if line.is_empty() && self.block != Block::default() {
+            if line.is_empty() && self.block != SseBlock::default() {
                 return Some(std::mem::take(&mut self.block));
             }
             let (field, value) = line.split_once(':').unwrap_or((&*line, ""));
@@ -103,7 +108,7 @@ impl Blocks {
                 "id" => self.block.id = Some(value.to_owned()),
                 "event" => self.block.event = value.to_owned(),
                 "data" => self.block.data.push_str(value),
-                // A comment, or an empty line behind one.
+                // An SSE comment, or the blank line after one.
                 _ => {}
             }
         }
@@ -116,12 +121,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_read_however_they_are_cut() {
+    fn parses_blocks_split_at_any_byte() {
         let text = concat!(
             "id: 1\n\n: alive\n\nevent: put\ndata: {\"key\":\"a: b\"}\nid: 2\n\n:\n\n",
             "event:end\ndata:{}\n\nid: 3"
         );
-        let block = |id: Option<&str>, event: &str, data: &str| Block {
+        let block = |id: Option<&str>, event: &str, data: &str| SseBlock {
             id: id.map(str::to_owned),
             event: event.to_owned(),
             data: data.to_owned(),
@@ -132,12 +137,12 @@ mod tests {
             block(None, "end", "{}"),
         ];
         for size in 1..=text.len() {
-            let (mut blocks, mut read) = (Blocks::default(), Vec::new());
-            for piece in text.as_bytes().chunks(size) {
-                blocks.unread.extend_from_slice(piece);
-                read.extend(std::iter::from_fn(|| blocks.next()));
+            let (mut parser, mut parsed) = (SseParser::default(), Vec::new());
+            for chunk in text.as_bytes().chunks(size) {
+                parser.buffer.extend_from_slice(chunk);
+                parsed.extend(std::iter::from_fn(|| parser.next()));
             }
-            assert_eq!(read, expected, "in pieces of {size}");
+            assert_eq!(parsed, expected, "in chunks of {size}");
         }
     }
 }

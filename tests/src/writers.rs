@@ -1,4 +1,4 @@
-//! Clients that write without pause and remember what was acknowledged.
+//! A continuous write workload that tracks acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,79 +10,82 @@ use tokio::task::JoinHandle;
 
 use crate::Client;
 
-/// What one writer knows of its keys. Each key belongs to one writer, so what it may hold is known exactly.
+/// The writes of one or more writers. Each key has a single writer, so its possible values are
+/// known exactly.
 #[derive(Default)]
-pub struct History {
-    /// By key: the last value acknowledged, and those whose fate is unknown: such a write may take effect at any later time.
-    keys: BTreeMap<String, Fate>,
-    /// When each write was acknowledged, by key.
+pub struct WriteHistory {
+    /// Per key, the last acknowledged value and the values with an unknown outcome. A write with an
+    /// unknown outcome may take effect at any later time.
+    keys: BTreeMap<String, PossibleValues>,
+    /// Time and key of each acknowledged write.
     pub acknowledged_at: Vec<(Instant, String)>,
-    /// Writes that were answered with an error, by status; 0 for a broken connection.
+    /// Number of failed writes by HTTP status. Status 0 is a connection error.
     pub failures: BTreeMap<u16, usize>,
 }
 
 #[derive(Default)]
-struct Fate {
+struct PossibleValues {
     acknowledged: Option<(String, u64)>,
-    maybe: Vec<String>,
+    unknown: Vec<String>,
 }
 
-impl History {
-    /// Writes that were acknowledged.
+impl WriteHistory {
+    /// Returns the number of acknowledged writes.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged_at.len()
     }
 
-    /// The time after `from` until every one of `keys` has had a write acknowledged that was acknowledged after it.
+    /// Returns, for each of `groups` key groups, the time from `from` to the next acknowledged
+    /// write, or `None` if there was none. `group_of` maps a key to its group index.
     pub fn resumed_after(
         &self,
         from: Instant,
-        keys: impl Fn(&str) -> usize,
+        group_of: impl Fn(&str) -> usize,
         groups: usize,
     ) -> Vec<Option<Duration>> {
         let mut first = vec![None; groups];
         for (at, key) in &self.acknowledged_at {
             if *at > from {
-                first[keys(key)].get_or_insert(at.duration_since(from));
+                first[group_of(key)].get_or_insert(at.duration_since(from));
             }
         }
         first
     }
 
-    fn note(
+    fn record(
         &mut self,
         key: String,
         value: String,
         outcome: Result<(u16, Option<u64>), reqwest::Error>,
     ) -> anyhow::Result<()> {
-        let fate = self.keys.entry(key.clone()).or_default();
+        let possible = self.keys.entry(key.clone()).or_default();
         match outcome {
             Ok((200..=204, revision)) => {
                 let revision = revision.unwrap_or_default();
-                if let Some((_, before)) = &fate.acknowledged {
+                if let Some((_, previous)) = &possible.acknowledged {
                     ensure!(
-                        revision > *before,
-                        "the revision of {key} went from {before} to {revision}"
+                        revision > *previous,
+                        "the revision of {key} went from {previous} to {revision}"
                     );
                 }
-                fate.acknowledged = Some((value, revision));
+                possible.acknowledged = Some((value, revision));
                 self.acknowledged_at.push((Instant::now(), key));
             }
-            // Certainly not applied.
+            // Definitely not applied.
             Ok((status @ (429 | 503 | 507), _)) => *self.failures.entry(status).or_default() += 1,
             Ok((status, _)) => {
-                fate.maybe.push(value);
+                possible.unknown.push(value);
                 *self.failures.entry(status).or_default() += 1;
             }
             Err(_) => {
-                fate.maybe.push(value);
+                possible.unknown.push(value);
                 *self.failures.entry(0).or_default() += 1;
             }
         }
         Ok(())
     }
 
-    fn merge(&mut self, other: History) {
+    fn merge(&mut self, other: WriteHistory) {
         self.keys.extend(other.keys);
         self.acknowledged_at.extend(other.acknowledged_at);
         self.acknowledged_at.sort();
@@ -91,63 +94,74 @@ impl History {
         }
     }
 
-    /// As [`verify`](Self::verify), and no request may have failed.
-    pub async fn verify_unharmed(&self, client: &Client) -> anyhow::Result<()> {
-        ensure!(self.failures.is_empty(), "requests failed: {:?}", self.failures);
+    /// Like [`verify`](Self::verify), but also fails if any request failed.
+    pub async fn verify_no_failures(&self, client: &Client) -> anyhow::Result<()> {
+        ensure!(
+            self.failures.is_empty(),
+            "requests failed: {:?}",
+            self.failures
+        );
         self.verify(client).await
     }
 
-    /// Compares what a scan of everything has shown with what every key may hold.
+    /// Checks the rows of a full scan against each key's possible values.
     pub fn check_scan(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> anyhow::Result<()> {
-        let rows: BTreeMap<&[u8], &[u8]> = rows.iter().map(|(key, value)| (&key[..], &value[..])).collect();
-        for (key, fate) in &self.keys {
+        let rows: BTreeMap<&[u8], &[u8]> = rows
+            .iter()
+            .map(|(key, value)| (&key[..], &value[..]))
+            .collect();
+        for (key, possible) in &self.keys {
             let value = rows
                 .get(key.as_bytes())
                 .map(|value| String::from_utf8_lossy(value).into_owned());
-            fate.check(key, value)?;
+            possible.check(key, value)?;
         }
         Ok(())
     }
 
-    /// Reads every key back: it holds the last acknowledged value, or one whose fate is unknown.
+    /// Reads every key back and checks that it has the last acknowledged value or one with an
+    /// unknown outcome.
     pub async fn verify(&self, client: &Client) -> anyhow::Result<()> {
-        for (key, fate) in &self.keys {
-            let answer = client.get(key).await?;
-            let value = match answer.status {
-                200 => Some(String::from_utf8(answer.body)?),
+        for (key, possible) in &self.keys {
+            let response = client.get(key).await?;
+            let value = match response.status {
+                200 => Some(String::from_utf8(response.body)?),
                 404 => None,
                 status => anyhow::bail!("reading {key} back: {status}"),
             };
-            fate.check(key, value)?;
+            possible.check(key, value)?;
         }
         Ok(())
     }
 }
 
-impl Fate {
-    /// A key holds the last acknowledged value, or one whose fate is unknown.
+impl PossibleValues {
+    /// Checks that `value` is the last acknowledged value or one with an unknown outcome.
     fn check(&self, key: &str, value: Option<String>) -> anyhow::Result<()> {
         let acknowledged = self.acknowledged.as_ref().map(|(value, _)| value);
-        let fits =
-            value.as_ref() == acknowledged || value.as_ref().is_some_and(|value| self.maybe.contains(value));
+        let is_allowed = value.as_ref() == acknowledged
+            || value
+                .as_ref()
+                .is_some_and(|value| self.unknown.contains(value));
         ensure!(
-            fits,
-            "{key} holds {value:?}; acknowledged was {acknowledged:?}, possible {:?}",
-            self.maybe
+            is_allowed,
+            "{key} has {value:?}; last acknowledged: {acknowledged:?}, unknown outcome: {:?}",
+            self.unknown
         );
         Ok(())
     }
 }
 
-/// Writers at work.
+/// A set of running writers.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
-    tasks: Vec<JoinHandle<anyhow::Result<History>>>,
+    tasks: Vec<JoinHandle<anyhow::Result<WriteHistory>>>,
 }
 
 impl Writers {
-    /// Starts `count` writers. Writer `w` writes keys `{prefix}{w:03}-{n:02}` for each prefix and each n below `keys`, in turn.
+    /// Starts `count` writers. Writer `w` cycles through the keys `{prefix}{w:03}-{n:02}`, for each
+    /// prefix and each `n` below `keys`.
     pub fn start(client: &Client, prefixes: &[&str], count: usize, keys: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicUsize::new(0));
@@ -164,21 +178,24 @@ impl Writers {
         }
     }
 
-    /// Waits until they have had this many more writes acknowledged.
-    pub async fn progress(&self, writes: usize, within: Duration) -> anyhow::Result<()> {
-        let wanted = self.acknowledged.load(Ordering::Relaxed) + writes;
-        let deadline = Instant::now() + within;
-        while self.acknowledged.load(Ordering::Relaxed) < wanted {
-            ensure!(Instant::now() < deadline, "no {writes} writes within {within:?}");
+    /// Waits until `writes` more writes have been acknowledged.
+    pub async fn wait_for_progress(&self, writes: usize, timeout: Duration) -> anyhow::Result<()> {
+        let target = self.acknowledged.load(Ordering::Relaxed) + writes;
+        let deadline = Instant::now() + timeout;
+        while self.acknowledged.load(Ordering::Relaxed) < target {
+            ensure!(
+                Instant::now() < deadline,
+                "fewer than {writes} writes were acknowledged within {timeout:?}"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// Stops them and returns what they know.
-    pub async fn stop(self) -> anyhow::Result<History> {
+    /// Stops the writers and returns their combined history.
+    pub async fn stop(self) -> anyhow::Result<WriteHistory> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = History::default();
+        let mut all = WriteHistory::default();
         for task in self.tasks {
             all.merge(task.await??);
         }
@@ -193,8 +210,8 @@ async fn write(
     prefixes: Vec<String>,
     writer: usize,
     keys: usize,
-) -> anyhow::Result<History> {
-    let mut history = History::default();
+) -> anyhow::Result<WriteHistory> {
+    let mut history = WriteHistory::default();
     for round in 0.. {
         for number in 0..keys {
             for prefix in &prefixes {
@@ -204,19 +221,19 @@ async fn write(
                 let key = format!("{prefix}{writer:03}-{number:02}");
                 let value = format!("{key} round {round}");
                 let outcome = client.put(&key, value.clone()).await;
-                let broken = match outcome {
-                    Ok(answer) => {
-                        let refused = answer.status >= 400;
-                        acknowledged.fetch_add(usize::from(!refused), Ordering::Relaxed);
-                        history.note(key, value, Ok((answer.status, answer.revision)))?;
-                        refused
+                let failed = match outcome {
+                    Ok(response) => {
+                        let rejected = response.status >= 400;
+                        acknowledged.fetch_add(usize::from(!rejected), Ordering::Relaxed);
+                        history.record(key, value, Ok((response.status, response.revision)))?;
+                        rejected
                     }
                     Err(error) => {
-                        history.note(key, value, Err(error.downcast()?))?;
+                        history.record(key, value, Err(error.downcast()?))?;
                         true
                     }
                 };
-                if broken {
+                if failed {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Rules of the house that a compiler does not check.
+//! Repository conventions that the compiler does not check.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,25 +18,25 @@ const CRATES: [&str; 9] = [
 ];
 
 fn sources() -> Vec<PathBuf> {
-    fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(dir).expect("a source folder").flatten() {
+    fn walk(dir: &Path, paths: &mut Vec<PathBuf>) {
+        for entry in fs::read_dir(dir).expect("read source directory").flatten() {
             let path = entry.path();
             if path.is_dir() {
-                walk(&path, found);
+                walk(&path, paths);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
-                found.push(path);
+                paths.push(path);
             }
         }
     }
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for name in CRATES {
-        walk(&Path::new(ROOT).join(name), &mut found);
+        walk(&Path::new(ROOT).join(name), &mut paths);
     }
-    found
+    paths
 }
 
 #[test]
-fn no_room_is_a_lumber_room() {
+fn no_module_has_a_vague_name() {
     let vague = [
         "util",
         "utils",
@@ -46,7 +46,7 @@ fn no_room_is_a_lumber_room() {
         "misc",
         "common_utils",
     ];
-    let bad: Vec<_> = sources()
+    let offenders: Vec<_> = sources()
         .into_iter()
         .filter(|path| {
             path.file_stem()
@@ -54,19 +54,20 @@ fn no_room_is_a_lumber_room() {
                 .is_some_and(|stem| vague.contains(&stem))
         })
         .collect();
-    assert!(bad.is_empty(), "{bad:?}");
+    assert!(offenders.is_empty(), "{offenders:?}");
 }
 
 #[test]
 fn every_crate_forbids_unsafe_code() {
     for name in CRATES {
-        let text = fs::read_to_string(Path::new(ROOT).join(name).join("src/lib.rs")).expect("a library");
+        let text =
+            fs::read_to_string(Path::new(ROOT).join(name).join("src/lib.rs")).expect("read lib.rs");
         assert!(text.contains("#![forbid(unsafe_code)]"), "{name}");
     }
 }
 
 #[test]
-fn the_router_carries_neither_consensus_nor_storage() {
+fn router_has_no_raft_or_storage_dependency() {
     let output = Command::new(env!("CARGO"))
         .args([
             "tree",
@@ -80,7 +81,7 @@ fn the_router_carries_neither_consensus_nor_storage() {
         ])
         .current_dir(ROOT)
         .output();
-    let tree = String::from_utf8(output.expect("cargo tree").stdout).expect("text");
+    let tree = String::from_utf8(output.expect("cargo tree").stdout).expect("output is UTF-8");
     assert!(tree.contains("hyper"), "not a dependency tree: {tree}");
     for crate_name in [
         "openraft",
@@ -102,11 +103,11 @@ fn the_router_carries_neither_consensus_nor_storage() {
 #[test]
 fn all_dependencies_are_published_crates() {
     for lock_file in ["Cargo.lock", "fuzz/cargo-fuzz/Cargo.lock"] {
-        let text = fs::read_to_string(Path::new(ROOT).join(lock_file)).expect("a lock file");
+        let text = fs::read_to_string(Path::new(ROOT).join(lock_file)).expect("read lock file");
         for package in text.split("[[package]]").skip(1) {
-            let is_ours = package.contains("name = \"holdfast");
+            let is_workspace_crate = package.contains("name = \"holdfast");
             let is_published = package.contains("source = \"registry+");
-            assert!(is_ours || is_published, "{lock_file}: {package}");
+            assert!(is_workspace_crate || is_published, "{lock_file}: {package}");
         }
     }
 }

@@ -1,84 +1,96 @@
-//! Calls of gRPC with one message each way, over the same HTTP/2 code that Holdfast is loaded by.
+//! Unary gRPC calls over the same HTTP/2 code that the Holdfast client uses.
 //!
-//! A message travels behind five bytes: whether it is compressed (never, as nobody offers to) and its length. How the call
-//! went is told after the answer, or in its place.
+//! Each message has a five-byte prefix: a compression flag (always 0, as no compression is
+//! negotiated) and the length. The call's status is in the trailers, or in the headers if the
+//! response has no body.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::RecvStream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 
-use crate::connection_handle::Seat;
-use crate::http::{RequestError, Share};
+use crate::connection_handle::ConnectionHandle;
+use crate::http::{Http2Sender, RequestError};
 use crate::session::Failure;
 
-/// What a call that went well says (of `google.rpc.Code`).
+/// Success, from `google.rpc.Code`.
 const OK: i32 = 0;
-/// The server can't be reached, or is no leader and knows none; the next try may do better.
+/// The server is unreachable or has no leader. A retry may succeed.
 pub(super) const UNAVAILABLE: i32 = 14;
-/// For an answer that does not say how it went.
+/// Used when a response has no valid status.
 const UNKNOWN: i32 = 2;
 
 const PREFIX_BYTES: usize = 5;
 
-/// An answer as it came.
-struct Answer {
+/// A raw gRPC response.
+struct GrpcResponse {
     http: StatusCode,
     code: i32,
     body: Bytes,
 }
 
-/// Calls `path`, `/package.Service/Method`, and returns the answer's message, still encoded.
+/// Calls `path` (`/package.Service/Method`) and returns the encoded response message.
 pub(super) async fn call(
-    seat: &mut Seat,
+    handle: &mut ConnectionHandle,
     path: &'static str,
     message: &impl Message,
 ) -> Result<Bytes, Failure> {
     let message = frame(message);
-    let answer = seat.ask(|share| exchange(share, path, message.clone())).await?;
-    match (answer.http, answer.code) {
-        (StatusCode::OK, OK) => unframe(answer.body).ok_or(Failure::Malformed),
+    let response = handle
+        .request(|sender| round_trip(sender, path, message.clone()))
+        .await?;
+    match (response.http, response.code) {
+        (StatusCode::OK, OK) => unframe(response.body).ok_or(Failure::Malformed),
         (StatusCode::OK, code) => Err(Failure::Grpc(code)),
         (status, _) => Err(Failure::Status(status.as_u16())),
     }
 }
 
-async fn exchange(share: Share, path: &str, message: Bytes) -> Result<Answer, RequestError> {
-    let request = share
-        .begin(&Method::POST, &[path])
-        .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+async fn round_trip(
+    sender: Http2Sender,
+    path: &str,
+    message: Bytes,
+) -> Result<GrpcResponse, RequestError> {
+    let request = sender
+        .request_builder(&Method::POST, &[path])
+        .header(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/grpc"),
+        )
         .header(header::TE, HeaderValue::from_static("trailers"));
-    read(share.send(request, Some(message)).await?).await
+    read_response(sender.send(request, Some(message)).await?).await
 }
 
-async fn read(answer: Response<RecvStream>) -> Result<Answer, RequestError> {
-    let (head, mut stream) = answer.into_parts();
+async fn read_response(response: Response<RecvStream>) -> Result<GrpcResponse, RequestError> {
+    let (head, mut stream) = response.into_parts();
     let mut body = Bytes::new();
     while let Some(bytes) = stream.data().await {
         let bytes = bytes?;
         stream.flow_control().release_capacity(bytes.len())?;
-        body = join(body, bytes);
+        body = append_chunk(body, bytes);
     }
     let trailers = stream.trailers().await?;
-    Ok(Answer {
+    Ok(GrpcResponse {
         http: head.status,
-        code: code(trailers.as_ref().unwrap_or(&head.headers)),
+        code: status_code(trailers.as_ref().unwrap_or(&head.headers)),
         body,
     })
 }
 
-/// Most answers come in one piece, which is not copied.
-fn join(body: Bytes, more: Bytes) -> Bytes {
+/// Appends a chunk to the body. Most responses are a single chunk, which is not copied.
+fn append_chunk(body: Bytes, chunk: Bytes) -> Bytes {
     if body.is_empty() {
-        return more;
+        return chunk;
     }
     let mut joined = BytesMut::from(body);
-    joined.extend_from_slice(&more);
+    joined.extend_from_slice(&chunk);
     joined.freeze()
 }
 
-fn code(told: &HeaderMap) -> i32 {
-    let code = told.get("grpc-status").and_then(|code| code.to_str().ok());
+fn status_code(headers: &HeaderMap) -> i32 {
+    let code = headers
+        .get("grpc-status")
+        .and_then(|code| code.to_str().ok());
     code.and_then(|code| code.parse().ok()).unwrap_or(UNKNOWN)
 }
 
@@ -87,12 +99,12 @@ fn frame(message: &impl Message) -> Bytes {
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     framed.put_u8(0);
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    // Encoding fails only where there is no room, and this buffer grows.
+    // Encoding fails only if the buffer is full, and this buffer grows.
     let _ = message.encode(&mut framed);
     framed.freeze()
 }
 
-/// The message of an answer, if it is whole and the only one.
+/// Strips the prefix. Returns `None` unless `body` is exactly one complete, uncompressed message.
 fn unframe(mut body: Bytes) -> Option<Bytes> {
     if body.len() < PREFIX_BYTES || body.get_u8() != 0 {
         return None;
@@ -107,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_travels_behind_its_length() {
+    fn message_is_length_prefixed() {
         let request = RangeRequest {
             key: b"k".to_vec(),
             ..RangeRequest::default()
@@ -118,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_single_message_is_not_taken_for_one() {
+    fn unframe_rejects_anything_but_one_message() {
         for body in [
             &[][..],
             &[0, 0, 0, 0],
@@ -131,18 +143,21 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_does_not_say_how_it_went_did_not_go_well() {
-        let mut told = HeaderMap::new();
-        assert_eq!(code(&told), UNKNOWN);
-        told.insert("grpc-status", HeaderValue::from_static("14"));
-        assert_eq!(code(&told), UNAVAILABLE);
-        told.insert("grpc-status", HeaderValue::from_static("0"));
-        assert_eq!(code(&told), OK);
+    fn missing_status_is_unknown() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(status_code(&headers), UNKNOWN);
+        headers.insert("grpc-status", HeaderValue::from_static("14"));
+        assert_eq!(status_code(&headers), UNAVAILABLE);
+        headers.insert("grpc-status", HeaderValue::from_static("0"));
+        assert_eq!(status_code(&headers), OK);
     }
 
     #[test]
-    fn an_answer_in_pieces_is_joined() {
-        let pieces = [&b"ab"[..], b"c", b"", b"de"].map(Bytes::from_static);
-        assert_eq!(&pieces.into_iter().fold(Bytes::new(), join)[..], b"abcde");
+    fn response_chunks_are_concatenated() {
+        let chunks = [&b"ab"[..], b"c", b"", b"de"].map(Bytes::from_static);
+        assert_eq!(
+            &chunks.into_iter().fold(Bytes::new(), append_chunk)[..],
+            b"abcde"
+        );
     }
 }

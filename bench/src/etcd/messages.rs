@@ -1,6 +1,7 @@
-//! The part of etcd's `rpc.proto` and `kv.proto` that the comparison speaks, with their field numbers.
+//! The subset of etcd's `rpc.proto` and `kv.proto` that the comparison uses, with the original
+//! field numbers.
 //!
-//! A field that is not named here is skipped on decoding, at little cost.
+//! Decoding cheaply skips fields that are not declared here.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,7 +22,7 @@ pub(super) struct RangeRequest {
     pub range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub limit: i64,
-    /// False asks for a linearizable read.
+    /// False requests a linearizable read.
     #[prost(bool, tag = "7")]
     pub serializable: bool,
 }
@@ -79,21 +80,29 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_past_unknown_fields() {
-        // A header (field 1), one pair of key (1), mod_revision (3) and value (5), more (3) and count (4).
-        let answer = [
+    fn decoding_skips_unknown_fields() {
+        // Fields: header (1); one key-value pair with key (1), mod_revision (3) and value (5); more
+        // (3); count (4).
+        let response = [
             0x0a, 2, 0x18, 9, 0x12, 8, 0x0a, 1, b'k', 0x18, 7, 0x2a, 1, b'v', 0x18, 0, 0x20, 1,
         ];
-        let decoded = RangeResponse::decode(answer.as_slice()).expect("well formed");
+        let decoded = RangeResponse::decode(response.as_slice()).expect("decode message");
         assert_eq!(
-            decoded.kvs.iter().map(|pair| &pair.value[..]).collect::<Vec<_>>(),
+            decoded
+                .kvs
+                .iter()
+                .map(|pair| &pair.value[..])
+                .collect::<Vec<_>>(),
             [b"v"]
         );
 
         let status = [0x0a, 4, 0x08, 1, 0x10, 42, 0x12, 1, b'3', 0x20, 42];
-        let decoded = StatusResponse::decode(status.as_slice()).expect("well formed");
+        let decoded = StatusResponse::decode(status.as_slice()).expect("decode message");
         assert_eq!(
-            (decoded.header.map(|header| header.member_id), decoded.leader),
+            (
+                decoded.header.map(|header| header.member_id),
+                decoded.leader
+            ),
             (Some(42), 42)
         );
     }

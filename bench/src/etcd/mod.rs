@@ -1,9 +1,9 @@
-//! An etcd client for the side-by-side comparison: gRPC over HTTP/2, with the few messages it needs written by hand.
+//! Minimal etcd client for the comparison: gRPC over HTTP/2, with hand-written message types.
 //!
-//! The comparison is fair only if etcd is seen at its best, so the client decodes no more of an answer than it needs, talks to
-//! the leader (which spares etcd the hop from a follower), and shares connections among as many clients as serves it best. It
-//! speaks by the same code as Holdfast's: a general library for gRPC cost the machine twice as much for a call, and that was
-//! missing to etcd.
+//! A fair comparison must show etcd at its best. The client therefore decodes only the fields it
+//! needs, sends to the leader (which saves the hop from a follower), and uses the number of clients
+//! per connection that suits etcd best. It uses the same HTTP/2 code as the Holdfast client: a
+//! general-purpose gRPC library used twice the CPU per call, at etcd's expense.
 
 mod grpc;
 mod messages;
@@ -16,52 +16,52 @@ use bytes::Bytes;
 use prost::Message;
 
 use self::messages::{PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
-use crate::connection_handle::Seat;
-use crate::holdfast::endpoint;
-use crate::http::{Access, Party};
+use crate::connection_handle::ConnectionHandle;
+use crate::holdfast::parse_endpoint;
+use crate::http::{Credentials, SharedConnection};
 use crate::keys::Key;
-use crate::session::Answer;
+use crate::session::OpOutcome;
 use crate::workload::Consistency;
 use crate::{Error, Failure, http};
 
-/// Clients to a connection. On two cores sharing is what costs both sides least: `docs/measurements.md` has the figures.
+/// Default number of clients per connection. On two cores, sharing is cheapest for both sides.
 const CLIENTS_PER_CONNECTION: usize = 256;
-/// How long a client waits after an unavailable member, so that the closed loop does not become a busy one.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Delay after an `UNAVAILABLE` response, so that the closed loop does not become a busy loop.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An etcd member, and how to connect to it.
+/// An etcd member and its connection settings.
 #[derive(Clone, Debug)]
-pub struct Endpoint {
+pub struct EtcdTarget {
     member: http::Endpoint,
     clients_per_connection: usize,
 }
 
-/// What a member says of itself.
+/// The status reported by an etcd member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberStatus {
-    /// The member's id.
+    /// The member's ID.
     pub member: u64,
-    /// The id of the member it takes for the leader; 0 is none.
+    /// ID of the leader known to this member, or 0 if there is none.
     pub leader: u64,
 }
 
-/// One client: its share of a connection.
+/// One client, with its handle to a shared connection.
 #[derive(Debug)]
 pub(crate) struct EtcdSession {
-    seat: Seat,
+    handle: ConnectionHandle,
     serializable: bool,
 }
 
-impl Endpoint {
-    /// The member at `http://HOST:PORT` or `HOST:PORT`, asked in plain text.
+impl EtcdTarget {
+    /// Creates a plaintext target for the member at `http://HOST:PORT` or `HOST:PORT`.
     pub fn new(member: &str) -> Result<Self, Error> {
         Ok(Self {
-            member: endpoint(member, &Access::default())?,
+            member: parse_endpoint(member, &Credentials::default())?,
             clients_per_connection: CLIENTS_PER_CONNECTION,
         })
     }
 
-    /// Sets how many clients share a connection, at least 1.
+    /// Sets the number of clients per connection, at least 1.
     pub fn with_clients_per_connection(self, clients: usize) -> Self {
         Self {
             clients_per_connection: clients.max(1),
@@ -69,25 +69,30 @@ impl Endpoint {
         }
     }
 
-    /// Asks the member who it is and who leads.
+    /// Queries the member's ID and its current leader.
     pub async fn status(&self) -> Result<MemberStatus, Error> {
-        let mut seat = Seat::at(self.dial().await?);
-        let answer = grpc::call(&mut seat, "/etcdserverpb.Maintenance/Status", &StatusRequest {}).await;
-        let answer = answer.and_then(decode::<StatusResponse>);
-        let answer = answer.map_err(|failure| self.refused(failure))?;
+        let mut handle = ConnectionHandle::new(self.connect().await?);
+        let response = grpc::call(
+            &mut handle,
+            "/etcdserverpb.Maintenance/Status",
+            &StatusRequest {},
+        )
+        .await;
+        let response = response.and_then(decode::<StatusResponse>);
+        let response = response.map_err(|failure| self.connect_error(failure))?;
         Ok(MemberStatus {
-            member: answer.header.unwrap_or_default().member_id,
-            leader: answer.leader,
+            member: response.header.unwrap_or_default().member_id,
+            leader: response.leader,
         })
     }
 
-    async fn dial(&self) -> Result<Arc<Party>, Error> {
-        let refused = |error: io::Error| self.refused(Failure::Connect(error.kind()));
-        let party = Party::connect(std::slice::from_ref(&self.member), 0).await;
-        party.map(Arc::new).map_err(refused)
+    async fn connect(&self) -> Result<Arc<SharedConnection>, Error> {
+        let to_error = |error: io::Error| self.connect_error(Failure::Connect(error.kind()));
+        let connection = SharedConnection::connect(std::slice::from_ref(&self.member), 0).await;
+        connection.map(Arc::new).map_err(to_error)
     }
 
-    fn refused(&self, failure: Failure) -> Error {
+    fn connect_error(&self, failure: Failure) -> Error {
         Error::Connect {
             target: self.member.address.to_string(),
             failure,
@@ -95,32 +100,42 @@ impl Endpoint {
     }
 }
 
-/// Connects as many clients as asked.
+/// Connects `clients` sessions.
 pub(crate) async fn connect(
-    endpoint: &Endpoint,
+    target: &EtcdTarget,
     clients: usize,
     consistency: Consistency,
 ) -> Result<Vec<EtcdSession>, Error> {
-    let mut parties = Vec::new();
-    for _ in 0..clients.div_ceil(endpoint.clients_per_connection) {
-        parties.push(endpoint.dial().await?);
+    let mut connections = Vec::new();
+    for _ in 0..clients.div_ceil(target.clients_per_connection) {
+        connections.push(target.connect().await?);
     }
     let serializable = consistency == Consistency::Stale;
-    let seats = parties.iter().cycle().take(clients).cloned().map(Seat::at);
-    Ok(seats.map(|seat| EtcdSession { seat, serializable }).collect())
+    let handles = connections
+        .iter()
+        .cycle()
+        .take(clients)
+        .cloned()
+        .map(ConnectionHandle::new);
+    Ok(handles
+        .map(|handle| EtcdSession {
+            handle,
+            serializable,
+        })
+        .collect())
 }
 
 impl EtcdSession {
-    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<Answer, Failure> {
+    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         let request = PutRequest {
             key: key.as_bytes().to_vec(),
             value: value.to_vec(),
         };
         self.call("/etcdserverpb.KV/Put", &request).await?;
-        Ok(Answer::Done)
+        Ok(OpOutcome::Done)
     }
 
-    pub(crate) async fn get(&mut self, key: Key) -> Result<Answer, Failure> {
+    pub(crate) async fn get(&mut self, key: Key) -> Result<OpOutcome, Failure> {
         let request = RangeRequest {
             key: key.as_bytes().to_vec(),
             serializable: self.serializable,
@@ -128,13 +143,13 @@ impl EtcdSession {
         };
         let response: RangeResponse = decode(self.call("/etcdserverpb.KV/Range", &request).await?)?;
         Ok(if response.kvs.is_empty() {
-            Answer::NotFound
+            OpOutcome::NotFound
         } else {
-            Answer::Done
+            OpOutcome::Done
         })
     }
 
-    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<Answer, Failure> {
+    pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<OpOutcome, Failure> {
         let request = RangeRequest {
             key: from.as_bytes().to_vec(),
             // A single zero byte means "to the end of the key space".
@@ -143,20 +158,20 @@ impl EtcdSession {
             serializable: self.serializable,
         };
         self.call("/etcdserverpb.KV/Range", &request).await?;
-        Ok(Answer::Done)
+        Ok(OpOutcome::Done)
     }
 
     async fn call(&mut self, path: &'static str, request: &impl Message) -> Result<Bytes, Failure> {
-        let answer = grpc::call(&mut self.seat, path, request).await;
-        if let Err(Failure::Grpc(grpc::UNAVAILABLE)) = answer {
-            tokio::time::sleep(RETRY_PAUSE).await;
+        let response = grpc::call(&mut self.handle, path, request).await;
+        if let Err(Failure::Grpc(grpc::UNAVAILABLE)) = response {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        answer
+        response
     }
 }
 
-fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Failure> {
-    A::decode(answer).map_err(|_| Failure::Malformed)
+fn decode<A: Message + Default>(response: Bytes) -> Result<A, Failure> {
+    A::decode(response).map_err(|_| Failure::Malformed)
 }
 
 #[cfg(test)]
@@ -164,11 +179,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_http_is_taken() {
-        assert!(Endpoint::new("http://127.0.0.1:2379").is_ok());
+    fn only_plain_http_is_accepted() {
+        assert!(EtcdTarget::new("http://127.0.0.1:2379").is_ok());
         for url in ["https://127.0.0.1:2379", "127.0.0.1", "http://", ""] {
             assert!(
-                matches!(Endpoint::new(url), Err(Error::InvalidTarget { .. })),
+                matches!(EtcdTarget::new(url), Err(Error::InvalidTarget { .. })),
                 "{url:?}"
             );
         }

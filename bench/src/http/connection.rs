@@ -18,7 +18,7 @@ pub struct Connection {
     authorization: Option<HeaderValue>,
 }
 
-/// Why a request got no response. The server may have processed it, unless noted otherwise.
+/// The reason a request got no response. The server may have processed it, unless noted otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The server closed the connection before the response was complete.
@@ -30,15 +30,15 @@ pub enum RequestError {
     /// The response is not valid HTTP/1.1.
     #[error(transparent)]
     Malformed(hyper::Error),
-    /// The connection had ended before the request was sent.
-    #[error("the connection had ended")]
+    /// The connection was closed before the request was sent.
+    #[error("connection closed before the request was sent")]
     NotSent,
     /// An HTTP/2 stream or connection error.
     #[error(transparent)]
     Http2(h2::Error),
     /// The method or path is invalid. Nothing was sent.
     #[error("invalid method or path")]
-    Unsendable,
+    InvalidRequest,
 }
 
 impl From<h2::Error> for RequestError {
@@ -99,7 +99,9 @@ impl Connection {
             }
         }
         let body = Full::new(Bytes::copy_from_slice(body.unwrap_or_default()));
-        let request = request.body(body).map_err(|_| RequestError::Unsendable)?;
+        let request = request
+            .body(body)
+            .map_err(|_| RequestError::InvalidRequest)?;
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
         Ok(Response::from_parts(head, body.collect().await?.to_bytes()))

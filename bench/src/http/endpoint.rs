@@ -1,4 +1,4 @@
-//! Where to dial, whom to believe there, and what to say in every request.
+//! A server's address, TLS settings and bearer token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,39 +14,39 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-/// A plain or encrypted connection.
-type Stream = Either<TcpStream, TlsStream<TcpStream>>;
+/// A plaintext or TLS connection.
+type MaybeTlsStream = Either<TcpStream, TlsStream<TcpStream>>;
 
-/// How long a server may take to accept a connection.
+/// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How a router is spoken to: encrypted or not, and in whose name.
+/// TLS configuration and bearer token for connecting to a router.
 #[derive(Clone, Default)]
-pub struct Access {
-    /// What `https` is spoken with.
+pub struct Credentials {
+    /// TLS configuration for `https` addresses.
     pub tls: Option<Arc<ClientConfig>>,
     /// A bearer token.
     pub token: Option<String>,
 }
 
-// The token is a secret.
-impl fmt::Debug for Access {
+// Omits the token, which is a secret.
+impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access")
+        f.debug_struct("Credentials")
             .field("tls", &self.tls.is_some())
             .finish_non_exhaustive()
     }
 }
 
-/// A server.
+/// A server to connect to.
 #[derive(Clone)]
 pub struct Endpoint {
-    /// Where it is.
+    /// The server's socket address.
     pub address: SocketAddr,
-    secured: Option<(TlsConnector, ServerName<'static>)>,
-    /// What a path is put behind, for HTTP/2: `http://HOST:PORT`.
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+    /// URI prefix for HTTP/2 requests: `http://HOST:PORT`.
     origin: String,
-    /// The token as a header.
+    /// The token as an `Authorization` header value.
     authorization: Option<HeaderValue>,
 }
 
@@ -57,38 +57,42 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Endpoint {
-    /// The server at `address`, in plain text and in nobody's name.
+    /// Creates a plaintext endpoint without credentials.
     pub fn plain(address: SocketAddr) -> Self {
         Self {
             address,
-            secured: None,
+            tls: None,
             origin: format!("http://{address}"),
             authorization: None,
         }
     }
 
-    /// The server at `address`, which calls itself `name` in its certificate.
+    /// Creates a TLS endpoint for a server whose certificate is issued to `name`.
     ///
     /// # Errors
-    /// Why it can't be spoken to: there is nothing to believe it by, or the name is none.
-    pub fn secured(address: SocketAddr, name: &str, access: &Access) -> Result<Self, String> {
-        let config = access
+    /// Fails if there is no TLS configuration or `name` is not a valid server name.
+    pub fn with_tls(
+        address: SocketAddr,
+        name: &str,
+        credentials: &Credentials,
+    ) -> Result<Self, String> {
+        let config = credentials
             .tls
             .clone()
-            .ok_or("https needs the authority that signed the router's certificate")?;
+            .ok_or("https requires the CA certificate that signed the router's certificate")?;
         let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
-        let secured = Some((TlsConnector::from(config), name));
+        let tls = Some((TlsConnector::from(config), name));
         Ok(Self {
-            secured,
+            tls,
             origin: format!("https://{address}"),
             ..Self::plain(address)
         })
     }
 
-    /// With a token, if there is one.
+    /// Adds the bearer token from `credentials`, if there is one.
     #[must_use]
-    pub fn in_the_name_of(mut self, access: &Access) -> Self {
-        if let Some(token) = &access.token {
+    pub fn with_token(mut self, credentials: &Credentials) -> Self {
+        if let Some(token) = &credentials.token {
             self.authorization = HeaderValue::try_from(format!("Bearer {token}")).ok();
         }
         self
@@ -103,17 +107,17 @@ impl Endpoint {
     }
 
     /// Connects, and offers `protocols` by ALPN if the endpoint uses TLS.
-    pub(super) async fn dial(&self, protocols: Option<Vec<Vec<u8>>>) -> io::Result<Stream> {
+    pub(super) async fn dial(&self, protocols: Option<Vec<Vec<u8>>>) -> io::Result<MaybeTlsStream> {
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
         stream.set_nodelay(true)?;
-        match &self.secured {
-            None => Ok(Stream::Left(stream)),
+        match &self.tls {
+            None => Ok(MaybeTlsStream::Left(stream)),
             Some((connector, name)) => {
                 let connecting = match protocols {
                     None => connector.connect(name.clone(), stream),
                     Some(protocols) => connector.with_alpn(protocols).connect(name.clone(), stream),
                 };
-                Ok(Stream::Right(connecting.await?))
+                Ok(MaybeTlsStream::Right(connecting.await?))
             }
         }
     }

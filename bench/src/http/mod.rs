@@ -9,5 +9,5 @@ mod endpoint;
 mod shared;
 
 pub use connection::{Connection, RequestError};
-pub use endpoint::{Access, Endpoint};
-pub use shared::{Party, Share};
+pub use endpoint::{Credentials, Endpoint};
+pub use shared::{Http2Sender, SharedConnection};

@@ -1,7 +1,8 @@
-//! A connection that several clients share: HTTP/2, each request a stream of its own.
+//! An HTTP/2 connection shared by several clients, with one stream per request.
 //!
-//! What is ready at once goes out in one write, and answers that came together are read together: per request both sides make a
-//! fraction of the system calls that a connection for each client takes.
+//! Requests that are ready together go out in one write, and responses that arrive together are
+//! read together. Both sides therefore make far fewer system calls per request than with one
+//! connection per client.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -16,29 +17,29 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::connection::RequestError;
 use super::endpoint::Endpoint;
 
-/// Bytes of one answer, and of all on a connection, that the server may send ahead of their being read.
+/// HTTP/2 flow-control windows per stream and per connection, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// A client's share of an HTTP/2 connection.
+/// A cloneable handle for sending requests on an HTTP/2 connection.
 #[derive(Clone)]
-pub struct Share {
+pub struct Http2Sender {
     sender: SendRequest<Bytes>,
     endpoint: Arc<Endpoint>,
 }
 
-impl fmt::Debug for Share {
+impl fmt::Debug for Http2Sender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Share({:?})", self.endpoint)
+        write!(f, "Http2Sender({:?})", self.endpoint)
     }
 }
 
-impl Share {
-    /// Dials `endpoint`, which must speak HTTP/2. The connection lives on the runtime that this is called on, until its last
-    /// share is dropped or it fails.
+impl Http2Sender {
+    /// Connects to `endpoint` over HTTP/2. The current runtime drives the connection until it fails
+    /// or its last handle is dropped.
     ///
     /// # Errors
-    /// Nobody answers there, or not in HTTP/2.
+    /// Fails if the server is unreachable or does not support HTTP/2.
     pub async fn open(endpoint: &Endpoint) -> io::Result<Self> {
         let sender = handshake(endpoint.dial(Some(vec![b"h2".to_vec()])).await?).await;
         Ok(Self {
@@ -51,33 +52,35 @@ impl Share {
         })
     }
 
-    /// Sends one request and waits for its whole answer, whose status it returns. `target` is the path and query, already
-    /// percent-encoded. Whoever stops waiting takes the request back; the others on the connection notice nothing.
+    /// Sends one request, reads the whole response and returns its status. `target` is the
+    /// percent-encoded path and query. Dropping the future cancels the request without affecting
+    /// other streams.
     ///
     /// # Errors
-    /// As [`Share::send`].
+    /// Same as [`Http2Sender::send`].
     pub async fn request(
         self,
         method: &Method,
         target: &[&str],
         body: Option<&[u8]>,
     ) -> Result<u16, RequestError> {
-        let mut request = self.begin(method, target);
+        let mut request = self.request_builder(method, target);
         if let Some(body) = body {
             request = request.header(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
-        let answer = self.send(request, body.map(Bytes::copy_from_slice)).await?;
-        let status = answer.status().as_u16();
-        let mut body = answer.into_body();
+        let response = self.send(request, body.map(Bytes::copy_from_slice)).await?;
+        let status = response.status().as_u16();
+        let mut body = response.into_body();
         while let Some(bytes) = body.data().await {
-            let room = bytes?.len();
-            body.flow_control().release_capacity(room)?;
+            let len = bytes?.len();
+            body.flow_control().release_capacity(len)?;
         }
         Ok(status)
     }
 
-    /// The beginning of a request to this server, with the token if there is one. `target` as in [`Share::request`].
-    pub fn begin(&self, method: &Method, target: &[&str]) -> request::Builder {
+    /// Starts building a request to this server, with the bearer token if there is one. `target` is
+    /// as in [`Http2Sender::request`].
+    pub fn request_builder(&self, method: &Method, target: &[&str]) -> request::Builder {
         let mut uri = String::with_capacity(96);
         uri.push_str(self.endpoint.origin());
         uri.extend(target.iter().copied());
@@ -88,29 +91,31 @@ impl Share {
         }
     }
 
-    /// Sends a request and waits for the head of its answer. Who reads the rest gives its room back to the connection.
+    /// Sends a request and waits for the response headers. The caller must release flow-control
+    /// capacity as it reads the body.
     ///
     /// # Errors
-    /// There was no answer; then the connection may be of no further use to anybody. [`RequestError::NotSent`]: the server
-    /// was not asked, as the connection had ended.
+    /// Fails if there is no response, in which case the connection may be unusable.
+    /// [`RequestError::NotSent`] means that the connection was already closed and the server did
+    /// not receive the request.
     pub async fn send(
         self,
         request: request::Builder,
         body: Option<Bytes>,
     ) -> Result<Response<RecvStream>, RequestError> {
-        let request = request.body(()).map_err(|_| RequestError::Unsendable)?;
+        let request = request.body(()).map_err(|_| RequestError::InvalidRequest)?;
         let ready = self.sender.ready().await;
         let mut sender = ready.map_err(|_| RequestError::NotSent)?;
-        let (answer, mut stream) = sender.send_request(request, body.is_none())?;
+        let (response, mut stream) = sender.send_request(request, body.is_none())?;
         if let Some(body) = body {
-            // The connection holds what the server has no room for yet.
+            // The connection buffers data that exceeds the server's flow-control window.
             stream.send_data(body, true)?;
         }
-        Ok(answer.await?)
+        Ok(response.await?)
     }
 }
 
-/// Begins HTTP/2 on a socket and has the runtime carry it.
+/// Performs the HTTP/2 handshake and spawns the connection task.
 async fn handshake<S>(stream: S) -> Result<SendRequest<Bytes>, h2::Error>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -121,68 +126,70 @@ where
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .handshake(stream)
         .await?;
-    // How it ends is told to each request under way.
+    // Connection errors are reported to each in-flight request.
     tokio::spawn(connection);
     Ok(sender)
 }
 
-/// A connection for several clients, dialled anew by the first of them that needs it to be.
+/// A connection shared by several clients. After a failure, the first client that needs it
+/// reconnects.
 #[derive(Debug)]
-pub struct Party {
+pub struct SharedConnection {
     routers: Vec<Endpoint>,
-    state: Mutex<State>,
-    /// Held by whoever dials.
-    dialling: tokio::sync::Mutex<()>,
+    state: Mutex<SharedConnectionState>,
+    /// Held while connecting, so that only one client reconnects.
+    connect_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SharedConnectionState {
     /// Index of the router in use.
     current: usize,
-    share: Option<Share>,
-    /// How often the connection was made.
-    made: u64,
+    sender: Option<Http2Sender>,
+    /// Number of connections established so far.
+    generation: u64,
 }
 
-impl Party {
-    /// Connects to the router numbered `first`, counted round and round.
+impl SharedConnection {
+    /// Connects to the router at index `first`, modulo the number of routers.
     ///
     /// # Errors
-    /// As [`Share::open`].
+    /// Same as [`Http2Sender::open`].
     pub async fn connect(routers: &[Endpoint], first: usize) -> io::Result<Self> {
         let current = first % routers.len();
-        let share = Share::open(&routers[current]).await?;
+        let sender = Http2Sender::open(&routers[current]).await?;
         Ok(Self {
             routers: routers.to_vec(),
-            state: Mutex::new(State {
+            state: Mutex::new(SharedConnectionState {
                 current,
-                share: Some(share),
-                made: 1,
+                sender: Some(sender),
+                generation: 1,
             }),
-            dialling: tokio::sync::Mutex::default(),
+            connect_lock: tokio::sync::Mutex::default(),
         })
     }
 
-    /// A share of the connection, and its number, to be given back to [`Party::lost`].
+    /// Returns a sender and its connection's generation, which [`SharedConnection::mark_failed`]
+    /// takes. Reconnects if necessary.
     ///
     /// # Errors
-    /// There was none, and dialling failed; the next to ask dials the next router.
-    pub async fn join(&self) -> io::Result<(Share, u64)> {
-        if let Some(share) = self.present() {
-            return Ok(share);
+    /// Fails if reconnecting fails. The next caller then tries the next router.
+    pub async fn sender(&self) -> io::Result<(Http2Sender, u64)> {
+        if let Some(sender) = self.current_sender() {
+            return Ok(sender);
         }
-        let _turn = self.dialling.lock().await;
-        if let Some(share) = self.present() {
-            return Ok(share);
+        let _guard = self.connect_lock.lock().await;
+        if let Some(sender) = self.current_sender() {
+            return Ok(sender);
         }
         let router = self.routers[self.state.lock().current].clone();
-        let dialled = Share::open(&router).await;
+        let result = Http2Sender::open(&router).await;
         let mut state = self.state.lock();
-        match dialled {
-            Ok(share) => {
-                state.made += 1;
-                state.share = Some(share.clone());
-                Ok((share, state.made))
+        match result {
+            Ok(sender) => {
+                state.generation += 1;
+                state.sender = Some(sender.clone());
+                Ok((sender, state.generation))
             }
             Err(error) => {
                 state.current = (state.current + 1) % self.routers.len();
@@ -191,16 +198,17 @@ impl Party {
         }
     }
 
-    /// Notes that connection number `made` is of no use any more, so that the next router is asked.
-    pub fn lost(&self, made: u64) {
+    /// Marks the connection with this `generation` as failed, so that the next connection goes to
+    /// the next router.
+    pub fn mark_failed(&self, generation: u64) {
         let mut state = self.state.lock();
-        if state.made == made && state.share.take().is_some() {
+        if state.generation == generation && state.sender.take().is_some() {
             state.current = (state.current + 1) % self.routers.len();
         }
     }
 
-    fn present(&self) -> Option<(Share, u64)> {
+    fn current_sender(&self) -> Option<(Http2Sender, u64)> {
         let state = self.state.lock();
-        Some((state.share.clone()?, state.made))
+        Some((state.sender.clone()?, state.generation))
     }
 }

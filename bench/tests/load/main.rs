@@ -1,4 +1,5 @@
-//! The load generator against a small HTTP server in memory that speaks the router's data routes.
+//! Tests the load generator against an in-memory HTTP server that implements the router's data
+//! routes.
 
 mod server;
 mod shared_connections;
@@ -6,14 +7,14 @@ mod shared_connections;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_bench::{Error, Kind, Report, Target, Workload, load, run};
-use server::{Server, Trouble};
+use holdfast_bench::{Error, Report, Target, Workload, WorkloadKind, load, run};
+use server::{MockServer, ServerFault};
 
-/// Nobody listens there, and no other test is given that port.
-const DESERTED: &str = "127.0.0.1:1";
+/// No server listens on this port, and the OS never assigns it to another test.
+const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
 fn workload(kind: &str) -> Workload {
-    let mut workload = Workload::new(kind.parse::<Kind>().expect("a known workload"));
+    let mut workload = Workload::new(kind.parse::<WorkloadKind>().expect("valid workload name"));
     workload.clients = 4;
     workload.keys = 200;
     workload.warm_up = Duration::from_millis(20);
@@ -21,18 +22,18 @@ fn workload(kind: &str) -> Workload {
     workload
 }
 
-fn run_on(server: &Server, workload: &Workload) -> Report {
-    run(workload, &target(server)).expect("the server is up")
+fn run_on(server: &MockServer, workload: &Workload) -> Report {
+    run(workload, &target(server)).expect("connect to the test server")
 }
 
-fn target(server: &Server) -> Target {
-    Target::holdfast([format!("http://{}", server.address)]).expect("an address")
+fn target(server: &MockServer) -> Target {
+    Target::holdfast([format!("http://{}", server.address)]).expect("valid address")
 }
 
 #[test]
 fn loading_writes_every_key_once() {
-    let server = Server::start(Trouble::None);
-    let report = load(&workload("put"), &target(&server)).expect("the server is up");
+    let server = MockServer::start(ServerFault::None);
+    let report = load(&workload("put"), &target(&server)).expect("connect to the test server");
     assert_eq!((report.keys, report.retries), (200, 0));
     let values = server.values();
     assert_eq!(values.len(), 200);
@@ -43,14 +44,14 @@ fn loading_writes_every_key_once() {
 
 #[test]
 fn every_workload_runs_without_errors() {
-    let server = Server::start(Trouble::None);
-    load(&workload("put"), &target(&server)).expect("the server is up");
+    let server = MockServer::start(ServerFault::None);
+    load(&workload("put"), &target(&server)).expect("connect to the test server");
     for kind in [
         "put", "get", "mixed:80", "scan:10", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-e", "ycsb-f",
     ] {
         let report = run_on(&server, &workload(kind));
         assert!(
-            report.operations > 0 && report.answered_in_all >= report.operations,
+            report.operations > 0 && report.total_operations >= report.operations,
             "{report}"
         );
         assert_eq!(
@@ -62,25 +63,28 @@ fn every_workload_runs_without_errors() {
 }
 
 #[test]
-fn insertions_add_keys() {
-    let server = Server::start(Trouble::None);
-    load(&workload("put"), &target(&server)).expect("the server is up");
+fn inserts_add_keys() {
+    let server = MockServer::start(ServerFault::None);
+    load(&workload("put"), &target(&server)).expect("connect to the test server");
     let report = run_on(&server, &workload("ycsb-d"));
     assert_eq!(report.error_count(), 0, "{report}");
     assert!(server.values().len() > 200);
 }
 
 #[test]
-fn absent_keys_are_counted_apart_from_errors() {
-    let server = Server::start(Trouble::None);
+fn missing_keys_are_not_counted_as_errors() {
+    let server = MockServer::start(ServerFault::None);
     let report = run_on(&server, &workload("get"));
     assert!(report.not_found > 0);
-    assert_eq!((report.not_found, report.error_count()), (report.operations, 0));
+    assert_eq!(
+        (report.not_found, report.error_count()),
+        (report.operations, 0)
+    );
 }
 
 #[test]
-fn refusals_are_counted_by_status() {
-    let server = Server::start(Trouble::Status(503));
+fn rejections_are_counted_by_status() {
+    let server = MockServer::start(ServerFault::Status(503));
     let report = run_on(&server, &workload("put"));
     assert_eq!(report.operations, 0);
     assert!(report.errors["status 503"] > 0, "{report}");
@@ -89,17 +93,17 @@ fn refusals_are_counted_by_status() {
 
 #[test]
 fn clients_reconnect_after_the_server_closes() {
-    let server = Server::start(Trouble::CloseAfter(5));
+    let server = MockServer::start(ServerFault::CloseAfter(5));
     let report = run_on(&server, &workload("put"));
     assert!(
         report.operations > 20,
-        "more than the first connections carried: {report}"
+        "expected more operations than the first connections allow: {report}"
     );
 }
 
 #[test]
-fn a_server_that_never_answers_is_a_timeout() {
-    let server = Server::start(Trouble::Silence);
+fn unresponsive_server_causes_timeouts() {
+    let server = MockServer::start(ServerFault::Hang);
     let report = run_on(
         &server,
         &Workload {
@@ -118,8 +122,8 @@ fn a_server_that_never_answers_is_a_timeout() {
 }
 
 #[test]
-fn an_open_loop_sends_at_the_asked_rate() {
-    let server = Server::start(Trouble::None);
+fn open_loop_sends_at_the_target_rate() {
+    let server = MockServer::start(ServerFault::None);
     let report = run_on(
         &server,
         &Workload {
@@ -135,8 +139,8 @@ fn an_open_loop_sends_at_the_asked_rate() {
 }
 
 #[test]
-fn an_open_loop_counts_what_a_stalled_server_kept_it_from_sending() {
-    let server = Server::start(Trouble::Silence);
+fn open_loop_counts_unsent_requests_during_a_stall() {
+    let server = MockServer::start(ServerFault::Hang);
     let stalled = Workload {
         rate: Some(500.0),
         timeout: Duration::from_millis(100),
@@ -148,8 +152,8 @@ fn an_open_loop_counts_what_a_stalled_server_kept_it_from_sending() {
 }
 
 #[test]
-fn several_threads_share_the_clients() {
-    let server = Server::start(Trouble::None);
+fn clients_are_spread_over_threads() {
+    let server = MockServer::start(ServerFault::None);
     let report = run_on(
         &server,
         &Workload {
@@ -159,14 +163,17 @@ fn several_threads_share_the_clients() {
     );
     assert!(report.operations > 0);
     assert_eq!(
-        (report.error_count(), server.connections.load(Ordering::Relaxed)),
+        (
+            report.error_count(),
+            server.connections.load(Ordering::Relaxed)
+        ),
         (0, 4)
     );
 }
 
 #[test]
-fn an_absent_target_is_an_error() {
-    let target = Target::holdfast([DESERTED]).expect("an address");
+fn unreachable_target_is_an_error() {
+    let target = Target::holdfast([UNREACHABLE_ADDRESS]).expect("valid address");
     assert!(matches!(
         run(&workload("get"), &target),
         Err(Error::Connect { .. })

@@ -1,4 +1,5 @@
-//! A hyper server over a map: the router's data routes in HTTP/1.1 and HTTP/2, with troubles to order.
+//! Mock router backed by a map. Serves the data routes over HTTP/1.1 and HTTP/2, with injectable
+//! faults.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,22 +19,23 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-/// What the server does wrong.
+/// The fault that the server injects.
 #[derive(Clone, Copy)]
-pub(crate) enum Trouble {
+pub(crate) enum ServerFault {
     None,
-    /// Answers every request with this status.
+    /// Responds to every request with this status.
     Status(u16),
-    /// Never answers.
-    Silence,
-    /// Ends every connection after this many requests: no keep-alive any more, GOAWAY in HTTP/2.
+    /// Never responds.
+    Hang,
+    /// Closes each connection after this many requests, by disabling keep-alive (HTTP/1.1) or
+    /// sending GOAWAY (HTTP/2).
     CloseAfter(usize),
 }
 
 type Values = Arc<Mutex<BTreeMap<String, Bytes>>>;
 
-/// A running server; it ends when dropped.
-pub(crate) struct Server {
+/// A running server. Stops when dropped.
+pub(crate) struct MockServer {
     pub(crate) address: SocketAddr,
     pub(crate) requests: Arc<AtomicU64>,
     pub(crate) connections: Arc<AtomicU64>,
@@ -42,27 +44,27 @@ pub(crate) struct Server {
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Server {
-    pub(crate) fn start(trouble: Trouble) -> Self {
+impl MockServer {
+    pub(crate) fn start(fault: ServerFault) -> Self {
         let (values, requests, connections) = (Values::default(), Arc::default(), Arc::default());
         let handler = Handler {
-            trouble,
+            fault,
             values: Arc::clone(&values),
             requests: Arc::clone(&requests),
         };
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("bound");
-        let (stop, stopped) = oneshot::channel();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a free port");
+        let address = listener.local_addr().expect("get local address");
+        let (stop, stop_rx) = oneshot::channel();
         let accepted = Arc::clone(&connections);
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime");
+                .expect("build runtime");
             runtime.block_on(async {
                 tokio::select! {
                     () = accept(listener, handler, accepted) => {}
-                    _ = stopped => {}
+                    _ = stop_rx => {}
                 }
             });
         });
@@ -81,7 +83,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for MockServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -92,41 +94,43 @@ impl Drop for Server {
 
 #[derive(Clone)]
 struct Handler {
-    trouble: Trouble,
+    fault: ServerFault,
     values: Values,
     requests: Arc<AtomicU64>,
 }
 
 async fn accept(listener: std::net::TcpListener, handler: Handler, accepted: Arc<AtomicU64>) {
-    listener.set_nonblocking(true).expect("a socket");
-    let listener = TcpListener::from_std(listener).expect("a runtime with IO");
+    listener
+        .set_nonblocking(true)
+        .expect("set socket non-blocking");
+    let listener = TcpListener::from_std(listener).expect("register listener with the runtime");
     while let Ok((socket, _)) = listener.accept().await {
         accepted.fetch_add(1, Ordering::Relaxed);
-        tokio::spawn(connection(socket, handler.clone()));
+        tokio::spawn(serve_connection(socket, handler.clone()));
     }
 }
 
-/// HTTP/1.1 or HTTP/2, as the client begins it.
-async fn connection(socket: TcpStream, handler: Handler) {
-    let (served, enough) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
-    let ending = Arc::clone(&enough);
+/// Serves HTTP/1.1 or HTTP/2, whichever the client starts.
+async fn serve_connection(socket: TcpStream, handler: Handler) {
+    let (served, limit_reached) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+    let close_signal = Arc::clone(&limit_reached);
     let service = service_fn(move |request| {
-        let (handler, ending) = (handler.clone(), Arc::clone(&ending));
+        let (handler, close_signal) = (handler.clone(), Arc::clone(&close_signal));
         let number = served.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            if matches!(handler.trouble, Trouble::CloseAfter(limit) if number == limit) {
-                ending.notify_one();
+            if matches!(handler.fault, ServerFault::CloseAfter(limit) if number == limit) {
+                close_signal.notify_one();
             }
-            handler.answer(request).await
+            handler.handle(request).await
         }
     });
     let server = auto::Builder::new(TokioExecutor::new());
     let connection = server.serve_connection(TokioIo::new(socket), service);
     let mut connection = std::pin::pin!(connection);
-    // The client's going away is how every connection ends.
+    // Ignore errors: connections normally end with the client disconnecting.
     tokio::select! {
         _ = connection.as_mut() => {}
-        () = enough.notified() => {
+        () = limit_reached.notified() => {
             connection.as_mut().graceful_shutdown();
             let _ = connection.await;
         }
@@ -134,12 +138,14 @@ async fn connection(socket: TcpStream, handler: Handler) {
 }
 
 impl Handler {
-    async fn answer(self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn handle(self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        Ok(match self.trouble {
-            Trouble::Silence => std::future::pending().await,
-            Trouble::Status(status) => with_status(StatusCode::from_u16(status).expect("a status")),
-            Trouble::None | Trouble::CloseAfter(_) => self.serve(request).await,
+        Ok(match self.fault {
+            ServerFault::Hang => std::future::pending().await,
+            ServerFault::Status(status) => {
+                with_status(StatusCode::from_u16(status).expect("valid status code"))
+            }
+            ServerFault::None | ServerFault::CloseAfter(_) => self.serve(request).await,
         })
     }
 
@@ -148,7 +154,7 @@ impl Handler {
         let key = head.uri.path().strip_prefix("/v1/kv/").map(str::to_owned);
         match (head.method, key) {
             (Method::PUT, Some(key)) => {
-                let value = body.collect().await.expect("a whole body").to_bytes();
+                let value = body.collect().await.expect("read request body").to_bytes();
                 let replaced = self.values.lock().insert(key, value).is_some();
                 with_status(if replaced {
                     StatusCode::NO_CONTENT

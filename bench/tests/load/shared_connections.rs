@@ -1,25 +1,31 @@
-//! Clients that share connections, by HTTP/2.
+//! Tests for clients that share HTTP/2 connections.
 
 use super::*;
 
-/// Runs `workload` with so many clients to a connection.
-fn run_sharing(server: &Server, workload: &Workload, clients: usize) -> Report {
-    run(workload, &target(server).with_clients_per_connection(clients)).expect("the server is up")
+/// Runs `workload` with `clients` clients per connection.
+fn run_shared(server: &MockServer, workload: &Workload, clients: usize) -> Report {
+    run(
+        workload,
+        &target(server).with_clients_per_connection(clients),
+    )
+    .expect("connect to the test server")
 }
 
-fn connections(server: &Server) -> u64 {
+fn connections(server: &MockServer) -> u64 {
     server.connections.load(Ordering::Relaxed)
 }
 
 #[test]
 fn one_connection_carries_every_workload() {
-    let server = Server::start(Trouble::None);
+    let server = MockServer::start(ServerFault::None);
     let shared = target(&server).with_clients_per_connection(64);
-    load(&workload("put"), &shared).expect("the server is up");
+    load(&workload("put"), &shared).expect("connect to the test server");
     assert_eq!((server.values().len(), connections(&server)), (200, 1));
     assert!(server.values().values().all(|value| value.len() == 128));
-    for (before, kind) in (1..).zip(["put", "get", "mixed:80", "scan:10", "ycsb-d", "ycsb-e", "ycsb-f"]) {
-        let report = run_sharing(&server, &workload(kind), 64);
+    for (before, kind) in (1..).zip([
+        "put", "get", "mixed:80", "scan:10", "ycsb-d", "ycsb-e", "ycsb-f",
+    ]) {
+        let report = run_shared(&server, &workload(kind), 64);
         assert!(report.operations > 0, "{report}");
         assert_eq!((report.error_count(), report.not_found), (0, 0), "{report}");
         assert_eq!(connections(&server), before + 1, "{report}");
@@ -27,57 +33,66 @@ fn one_connection_carries_every_workload() {
 }
 
 #[test]
-fn values_larger_than_what_may_be_sent_ahead_arrive_whole() {
-    let server = Server::start(Trouble::None);
+fn values_larger_than_the_window_arrive_intact() {
+    let server = MockServer::start(ServerFault::None);
     let large = Workload {
         value_bytes: 3 << 20,
         keys: 4,
         ..workload("mixed")
     };
     let shared = target(&server).with_clients_per_connection(4);
-    load(&large, &shared).expect("the server is up");
+    load(&large, &shared).expect("connect to the test server");
     assert!(server.values().values().all(|value| value.len() == 3 << 20));
-    let report = run(&large, &shared).expect("the server is up");
+    let report = run(&large, &shared).expect("connect to the test server");
     assert!(report.operations > 0, "{report}");
     assert_eq!((report.error_count(), report.not_found), (0, 0), "{report}");
 }
 
 #[test]
-fn as_many_connections_are_made_as_are_needed() {
-    let server = Server::start(Trouble::None);
-    let report = run_sharing(&server, &workload("put"), 3);
-    assert_eq!((report.error_count(), connections(&server)), (0, 2), "{report}");
+fn only_the_needed_connections_are_opened() {
+    let server = MockServer::start(ServerFault::None);
+    let report = run_shared(&server, &workload("put"), 3);
+    assert_eq!(
+        (report.error_count(), connections(&server)),
+        (0, 2),
+        "{report}"
+    );
 
-    let server = Server::start(Trouble::None);
-    let on_threads = Workload {
+    let server = MockServer::start(ServerFault::None);
+    let two_threads = Workload {
         threads: 2,
         ..workload("put")
     };
-    let report = run_sharing(&server, &on_threads, 4);
-    assert_eq!((report.error_count(), connections(&server)), (0, 2), "{report}");
-}
-
-#[test]
-fn clients_go_on_together_after_the_server_ended_their_connection() {
-    let server = Server::start(Trouble::CloseAfter(20));
-    let report = run_sharing(&server, &workload("put"), 4);
-    assert!(report.operations > 100, "{report}");
-    let made = connections(&server);
-    // Whoever finds it ended dials for all four: never four connections for twenty requests.
-    assert!(
-        made > 2 && made <= 2 + report.answered_in_all / 10,
-        "{made} connections: {report}"
+    let report = run_shared(&server, &two_threads, 4);
+    assert_eq!(
+        (report.error_count(), connections(&server)),
+        (0, 2),
+        "{report}"
     );
 }
 
 #[test]
-fn who_waits_too_long_leaves_the_connection_to_the_others() {
-    let server = Server::start(Trouble::Silence);
-    let impatient = Workload {
+fn clients_share_one_reconnect() {
+    let server = MockServer::start(ServerFault::CloseAfter(20));
+    let report = run_shared(&server, &workload("put"), 4);
+    assert!(report.operations > 100, "{report}");
+    let connection_count = connections(&server);
+    // The first client to notice reconnects for all four, so 20 requests never take four
+    // connections.
+    assert!(
+        connection_count > 2 && connection_count <= 2 + report.total_operations / 10,
+        "{connection_count} connections: {report}"
+    );
+}
+
+#[test]
+fn timeout_keeps_the_shared_connection_open() {
+    let server = MockServer::start(ServerFault::Hang);
+    let short_timeout = Workload {
         timeout: Duration::from_millis(50),
         ..workload("get")
     };
-    let report = run_sharing(&server, &impatient, 4);
+    let report = run_shared(&server, &short_timeout, 4);
     assert_eq!(
         report.errors.keys().map(String::as_str).collect::<Vec<_>>(),
         ["timeout"],
@@ -87,16 +102,19 @@ fn who_waits_too_long_leaves_the_connection_to_the_others() {
 }
 
 #[test]
-fn refusals_are_counted_and_an_absent_target_is_an_error() {
-    let server = Server::start(Trouble::Status(503));
-    let report = run_sharing(&server, &workload("put"), 4);
+fn rejections_are_counted_and_unreachable_target_fails() {
+    let server = MockServer::start(ServerFault::Status(503));
+    let report = run_shared(&server, &workload("put"), 4);
     assert!(report.errors["status 503"] > 0, "{report}");
     assert_eq!(report.errors.len(), 1, "{report}");
     drop(server);
 
-    let absent = Target::holdfast([DESERTED]).expect("an address");
+    let unreachable = Target::holdfast([UNREACHABLE_ADDRESS]).expect("valid address");
     assert!(matches!(
-        run(&workload("get"), &absent.with_clients_per_connection(4)),
+        run(
+            &workload("get"),
+            &unreachable.with_clients_per_connection(4)
+        ),
         Err(Error::Connect { .. })
     ));
 }

@@ -1,4 +1,5 @@
-//! `holdfast range check`: whether the replicas of ranges hold the same.
+//! `holdfast range check`: runs a consistency check that compares the checksums of a range's
+//! replicas.
 
 use clap::Args;
 use reqwest::Method;
@@ -6,72 +7,77 @@ use serde_json::{Value, json};
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckArgs {
-    /// The range
+    /// Range ID
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     id: Option<u64>,
-    /// Every range, one after the other
+    /// Check all ranges, one at a time
     #[arg(long)]
     all: bool,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
-pub(super) async fn run(args: CheckArgs) -> Outcome {
+pub(super) async fn run(args: CheckArgs) -> CliResult {
     let api = args.admin.api()?;
     let ids: Vec<Value> = match args.id {
         Some(id) => vec![json!(id)],
         None => {
             let ranges = api.list("/v1/ranges").await?;
-            ranges.into_iter().map(|mut range| range["id"].take()).collect()
+            ranges
+                .into_iter()
+                .map(|mut range| range["id"].take())
+                .collect()
         }
     };
     let mut reports = Vec::with_capacity(ids.len());
     for id in ids {
         let path = format!("/v1/ranges/{}/check", cell(&id));
-        match api.change(Method::POST, &path, &json!({})).await {
+        match api.send_json(Method::POST, &path, &json!({})).await {
             Ok(report) => reports.push(report),
-            // Of many, one that can't be compared now is told with the others.
-            Err(failure) if args.all => reports.push(json!({
-                "range_id": id, "verdict": "failed", "reason": failure.to_string(), "replicas": [],
+            // With --all, report a range that cannot be checked now and continue with the rest.
+            Err(error) if args.all => reports.push(json!({
+                "range_id": id, "verdict": "failed", "reason": error.to_string(), "replicas": [],
             })),
-            Err(failure) => return Err(failure),
+            Err(error) => return Err(error),
         }
     }
     let header = [
-        "RANGE", "VERDICT", "ENTRY", "REPLICA", "STORE", "ROWS", "BYTES", "CHECKSUM", "NOTE",
+        "RANGE", "VERDICT", "INDEX", "REPLICA", "STORE", "ROWS", "BYTES", "CHECKSUM", "NOTE",
     ];
     output::print(args.admin.output, &reports, &header, |reports| {
         reports.iter().flat_map(rows).collect()
     })?;
-    conclude(&reports)
+    exit_result(&reports)
 }
 
-/// Replicas that differ are a failure of the cluster; ranges that could not be compared are one of the command.
-fn conclude(reports: &[Value]) -> Outcome {
-    let of = |verdict: &str| {
+/// Maps the reports to an exit code. Diverged replicas take precedence over inconclusive checks,
+/// which can be retried.
+fn exit_result(reports: &[Value]) -> CliResult {
+    let count = |verdict: &str| {
         reports
             .iter()
             .filter(|report| report["verdict"] == verdict)
             .count()
     };
-    match (of("differ"), of("open") + of("failed")) {
+    match (count("differ"), count("open") + count("failed")) {
         (0, 0) => Ok(()),
-        (0, open) => Err(Failure::new(
-            Exit::Unavailable,
+        (0, inconclusive) => Err(CliError::new(
+            ExitKind::Unavailable,
             format!(
-                "{open} of {} ranges could not be compared wholly: ask again later",
+                "consistency check is incomplete for {inconclusive} of {} ranges: retry later",
                 reports.len()
             ),
         )),
-        (differ, _) => Err(Failure::new(
-            Exit::Other,
+        (diverged, _) => Err(CliError::new(
+            ExitKind::Other,
             format!(
-                "{differ} of {} ranges have replicas that hold different data: see HoldfastReplicasDiffer in docs/operations/runbook.md",
+                "replicas have diverged in {diverged} of {} ranges: see HoldfastReplicasDiverged \
+                 in docs/operations/runbook.md",
                 reports.len()
             ),
         )),
@@ -80,11 +86,12 @@ fn conclude(reports: &[Value]) -> Outcome {
 
 fn rows(report: &Value) -> Vec<Vec<String>> {
     let replicas = report["replicas"].as_array().map_or(&[][..], Vec::as_slice);
-    let head = [&report["range_id"], &report["verdict"], &report["index"]].map(cell);
+    let range_cells = [&report["range_id"], &report["verdict"], &report["index"]].map(cell);
     if replicas.is_empty() {
         let blank = std::iter::repeat_n(String::new(), 5);
         return vec![
-            head.into_iter()
+            range_cells
+                .into_iter()
                 .chain(blank)
                 .chain([cell(&report["reason"])])
                 .collect(),
@@ -92,12 +99,18 @@ fn rows(report: &Value) -> Vec<Vec<String>> {
     }
     let row = |replica: &Value| {
         let note = if replica["suspect"] == true {
-            "not as the majority".to_owned()
+            "differs from majority".to_owned()
         } else {
-            cell(&replica["unknown_because"])
+            cell(&replica["unknown_reason"])
         };
-        let of = ["replica_id", "store_id", "rows", "bytes", "checksum"].map(|name| cell(&replica[name]));
-        head.iter().cloned().chain(of).chain([note]).collect()
+        let replica_cells = ["replica_id", "store_id", "rows", "bytes", "checksum"]
+            .map(|name| cell(&replica[name]));
+        range_cells
+            .iter()
+            .cloned()
+            .chain(replica_cells)
+            .chain([note])
+            .collect()
     };
     replicas.iter().map(row).collect()
 }
@@ -107,33 +120,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_differs_is_worse_than_what_is_not_known() {
+    fn divergence_takes_precedence_over_inconclusive() {
         let exit = |verdicts: &[&str]| {
             let reports: Vec<Value> = verdicts
                 .iter()
                 .map(|verdict| json!({"verdict": verdict}))
                 .collect();
-            conclude(&reports).map_err(|failure| failure.exit())
+            exit_result(&reports).map_err(|error| error.kind())
         };
         assert_eq!(exit(&["agree", "agree"]), Ok(()));
-        assert_eq!(exit(&["agree", "open"]), Err(Exit::Unavailable));
-        assert_eq!(exit(&["failed"]), Err(Exit::Unavailable));
-        assert_eq!(exit(&["open", "differ"]), Err(Exit::Other));
+        assert_eq!(exit(&["agree", "open"]), Err(ExitKind::Unavailable));
+        assert_eq!(exit(&["failed"]), Err(ExitKind::Unavailable));
+        assert_eq!(exit(&["open", "differ"]), Err(ExitKind::Other));
     }
 
     #[test]
-    fn every_replica_has_a_row_and_so_has_a_range_without_any() {
+    fn one_row_per_replica_or_failed_range() {
         let report = json!({"range_id": 7, "verdict": "differ", "index": 40, "replicas": [
             {"replica_id": 1, "store_id": 1, "suspect": false, "rows": 2, "bytes": 9, "checksum": "0a"},
             {"replica_id": 2, "store_id": 2, "suspect": true, "rows": 3, "bytes": 9, "checksum": "0b"},
-            {"replica_id": 3, "store_id": 3, "suspect": false, "unknown_because": "away"},
+            {"replica_id": 3, "store_id": 3, "suspect": false, "unknown_reason": "away"},
         ]});
         let rows = rows(&report);
         assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [9, 9, 9]);
-        assert_eq!(rows[1][8], "not as the majority");
+        assert_eq!(rows[1][8], "differs from majority");
         assert_eq!(rows[2][8], "away");
-        let failed =
-            super::rows(&json!({"range_id": 7, "verdict": "failed", "reason": "no leader", "replicas": []}));
+        let failed = super::rows(
+            &json!({"range_id": 7, "verdict": "failed", "reason": "no leader", "replicas": []}),
+        );
         assert_eq!((failed.len(), failed[0].len()), (1, 9));
     }
 }

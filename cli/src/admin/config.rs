@@ -1,4 +1,4 @@
-//! `holdfast config`.
+//! `holdfast config`: shows and changes live cluster settings.
 
 use clap::Subcommand;
 use reqwest::Method;
@@ -6,19 +6,19 @@ use serde_json::{Map, Value};
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::{Failure, Outcome};
+use crate::exit::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Print the live settings
+    /// Show the live settings
     Show {
         #[command(flatten)]
         admin: AdminArgs,
     },
     /// Change live settings
     Set {
-        /// Settings as NAME=VALUE; a value is JSON, or text where it is not
+        /// Settings to change; each value is parsed as JSON, or else taken as a string
         #[arg(required = true, value_name = "NAME=VALUE")]
         settings: Vec<String>,
         #[command(flatten)]
@@ -27,7 +27,7 @@ pub(crate) enum ConfigCommand {
 }
 
 /// Runs a config command.
-pub(crate) async fn run(command: ConfigCommand) -> Outcome {
+pub(crate) async fn run(command: ConfigCommand) -> CliResult {
     let (admin, settings) = match command {
         ConfigCommand::Show { admin } => {
             let settings = admin.api()?.get("/v1/config").await?;
@@ -38,9 +38,12 @@ pub(crate) async fn run(command: ConfigCommand) -> Outcome {
                 settings
                     .iter()
                     .map(|setting| parse(setting))
-                    .collect::<Outcome<Map<_, _>>>()?,
+                    .collect::<CliResult<Map<_, _>>>()?,
             );
-            let settings = admin.api()?.change(Method::PATCH, "/v1/config", &patch).await?;
+            let settings = admin
+                .api()?
+                .send_json(Method::PATCH, "/v1/config", &patch)
+                .await?;
             (admin, settings)
         }
     };
@@ -52,10 +55,10 @@ pub(crate) async fn run(command: ConfigCommand) -> Outcome {
     })
 }
 
-fn parse(setting: &str) -> Outcome<(String, Value)> {
+fn parse(setting: &str) -> CliResult<(String, Value)> {
     let (name, text) = setting
         .split_once('=')
-        .ok_or_else(|| Failure::usage(format!("{setting}: expected NAME=VALUE")))?;
+        .ok_or_else(|| CliError::usage(format!("{setting}: expected NAME=VALUE")))?;
     Ok((
         name.to_owned(),
         serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_owned())),
@@ -69,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_json_where_it_can_be() {
+    fn value_is_parsed_as_json_or_string() {
         assert_eq!(
             parse("replication_factor=5").unwrap(),
             ("replication_factor".into(), json!(5))

@@ -1,4 +1,4 @@
-//! Taking stores out of service, and back.
+//! `holdfast store drain|decommission|resume`: takes stores out of service and puts them back.
 
 use std::time::Duration;
 
@@ -8,48 +8,55 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::cell;
-use super::wait::look;
-use crate::api::Api;
+use super::wait::get_with_retry;
+use crate::api::ApiClient;
 use crate::args::{AdminArgs, ChangeArgs};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// How often the store is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval between polls of the store's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Asks what it would take for a store to leave, and whether it can; fails when it can't.
-pub(super) async fn ask(admin: &AdminArgs, id: u64, how: &str) -> Outcome {
-    let path = format!("/v1/stores/{id}/{how}?dry_run=true");
-    let plan = admin.api()?.change(Method::POST, &path, &json!({})).await?;
+/// Prints the plan for a drain or decommission without starting it. Fails if the plan is not
+/// feasible.
+pub(super) async fn dry_run(admin: &AdminArgs, id: u64, action: &str) -> CliResult {
+    let path = format!("/v1/stores/{id}/{action}?dry_run=true");
+    let plan = admin
+        .api()?
+        .send_json(Method::POST, &path, &json!({}))
+        .await?;
     match admin.output {
-        Format::Json => output::json(&plan)?,
-        Format::Table => tell(id, &plan)?,
+        OutputFormat::Json => output::json(&plan)?,
+        OutputFormat::Table => print_plan(id, &plan)?,
     }
     if plan["possible"] == true {
         Ok(())
     } else {
-        Err(Failure::new(Exit::Other, format!("store {id} can't leave now")))
+        Err(CliError::new(
+            ExitKind::Other,
+            format!("store {id} cannot be taken out of service now"),
+        ))
     }
 }
 
-fn tell(id: u64, plan: &Value) -> Outcome {
+fn print_plan(id: u64, plan: &Value) -> CliResult {
     let bytes = output::bytes(plan["size_bytes"].as_u64().unwrap_or(0));
     output::line(format!(
-        "store {id} holds {} replicas ({bytes}) and leads {} ranges",
+        "store {id} has {} replicas ({bytes}) and {} leaders",
         cell(&plan["ranges"]),
         cell(&plan["leaders"])
     ))?;
-    for way in plan["moves"].as_array().into_iter().flatten() {
-        let size = output::bytes(way["size_bytes"].as_u64().unwrap_or(0));
+    for planned_move in plan["moves"].as_array().into_iter().flatten() {
+        let size = output::bytes(planned_move["size_bytes"].as_u64().unwrap_or(0));
         output::line(format!(
-            "range {} would go to store {} ({size})",
-            cell(&way["range_id"]),
-            cell(&way["to_store"])
+            "range {} would move to store {} ({size})",
+            cell(&planned_move["range_id"]),
+            cell(&planned_move["to_store"])
         ))?;
     }
     if plan["shared_zones"].as_u64().is_some_and(|count| count > 0) {
         output::line(format!(
-            "{} replicas would share a zone with another of their range",
+            "{} replicas would share a zone with another replica of the same range",
             cell(&plan["shared_zones"])
         ))?;
     }
@@ -60,82 +67,94 @@ fn tell(id: u64, plan: &Value) -> Outcome {
 }
 
 /// Puts a store back into service.
-pub(super) async fn resume(admin: &AdminArgs, id: u64) -> Outcome {
+pub(super) async fn resume(admin: &AdminArgs, id: u64) -> CliResult {
     let path = format!("/v1/stores/{id}/resume");
-    let store = admin.api()?.change(Method::POST, &path, &json!({})).await?;
-    report(admin.output, &store)
+    let store = admin
+        .api()?
+        .send_json(Method::POST, &path, &json!({}))
+        .await?;
+    print_store(admin.output, &store)
 }
 
-/// Has a store leave and, unless told not to, stays until it has; fails if it was told otherwise meanwhile.
-pub(super) async fn leave(args: &ChangeArgs, id: u64, how: &str) -> Outcome {
+/// Starts a drain or decommission and waits for it to finish, unless `--no-wait` is set. Fails if
+/// another request changes the store's target state in the meantime.
+pub(super) async fn run(args: &ChangeArgs, id: u64, action: &str) -> CliResult {
     let api = args.admin.api()?;
     let mut store = api
-        .change(Method::POST, &format!("/v1/stores/{id}/{how}"), &json!({}))
+        .send_json(
+            Method::POST,
+            &format!("/v1/stores/{id}/{action}"),
+            &json!({}),
+        )
         .await?;
     if !args.no_wait {
         let template = "{spinner} {wide_bar} {pos}/{len} {msg} {elapsed}";
         let progress = ProgressBar::no_length()
             .with_style(ProgressStyle::with_template(template).map_err(anyhow::Error::from)?);
-        let unit = if how == "drain" {
-            "leaderships given away"
+        let unit = if action == "drain" {
+            "leaders transferred"
         } else {
-            "replicas moved away"
+            "replicas moved"
         };
-        let mut most = 0;
-        store = seen(&api, id).await?;
-        while let Some(left) = remainder(&store, how)? {
-            most = most.max(left);
-            progress.set_length(most);
-            progress.set_position(most - left);
-            progress.set_message(message(unit, &store["drain"]));
-            clock::sleep(LOOK_EVERY).await;
-            store = seen(&api, id).await?;
+        let mut total = 0;
+        store = poll_store(&api, id).await?;
+        while let Some(remaining) = remaining_work(&store, action)? {
+            total = total.max(remaining);
+            progress.set_length(total);
+            progress.set_position(total - remaining);
+            progress.set_message(progress_message(unit, &store["drain"]));
+            clock::sleep(POLL_INTERVAL).await;
+            store = poll_store(&api, id).await?;
         }
         progress.finish_and_clear();
     }
-    report(args.admin.output, &store)
+    print_store(args.admin.output, &store)
 }
 
-/// A store, as the placement driver sees it once it has heard of all. A member that has just begun to lead knows of no leaderships, and would
-/// call any store drained.
-async fn seen(api: &Api, id: u64) -> Outcome<Value> {
-    while look(api, "/v1/cluster").await?["settled"] != true {
-        clock::sleep(LOOK_EVERY).await;
+/// Fetches a store once the placement leader's view is settled. A newly elected leader does not
+/// know any range leaders yet, and would report every store as drained.
+async fn poll_store(api: &ApiClient, id: u64) -> CliResult<Value> {
+    while get_with_retry(api, "/v1/cluster").await?["settled"] != true {
+        clock::sleep(POLL_INTERVAL).await;
     }
-    look(api, &format!("/v1/stores/{id}")).await
+    get_with_retry(api, &format!("/v1/stores/{id}")).await
 }
 
-/// How much has to be moved before a store has left in this way; none once it has. A store that holds nothing any more is decommissioned
-/// only when the cluster says so.
+/// Returns the number of leaders (drain) or replicas (decommission) left to move, or `None` once
+/// the action is complete. An empty store is not decommissioned until the cluster marks it as
+/// removed.
 ///
 /// # Errors
-/// It does not leave any more, or not in this way.
-fn remainder(store: &Value, how: &str) -> Outcome<Option<u64>> {
+/// Fails if the action was cancelled or replaced by another one.
+fn remaining_work(store: &Value, action: &str) -> CliResult<Option<u64>> {
     let (state, drain) = (cell(&store["state"]), &store["drain"]);
     let number = |field: &Value| field.as_u64().unwrap_or_default();
-    match (how, state.as_str()) {
+    match (action, state.as_str()) {
         ("drain", _) if drain["leaders_left"] == 0 => Ok(None),
         ("drain", _) if drain.is_object() => Ok(Some(number(&drain["leaders_left"]))),
         ("decommission", "removed") => Ok(None),
-        // Its data is damaged: the others replace what it had, and then it is removed.
+        // The store's data is corrupt. It is removed once other stores have replaced its replicas.
         ("decommission", "lost") => Ok(Some(number(&store["ranges"]))),
         ("decommission", state) if drain.is_object() && state != "draining" => {
             Ok(Some(number(&drain["ranges_left"])))
         }
-        _ => Err(Failure::new(
-            Exit::Precondition,
+        _ => Err(CliError::new(
+            ExitKind::PreconditionFailed,
             format!(
-                "store {} was told otherwise meanwhile: it is {state}",
+                "interrupted by another request: store {} is now {state}",
                 cell(&store["id"])
             ),
         )),
     }
 }
 
-/// What is being done, how fast, and what is in the way.
-fn message(unit: &str, drain: &Value) -> String {
+/// Builds the progress bar message: activity, rate, estimated time left and the first blocker.
+fn progress_message(unit: &str, drain: &Value) -> String {
     let mut message = unit.to_owned();
-    if let Some(bytes) = drain["bytes_per_second"].as_f64().filter(|bytes| *bytes >= 1.0) {
+    if let Some(bytes) = drain["bytes_per_second"]
+        .as_f64()
+        .filter(|bytes| *bytes >= 1.0)
+    {
         message += &format!("; {}/s", output::bytes(bytes as u64));
     }
     if let Some(seconds) = drain["seconds_left"].as_f64() {
@@ -147,11 +166,11 @@ fn message(unit: &str, drain: &Value) -> String {
     message
 }
 
-fn report(format: Format, store: &Value) -> Outcome {
+fn print_store(format: OutputFormat, store: &Value) -> CliResult {
     match format {
-        Format::Json => output::json(store),
-        Format::Table => output::line(format!(
-            "store {}: {}, {} replicas, {} leaderships",
+        OutputFormat::Json => output::json(store),
+        OutputFormat::Table => output::line(format!(
+            "store {}: {}, {} replicas, {} leaders",
             cell(&store["id"]),
             cell(&store["state"]),
             cell(&store["ranges"]),
@@ -165,25 +184,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_has_left_has_left() {
-        let left = |how: &str, state: &str, drain: Value| {
+    fn completes_only_in_the_requested_state() {
+        let remaining = |action: &str, state: &str, drain: Value| {
             let store = json!({"id": 4, "state": state, "ranges": 1, "drain": drain});
-            remainder(&store, how).map_err(|failure| failure.exit())
+            remaining_work(&store, action).map_err(|error| error.kind())
         };
-        let drain = |leaders: u64, ranges: u64| json!({"leaders_left": leaders, "ranges_left": ranges});
-        let otherwise = Err(Exit::Precondition);
+        let drain =
+            |leaders: u64, ranges: u64| json!({"leaders_left": leaders, "ranges_left": ranges});
+        let interrupted = Err(ExitKind::PreconditionFailed);
 
-        assert_eq!(left("decommission", "removed", Value::Null), Ok(None));
-        assert_eq!(left("decommission", "decommissioning", drain(0, 0)), Ok(Some(0)));
-        assert_eq!(left("decommission", "down", drain(0, 3)), Ok(Some(3)));
-        assert_eq!(left("decommission", "lost", Value::Null), Ok(Some(1)));
+        assert_eq!(remaining("decommission", "removed", Value::Null), Ok(None));
+        assert_eq!(
+            remaining("decommission", "decommissioning", drain(0, 0)),
+            Ok(Some(0))
+        );
+        assert_eq!(remaining("decommission", "down", drain(0, 3)), Ok(Some(3)));
+        assert_eq!(remaining("decommission", "lost", Value::Null), Ok(Some(1)));
         for state in ["up", "suspect", "down"] {
-            assert_eq!(left("decommission", state, Value::Null), otherwise, "{state}");
-            assert_eq!(left("drain", state, Value::Null), otherwise, "{state}");
+            assert_eq!(
+                remaining("decommission", state, Value::Null),
+                interrupted,
+                "{state}"
+            );
+            assert_eq!(
+                remaining("drain", state, Value::Null),
+                interrupted,
+                "{state}"
+            );
         }
-        assert_eq!(left("decommission", "draining", drain(0, 3)), otherwise);
+        assert_eq!(
+            remaining("decommission", "draining", drain(0, 3)),
+            interrupted
+        );
 
-        assert_eq!(left("drain", "draining", drain(2, 3)), Ok(Some(2)));
-        assert_eq!(left("drain", "draining", drain(0, 3)), Ok(None));
+        assert_eq!(remaining("drain", "draining", drain(2, 3)), Ok(Some(2)));
+        assert_eq!(remaining("drain", "draining", drain(0, 3)), Ok(None));
     }
 }

@@ -1,10 +1,10 @@
-//! `holdfast range heat`: the ranges of which most is asked.
+//! `holdfast range heat`: lists the hottest ranges.
 
 use serde_json::Value;
 
 use super::{cell, key_cell};
 use crate::args::AdminArgs;
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 use crate::output;
 
 const HEADER: [&str; 10] = [
@@ -20,8 +20,8 @@ const HEADER: [&str; 10] = [
     "HOT KEY",
 ];
 
-/// Prints the `top` ranges by load, the most loaded first.
-pub(super) async fn run(admin: &AdminArgs, top: usize) -> Outcome {
+/// Prints the `top` ranges in descending order of load.
+pub(super) async fn run(admin: &AdminArgs, top: usize) -> CliResult {
     let mut ranges = admin.api()?.list("/v1/ranges").await?;
     ranges.sort_by(|a, b| load(b).total_cmp(&load(a)));
     ranges.truncate(top);
@@ -36,11 +36,11 @@ fn load(range: &Value) -> f64 {
 
 fn row(range: &Value) -> Vec<String> {
     let rate = |field: &str| format!("{:.0}", range[field].as_f64().unwrap_or_default());
-    // Rates are far below 2⁵³.
+    // Rates are far below 2⁵³, so the cast only drops the fraction.
     let bytes = |field: &str| output::bytes(range[field].as_f64().unwrap_or_default() as u64);
     let hot = &range["hot_key"];
     let hot_key = match hot["percent"].as_u64() {
-        Some(percent) => format!("{} ({percent} %)", key_cell(hot, "key")),
+        Some(percent) => format!("{} ({percent}%)", key_cell(hot, "key")),
         None => String::new(),
     };
     vec![

@@ -1,4 +1,4 @@
-//! Administration through the placement driver's HTTP API.
+//! Admin commands, which use the placement driver's HTTP API.
 
 mod check;
 pub(crate) mod config;
@@ -18,7 +18,7 @@ mod wait;
 
 use serde_json::Value;
 
-/// A field for a table: text as it is, nothing for what is not there.
+/// Formats a JSON value as a table cell: strings without quotes, null as an empty cell.
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -27,7 +27,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// A key field, or its base64 twin when the key is not text.
+/// Formats a key field, using its `_base64` variant if the key is not UTF-8.
 fn key_cell(row: &Value, field: &str) -> String {
     match row[format!("{field}_base64")].as_str() {
         Some(base64) => format!("base64:{base64}"),
@@ -35,7 +35,7 @@ fn key_cell(row: &Value, field: &str) -> String {
     }
 }
 
-/// Labels as `name=value`.
+/// Formats labels as comma-separated `name=value` pairs.
 fn labels_cell(labels: &Value) -> String {
     let pairs = labels.as_object().map(|labels| {
         labels

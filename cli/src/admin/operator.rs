@@ -1,4 +1,4 @@
-//! `holdfast operator`.
+//! `holdfast operator`: lists, shows and cancels operators.
 
 use clap::Subcommand;
 use reqwest::Method;
@@ -6,26 +6,26 @@ use serde_json::Value;
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {
-    /// List planned changes, those that ended lately too
+    /// List running and recently finished operators
     Ls {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Print one, with its steps, as JSON
+    /// Show an operator and its steps as JSON
     Show {
-        /// The operator
+        /// Operator ID
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Cancel one
+    /// Cancel an operator
     Cancel {
-        /// The operator
+        /// Operator ID
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
@@ -33,7 +33,7 @@ pub(crate) enum OperatorCommand {
 }
 
 /// Runs an operator command.
-pub(crate) async fn run(command: OperatorCommand) -> Outcome {
+pub(crate) async fn run(command: OperatorCommand) -> CliResult {
     match command {
         OperatorCommand::Ls { admin } => {
             let operators = admin.api()?.list("/v1/operators").await?;
@@ -44,11 +44,11 @@ pub(crate) async fn run(command: OperatorCommand) -> Outcome {
         }
         OperatorCommand::Cancel { id, admin } => {
             let api = admin.api()?;
-            let cancelled = api
+            let response = api
                 .send(api.request(Method::DELETE, &format!("/v1/operators/{id}")))
                 .await?;
-            if admin.output == Format::Json {
-                let operator: Value = cancelled.json().await.map_err(anyhow::Error::from)?;
+            if admin.output == OutputFormat::Json {
+                let operator: Value = response.json().await.map_err(anyhow::Error::from)?;
                 return output::json(&operator);
             }
             output::line(format!("operator {id} cancelled"))
@@ -56,8 +56,10 @@ pub(crate) async fn run(command: OperatorCommand) -> Outcome {
     }
 }
 
-fn print(admin: &AdminArgs, operators: &Vec<Value>) -> Outcome {
-    let header = ["OPERATOR", "KIND", "RANGE", "STATE", "STEP", "WHY", "REASON"];
+fn print(admin: &AdminArgs, operators: &Vec<Value>) -> CliResult {
+    let header = [
+        "OPERATOR", "KIND", "RANGE", "STATE", "STEP", "TRIGGER", "REASON",
+    ];
     output::print(admin.output, operators, &header, |operators| {
         operators.iter().map(row).collect()
     })

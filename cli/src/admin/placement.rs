@@ -1,4 +1,4 @@
-//! `holdfast placement ls|transfer-leader|add|remove|replace`.
+//! `holdfast placement ls|transfer-leader|add|remove|replace`: manages placement driver membership.
 
 use std::time::Duration;
 
@@ -9,48 +9,49 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::cell;
-use super::wait::look;
-use crate::api::Api;
+use super::wait::get_with_retry;
+use crate::api::ApiClient;
 use crate::args::{AdminArgs, ChangeArgs};
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// How often a successor is looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval between polls while waiting for a member to become a voter.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlacementCommand {
-    /// List the members
+    /// List placement driver members
     Ls {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Hand the leadership to another member
+    /// Transfer placement leadership to another member
     TransferLeader {
-        /// The member that takes it
+        /// Name of the new leader
         #[arg(long)]
         to: String,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Let more members join, and wait until they vote
+    /// Add members and wait until they are voters
     Add {
-        /// The name and RPC address of each; with them there must be 3 or 5
+        /// Name and RPC address of each new member; the resulting total must be 3 or 5
         #[arg(required = true, value_name = "NAME=RPC", value_delimiter = ',')]
         members: Vec<String>,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Take a member's vote away for good; one that starts under its name with an empty directory is a new one
+    /// Permanently remove a member; restarting it with an empty data directory joins it as a new
+    /// member
     Remove {
-        /// The member
+        /// Member name
         name: String,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Remove a member that has lost its directory, and wait until one with an empty directory votes in its place
+    /// Remove a member that lost its data and wait until its replacement is a voter
     Replace {
-        /// The member
+        /// Member name
         name: String,
         #[command(flatten)]
         change: ChangeArgs,
@@ -58,7 +59,7 @@ pub(crate) enum PlacementCommand {
 }
 
 /// Runs a placement command.
-pub(crate) async fn run(command: PlacementCommand) -> Outcome {
+pub(crate) async fn run(command: PlacementCommand) -> CliResult {
     match command {
         PlacementCommand::Ls { admin } => {
             let cluster = admin.api()?.get("/v1/cluster").await?;
@@ -66,108 +67,125 @@ pub(crate) async fn run(command: PlacementCommand) -> Outcome {
             output::print(
                 admin.output,
                 &members,
-                &["NAME", "ROLE", "ANSWERS", "HTTP", "RPC"],
+                &["NAME", "ROLE", "REACHABLE", "HTTP", "RPC"],
                 |members| members.iter().map(row).collect(),
             )
         }
         PlacementCommand::Add { members, change } => add(&members, &change).await,
         PlacementCommand::Remove { name, admin } => {
             let removed = remove(&admin.api()?, &name).await?;
-            tell(admin.output, &removed, format!("{name}: removed"))
+            print_result(admin.output, &removed, format!("{name}: removed"))
         }
         PlacementCommand::Replace { name, change } => replace(&name, &change).await,
         PlacementCommand::TransferLeader { to, change } => {
             let (api, body) = (change.admin.api()?, json!({"to": to}));
-            let moved = api
-                .change(Method::POST, "/v1/placement/transfer-leader", &body)
+            let response = api
+                .send_json(Method::POST, "/v1/placement/transfer-leader", &body)
                 .await?;
-            tell(change.admin.output, &moved, format!("{to} leads"))
+            print_result(
+                change.admin.output,
+                &response,
+                format!("leadership transferred to {to}"),
+            )
         }
     }
 }
 
-/// Prints what the placement driver answered, or the same in words.
-fn tell(format: Format, answer: &Value, words: String) -> Outcome {
+/// Prints the API response as JSON, or a one-line summary.
+fn print_result(format: OutputFormat, response: &Value, summary: String) -> CliResult {
     match format {
-        Format::Json => output::json(answer),
-        Format::Table => output::line(words),
+        OutputFormat::Json => output::json(response),
+        OutputFormat::Table => output::line(summary),
     }
 }
 
-async fn remove(api: &Api, name: &str) -> Outcome<Value> {
-    api.change(Method::POST, "/v1/placement/remove", &json!({"name": name}))
+async fn remove(api: &ApiClient, name: &str) -> CliResult<Value> {
+    api.send_json(Method::POST, "/v1/placement/remove", &json!({"name": name}))
         .await
 }
 
-/// Has places kept for more members, and follows them until all of them vote.
-async fn add(members: &[String], args: &ChangeArgs) -> Outcome {
+/// Reserves slots for new members and waits until all of them are voters.
+async fn add(members: &[String], args: &ChangeArgs) -> CliResult {
     let (api, body) = (args.admin.api()?, json!({"members": members}));
-    let added = api.change(Method::POST, "/v1/placement/add", &body).await?;
-    let all = added["members"].as_array().into_iter().flatten();
-    let all: Vec<&str> = all.filter_map(Value::as_str).collect();
+    let added = api
+        .send_json(Method::POST, "/v1/placement/add", &body)
+        .await?;
+    let all_members = added["members"].as_array().into_iter().flatten();
+    let all_members: Vec<&str> = all_members.filter_map(Value::as_str).collect();
     eprintln!(
-        "holdfast: start each of them with an empty data directory and --members {}",
-        all.join(",")
+        "holdfast: start each new member with an empty data directory and --members {}",
+        all_members.join(",")
     );
-    let named = members.iter().filter_map(|member| member.split_once('='));
-    let names: Vec<&str> = named.map(|(name, _)| name).collect();
+    let pairs = members.iter().filter_map(|member| member.split_once('='));
+    let names: Vec<&str> = pairs.map(|(name, _)| name).collect();
     if args.no_wait {
-        return tell(
+        return print_result(
             args.admin.output,
             &added,
-            format!("{}: may join", names.join(", ")),
+            format!("{}: allowed to join", names.join(", ")),
         );
     }
-    let all_vote = |cluster: &Value| names.iter().all(|name| votes(member(cluster, name)));
-    watch(&api, "waiting for them", all_vote).await?;
-    tell(
+    let all_are_voters = |cluster: &Value| names.iter().all(|name| is_voter(member(cluster, name)));
+    wait_until(&api, "waiting for the new members to join", all_are_voters).await?;
+    print_result(
         args.admin.output,
         &added,
-        format!("{}: may vote", names.join(", ")),
+        format!("{}: joined as voters", names.join(", ")),
     )
 }
 
-/// Removes the member as it was, and follows its successor until that votes.
-async fn replace(name: &str, args: &ChangeArgs) -> Outcome {
+/// Removes the member and waits until a replacement with the same name is a voter.
+async fn replace(name: &str, args: &ChangeArgs) -> CliResult {
     let api = args.admin.api()?;
     let cluster = api.get("/v1/cluster").await?;
-    let before = member(&cluster, name)["id"].clone();
-    if before.is_null() {
-        return Err(Failure::new(Exit::NotFound, format!("there is no member {name}")));
+    let old_id = member(&cluster, name)["id"].clone();
+    if old_id.is_null() {
+        return Err(CliError::new(
+            ExitKind::NotFound,
+            format!("member {name} not found"),
+        ));
     }
     let removed = remove(&api, name).await?;
     eprintln!(
-        "holdfast: {name} votes no more: start it with the same command line and an empty data directory"
+        "holdfast: {name} was removed: restart it with the same command line and an empty data \
+         directory"
     );
     if args.no_wait {
-        return tell(args.admin.output, &removed, format!("{name}: removed"));
+        return print_result(args.admin.output, &removed, format!("{name}: removed"));
     }
-    let has_come = |cluster: &Value| {
-        let now = member(cluster, name);
-        now["id"] != before && votes(now)
+    let is_replaced = |cluster: &Value| {
+        let current = member(cluster, name);
+        current["id"] != old_id && is_voter(current)
     };
-    let cluster = watch(&api, "waiting for its successor", has_come).await?;
-    let now = member(&cluster, name);
-    let words = format!("{name} votes again, as member {}", cell(&now["id"]));
-    tell(args.admin.output, now, words)
+    let cluster = wait_until(&api, "waiting for the replacement to join", is_replaced).await?;
+    let current = member(&cluster, name);
+    let summary = format!(
+        "{name} rejoined as a voter with member ID {}",
+        cell(&current["id"])
+    );
+    print_result(args.admin.output, current, summary)
 }
 
-/// Looks at the cluster, with a spinner, until it is as it is to be.
-async fn watch(api: &Api, waits: &'static str, is_so: impl Fn(&Value) -> bool) -> Outcome<Value> {
+/// Polls `/v1/cluster`, showing a spinner, until `predicate` holds.
+async fn wait_until(
+    api: &ApiClient,
+    message: &'static str,
+    predicate: impl Fn(&Value) -> bool,
+) -> CliResult<Value> {
     let progress = ProgressBar::new_spinner();
-    progress.set_message(waits);
+    progress.set_message(message);
     loop {
         progress.tick();
-        clock::sleep(LOOK_EVERY).await;
-        let cluster = look(api, "/v1/cluster").await?;
-        if is_so(&cluster) {
+        clock::sleep(POLL_INTERVAL).await;
+        let cluster = get_with_retry(api, "/v1/cluster").await?;
+        if predicate(&cluster) {
             progress.finish_and_clear();
             return Ok(cluster);
         }
     }
 }
 
-fn votes(member: &Value) -> bool {
+fn is_voter(member: &Value) -> bool {
     matches!(member["role"].as_str(), Some("follower" | "leader"))
 }
 
@@ -182,7 +200,12 @@ fn row(member: &Value) -> Vec<String> {
     vec![
         cell(&member["name"]),
         cell(&member["role"]),
-        if member["answers"] == true { "yes" } else { "no" }.to_owned(),
+        if member["reachable"] == true {
+            "yes"
+        } else {
+            "no"
+        }
+        .to_owned(),
         cell(&member["http"]),
         cell(&member["rpc"]),
     ]

@@ -1,4 +1,4 @@
-//! `holdfast plan`: what would happen if stores came, left or failed.
+//! `holdfast plan`: a scheduler dry run that simulates adding, removing or losing stores.
 
 use clap::Args;
 use reqwest::Method;
@@ -6,40 +6,41 @@ use serde_json::{Map, Value, json};
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
-    /// Add this many stores, as large as the largest there is
+    /// Number of stores to add, each as large as the largest existing store
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     add_stores: u64,
-    /// A label of the stores that are added, as NAME=VALUE
+    /// Label for the added stores (repeatable)
     #[arg(long = "label", value_name = "NAME=VALUE", requires = "add_stores")]
     labels: Vec<String>,
-    /// Decommission this store
+    /// ID of a store to decommission (repeatable)
     #[arg(long = "remove-store", value_name = "STORE")]
     remove_stores: Vec<u64>,
-    /// Let stores fail for good: store=ID, or all with a label such as zone=a
-    #[arg(long, value_name = "WHAT")]
+    /// Stores that fail permanently: store=ID, or a label such as zone=a (repeatable)
+    #[arg(long, value_name = "SELECTOR")]
     fail: Vec<String>,
-    /// Bytes per second to or from each store; the default is the setting move_bytes_per_second
+    /// Transfer rate to or from each store [default: the move_bytes_per_second setting]
     #[arg(long)]
     bytes_per_second: Option<u64>,
     #[command(flatten)]
     admin: AdminArgs,
 }
 
-/// Asks, and prints the answer; fails when a store that is to be removed can't leave.
-pub(crate) async fn run(args: PlanArgs) -> Outcome {
+/// Requests a plan and prints it. Fails if a store in `--remove-store` cannot be decommissioned.
+pub(crate) async fn run(args: PlanArgs) -> CliResult {
     let labels = args.labels.iter().map(|label| {
         let pair = label.split_once('=');
-        let (name, value) = pair.ok_or_else(|| Failure::usage(format!("{label}: expected NAME=VALUE")))?;
+        let (name, value) =
+            pair.ok_or_else(|| CliError::usage(format!("{label}: expected NAME=VALUE")))?;
         Ok((name.to_owned(), Value::from(value)))
     });
-    let question = json!({
+    let request = json!({
         "add_stores": args.add_stores,
-        "labels": labels.collect::<Outcome<Map<_, _>>>()?,
+        "labels": labels.collect::<CliResult<Map<_, _>>>()?,
         "remove_stores": args.remove_stores,
         "fail": args.fail,
         "bytes_per_second": args.bytes_per_second,
@@ -47,38 +48,40 @@ pub(crate) async fn run(args: PlanArgs) -> Outcome {
     let plan = args
         .admin
         .api()?
-        .change(Method::POST, "/v1/plan", &question)
+        .send_json(Method::POST, "/v1/plan", &request)
         .await?;
     match args.admin.output {
-        Format::Json => output::json(&plan)?,
-        Format::Table => tell(&args.admin, &plan)?,
+        OutputFormat::Json => output::json(&plan)?,
+        OutputFormat::Table => print_plan(&args.admin, &plan)?,
     }
-    all_can_leave(&plan)
+    check_removals(&plan)
 }
 
-/// As `store decommission --dry-run` ends.
-fn all_can_leave(plan: &Value) -> Outcome {
-    let refused = plan["refused"].as_array().into_iter().flatten();
-    let stores: Vec<String> = refused.map(|refused| cell(&refused["store_id"])).collect();
+/// Fails with the same exit code as `store decommission --dry-run` if any removal was rejected.
+fn check_removals(plan: &Value) -> CliResult {
+    let rejected = plan["refused"].as_array().into_iter().flatten();
+    let stores: Vec<String> = rejected
+        .map(|rejected| cell(&rejected["store_id"]))
+        .collect();
     if stores.is_empty() {
         return Ok(());
     }
-    let message = format!("store {} can't leave now", stores.join(", "));
-    Err(Failure::new(Exit::Other, message))
+    let message = format!("store {} cannot be decommissioned now", stores.join(", "));
+    Err(CliError::new(ExitKind::Other, message))
 }
 
-fn tell(admin: &AdminArgs, plan: &Value) -> Outcome {
+fn print_plan(admin: &AdminArgs, plan: &Value) -> CliResult {
     let changes = plan["changes"].as_array().cloned().unwrap_or_default();
-    let header = ["ROUND", "RANGE", "CHANGE", "FROM", "TO", "SIZE", "WHY"];
+    let header = ["ROUND", "RANGE", "CHANGE", "FROM", "TO", "SIZE", "TRIGGER"];
     output::print(admin.output, &changes, &header, |changes| {
         changes.iter().map(change_row).collect()
     })?;
-    let untold = plan["changes_total"]
+    let omitted = plan["changes_total"]
         .as_u64()
         .unwrap_or(0)
         .saturating_sub(changes.len() as u64);
-    if untold > 0 {
-        output::line(format!("and {untold} more changes"))?;
+    if omitted > 0 {
+        output::line(format!("and {omitted} more changes"))?;
     }
     let stores = plan["stores"].as_array().cloned().unwrap_or_default();
     let header = ["STORE", "REPLICAS", "LEADERS", "SIZE"];
@@ -86,25 +89,25 @@ fn tell(admin: &AdminArgs, plan: &Value) -> Outcome {
         stores.iter().map(store_row).collect()
     })?;
     output::line(format!(
-        "{} moves of {} in about {} s at {} per second",
+        "{} moves, {} in total, about {} s at {}/s",
         cell(&plan["moves_total"]),
         output::bytes(plan["size_bytes"].as_u64().unwrap_or(0)),
         plan["seconds"].as_f64().unwrap_or(0.0).ceil(),
         output::bytes(plan["bytes_per_second"].as_u64().unwrap_or(0)),
     ))?;
-    if plan["rests"] == false {
-        output::line("the plan was cut short: it has not come to rest".to_owned())?;
+    if plan["converged"] == false {
+        output::line("plan is incomplete: the simulation did not converge".to_owned())?;
     }
-    violations("at first", &plan["violations_at_first"])?;
-    violations("in the end", &plan["violations"])?;
+    print_violations("initial violation", &plan["initial_violations"])?;
+    print_violations("remaining violation", &plan["violations"])?;
     for stuck in plan["stuck"].as_array().into_iter().flatten() {
-        output::line(format!("can't be done: {}", cell(stuck)))?;
+        output::line(format!("blocked: {}", cell(stuck)))?;
     }
-    for refused in plan["refused"].as_array().into_iter().flatten() {
-        for problem in refused["problems"].as_array().into_iter().flatten() {
+    for rejected in plan["refused"].as_array().into_iter().flatten() {
+        for problem in rejected["problems"].as_array().into_iter().flatten() {
             output::line(format!(
-                "store {} would stay: {}",
-                cell(&refused["store_id"]),
+                "store {} cannot be removed: {}",
+                cell(&rejected["store_id"]),
                 cell(problem)
             ))?;
         }
@@ -112,14 +115,14 @@ fn tell(admin: &AdminArgs, plan: &Value) -> Outcome {
     Ok(())
 }
 
-fn violations(when: &str, violations: &Value) -> Outcome {
+fn print_violations(phase: &str, violations: &Value) -> CliResult {
     for item in violations["items"].as_array().into_iter().flatten() {
-        let place = match (&item["range_id"], &item["store_id"]) {
+        let location = match (&item["range_id"], &item["store_id"]) {
             (Value::Null, Value::Null) => String::new(),
-            (Value::Null, store) => format!(": store {}", cell(store)),
-            (range, _) => format!(": range {}", cell(range)),
+            (Value::Null, store) => format!(" (store {})", cell(store)),
+            (range, _) => format!(" (range {})", cell(range)),
         };
-        output::line(format!("{when}, {}{place}", cell(&item["rule"])))?;
+        output::line(format!("{phase}: {}{location}", cell(&item["rule"])))?;
     }
     Ok(())
 }
@@ -138,23 +141,23 @@ fn change_row(change: &Value) -> Vec<String> {
 }
 
 fn store_row(store: &Value) -> Vec<String> {
-    let both = |field: &str| {
+    let before_and_after = |field: &str| {
         format!(
             "{} -> {}",
             cell(&store["before"][field]),
             cell(&store["after"][field])
         )
     };
-    let size = |when: &str| {
-        store[when]["size_bytes"]
+    let size = |phase: &str| {
+        store[phase]["size_bytes"]
             .as_u64()
             .map(output::bytes)
             .unwrap_or_default()
     };
     vec![
         cell(&store["id"]),
-        both("replicas"),
-        both("leaders"),
+        before_and_after("replicas"),
+        before_and_after("leaders"),
         format!("{} -> {}", size("before"), size("after")),
     ]
 }
@@ -164,10 +167,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_ends_as_the_decommission_would_that_it_is_about() {
-        let end = |plan: Value| all_can_leave(&plan).map_err(|failure| failure.exit());
-        assert_eq!(end(json!({"refused": []})), Ok(()));
-        let refused = json!({"refused": [{"store_id": 3, "problems": ["2 stores would be left"]}]});
-        assert_eq!(end(refused), Err(Exit::Other));
+    fn rejected_removal_fails_the_plan() {
+        let exit = |plan: Value| check_removals(&plan).map_err(|error| error.kind());
+        assert_eq!(exit(json!({"refused": []})), Ok(()));
+        let rejected =
+            json!({"refused": [{"store_id": 3, "problems": ["2 stores would be left"]}]});
+        assert_eq!(exit(rejected), Err(ExitKind::Other));
     }
 }

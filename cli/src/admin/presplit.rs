@@ -1,4 +1,4 @@
-//! `holdfast range split` at many keys, and `holdfast range scatter`.
+//! Pre-splitting (`holdfast range split` at many keys) and `holdfast range scatter`.
 
 use std::ffi::OsString;
 use std::io::BufRead as _;
@@ -16,165 +16,180 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::cell;
-use super::wait::{change, ended, look};
+use super::wait::{get_with_retry, run_operator, wait_for_operator};
 use crate::args::ChangeArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// Most keys, and most bytes of them, in one request.
+/// Maximum number of keys, and of key bytes, in one split request.
 const CHUNK_KEYS: usize = 500;
 const CHUNK_BYTES: usize = 24 << 10;
 
-/// How often a job is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Interval between polls of a pre-split job.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Ranges scattered at a time.
-const AT_A_TIME: usize = 8;
+/// Number of ranges scattered concurrently.
+const SCATTER_CONCURRENCY: usize = 8;
 
-/// What a split at many keys takes.
+/// Arguments for splitting at many keys.
 #[derive(Debug, Args)]
-pub(crate) struct KeysArgs {
-    /// A key at which a range is to begin; give as many as there are
+pub(crate) struct PresplitArgs {
+    /// Split key (repeatable)
     #[arg(long = "key", conflicts_with_all = ["at", "id"])]
     keys: Vec<OsString>,
-    /// A file with a key on each line
+    /// File with one split key per line
     #[arg(long, value_name = "FILE", conflicts_with_all = ["at", "id"])]
     file: Option<PathBuf>,
-    /// Then place the new ranges at random among the stores that hold least
+    /// Scatter the new ranges randomly across the least loaded stores
     #[arg(long, conflicts_with_all = ["at", "id"])]
     scatter: bool,
 }
 
-impl KeysArgs {
-    /// Whether many keys were asked for.
-    pub(super) fn are_given(&self) -> bool {
+impl PresplitArgs {
+    /// Returns true if `--key` or `--file` was given.
+    pub(super) fn has_keys(&self) -> bool {
         !self.keys.is_empty() || self.file.is_some()
     }
 }
 
-/// Splits at all the keys and, unless told not to, stays until the last is done.
-pub(super) async fn split(args: &KeysArgs, change: &ChangeArgs) -> Outcome {
-    let mut keys: Vec<Vec<u8>> = args.keys.iter().map(|key| key.as_bytes().to_vec()).collect();
+/// Splits at every key and waits for completion, unless `--no-wait` is set.
+pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult {
+    let mut keys: Vec<Vec<u8>> = args
+        .keys
+        .iter()
+        .map(|key| key.as_bytes().to_vec())
+        .collect();
     if let Some(file) = &args.file {
-        keys.extend(read(file)?);
+        keys.extend(read_keys(file)?);
     }
     keys.sort_unstable();
     keys.dedup();
     let api = change.admin.api()?;
-    let progress = bar(2 * keys.len() as u64, args.scatter)?;
+    let progress = progress_bar(2 * keys.len() as u64, args.scatter)?;
     let (mut done, mut failed) = (0, Vec::new());
     for chunk in chunks(&keys) {
         let body = json!({
             "keys_base64": chunk.iter().map(|key| BASE64.encode(key)).collect::<Vec<_>>(),
             "scatter": args.scatter,
         });
-        let mut job = api.change(Method::POST, "/v1/ranges/split", &body).await?;
+        let mut job = api
+            .send_json(Method::POST, "/v1/ranges/split", &body)
+            .await?;
         while !change.no_wait && job["state"] == "running" {
-            progress.set_position(done + steps(&job));
-            clock::sleep(LOOK_EVERY).await;
-            job = match look(&api, &format!("/v1/presplits/{}", cell(&job["id"]))).await {
-                // Another member leads by now and does not know the job. What is done is passed over.
-                Err(failure) if failure.exit() == Exit::NotFound => {
-                    api.change(Method::POST, "/v1/ranges/split", &body).await?
+            progress.set_position(done + completed_steps(&job));
+            clock::sleep(POLL_INTERVAL).await;
+            job = match get_with_retry(&api, &format!("/v1/presplits/{}", cell(&job["id"]))).await {
+                // The placement leader changed, and the new leader does not know the job.
+                // Resubmitting is safe because completed splits are skipped.
+                Err(error) if error.kind() == ExitKind::NotFound => {
+                    api.send_json(Method::POST, "/v1/ranges/split", &body)
+                        .await?
                 }
-                said => said?,
+                result => result?,
             };
         }
-        done += steps(&job);
+        done += completed_steps(&job);
         failed.extend(job["failed"].as_array().cloned().unwrap_or_default());
     }
     progress.finish_and_clear();
     let summary = json!({"keys": keys.len(), "failed": failed});
     match change.admin.output {
-        Format::Json => output::json(&summary)?,
-        Format::Table => output::line(format!("{} keys, {} failures", keys.len(), failed.len()))?,
+        OutputFormat::Json => output::json(&summary)?,
+        OutputFormat::Table => {
+            output::line(format!("{} keys, {} failures", keys.len(), failed.len()))?
+        }
     }
     match failed.first() {
         None => Ok(()),
-        Some(first) => Err(Failure::new(Exit::Other, cell(first))),
+        Some(first) => Err(CliError::new(ExitKind::Other, cell(first))),
     }
 }
 
-/// Splits and moves that are done.
-fn steps(job: &Value) -> u64 {
+/// Returns the number of splits and scatters that the job has completed.
+fn completed_steps(job: &Value) -> u64 {
     let count = |field: &str| job[field].as_u64().unwrap_or(0);
     count("split") + count("scattered")
 }
 
-fn bar(length: u64, scatter: bool) -> Outcome<ProgressBar> {
+fn progress_bar(length: u64, scatter: bool) -> CliResult<ProgressBar> {
     let template = "{spinner} {wide_bar} {pos}/{len} {msg} {elapsed}";
     let length = if scatter { length } else { length / 2 };
     let style = ProgressStyle::with_template(template).map_err(anyhow::Error::from)?;
     Ok(ProgressBar::new(length).with_style(style))
 }
 
-fn read(file: &Path) -> Outcome<Vec<Vec<u8>>> {
-    let open =
-        std::fs::File::open(file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
-    let lines = std::io::BufReader::new(open).split(b'\n');
+fn read_keys(file: &Path) -> CliResult<Vec<Vec<u8>>> {
+    let reader = std::fs::File::open(file)
+        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+    let lines = std::io::BufReader::new(reader).split(b'\n');
     let keys = lines.filter(|line| !matches!(line, Ok(line) if line.is_empty()));
     Ok(keys.collect::<Result<_, _>>()?)
 }
 
-/// The keys in requests that are not too large.
+/// Divides the keys into chunks that fit the request limits.
 fn chunks(keys: &[Vec<u8>]) -> Vec<&[Vec<u8>]> {
-    let (mut chunks, mut begin, mut bytes) = (Vec::new(), 0, 0);
+    let (mut chunks, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (i, key) in keys.iter().enumerate() {
         bytes += key.len();
-        if i > begin && (bytes > CHUNK_BYTES || i - begin >= CHUNK_KEYS) {
-            chunks.push(&keys[begin..i]);
-            (begin, bytes) = (i, key.len());
+        if i > start && (bytes > CHUNK_BYTES || i - start >= CHUNK_KEYS) {
+            chunks.push(&keys[start..i]);
+            (start, bytes) = (i, key.len());
         }
     }
-    if begin < keys.len() {
-        chunks.push(&keys[begin..]);
+    if start < keys.len() {
+        chunks.push(&keys[start..]);
     }
     chunks
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ScatterArgs {
-    /// The range
+    /// Range ID
     #[arg(required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
     id: Option<u64>,
-    /// Every range with keys that begin so
+    /// Scatter all ranges that overlap this key prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
-    /// Every range with keys from here on
+    /// Scatter all ranges from this key (inclusive)
     #[arg(long)]
     start: Option<String>,
-    /// Every range with keys before this one
+    /// Scatter all ranges up to this key (exclusive)
     #[arg(long)]
     end: Option<String>,
     #[command(flatten)]
     change: ChangeArgs,
 }
 
-/// Scatters one range, or all of a span.
-pub(super) async fn scatter(args: ScatterArgs) -> Outcome {
+/// Scatters one range, or every range in a key span.
+pub(super) async fn scatter(args: ScatterArgs) -> CliResult {
     if let Some(id) = args.id {
-        return change(&args.change, &format!("/v1/ranges/{id}/scatter"), &json!({})).await;
+        return run_operator(
+            &args.change,
+            &format!("/v1/ranges/{id}/scatter"),
+            &json!({}),
+        )
+        .await;
     }
     let api = args.change.admin.api()?;
     let ranges = api.list("/v1/ranges").await?;
-    let chosen: Vec<u64> = ranges
+    let range_ids: Vec<u64> = ranges
         .iter()
-        .filter(|range| is_in_span(range, &args))
+        .filter(|range| overlaps_span(range, &args))
         .filter_map(|range| range["id"].as_u64())
         .collect();
-    let progress = bar(chosen.len() as u64, true)?;
-    let (api, moving, no_wait) = (&api, &progress, args.change.no_wait);
-    let scattered: Vec<Outcome<Value>> = stream::iter(chosen)
+    let progress = progress_bar(range_ids.len() as u64, true)?;
+    let (api, shared_progress, no_wait) = (&api, &progress, args.change.no_wait);
+    let scattered: Vec<CliResult<Value>> = stream::iter(range_ids)
         .map(|id| async move {
             let path = format!("/v1/ranges/{id}/scatter");
-            let operator = match api.change(Method::POST, &path, &json!({})).await {
-                Ok(operator) if !no_wait => ended(api, operator).await,
-                begun => begun,
+            let operator = match api.send_json(Method::POST, &path, &json!({})).await {
+                Ok(operator) if !no_wait => wait_for_operator(api, operator).await,
+                result => result,
             };
-            moving.inc(1);
+            shared_progress.inc(1);
             operator
         })
-        .buffer_unordered(AT_A_TIME)
+        .buffer_unordered(SCATTER_CONCURRENCY)
         .collect()
         .await;
     progress.finish_and_clear();
@@ -182,8 +197,8 @@ pub(super) async fn scatter(args: ScatterArgs) -> Outcome {
     for operator in scattered {
         let operator = operator?;
         if !matches!(operator["state"].as_str(), Some("done" | "running")) {
-            return Err(Failure::new(
-                Exit::Other,
+            return Err(CliError::new(
+                ExitKind::Other,
                 format!(
                     "range {}: {}",
                     cell(&operator["range_id"]),
@@ -193,30 +208,34 @@ pub(super) async fn scatter(args: ScatterArgs) -> Outcome {
         }
     }
     match args.change.admin.output {
-        Format::Json => output::json(&json!({"scattered": count})),
-        Format::Table => output::line(format!("{count} ranges scattered")),
+        OutputFormat::Json => output::json(&json!({"scattered": count})),
+        OutputFormat::Table => output::line(format!("{count} ranges scattered")),
     }
 }
 
-/// Whether a range has keys in the span that was asked for.
-fn is_in_span(range: &Value, args: &ScatterArgs) -> bool {
-    let (begins, ends) = (bytes(range, "start"), bytes(range, "end"));
+/// Returns true if the range overlaps the requested key span.
+fn overlaps_span(range: &Value, args: &ScatterArgs) -> bool {
+    let (range_start, range_end) = (range_bound(range, "start"), range_bound(range, "end"));
     if let Some(prefix) = args.prefix.as_deref().map(str::as_bytes) {
-        let ends_before = !ends.is_empty() && ends.as_slice() <= prefix;
-        let begins_behind = begins.as_slice() > prefix && !begins.starts_with(prefix);
-        return !ends_before && !begins_behind;
+        let ends_before = !range_end.is_empty() && range_end.as_slice() <= prefix;
+        let starts_after = range_start.as_slice() > prefix && !range_start.starts_with(prefix);
+        return !ends_before && !starts_after;
     }
-    let after = |start: &String| ends.is_empty() || ends.as_slice() > start.as_bytes();
-    let before = |end: &String| begins.as_slice() < end.as_bytes();
+    let after = |start: &String| range_end.is_empty() || range_end.as_slice() > start.as_bytes();
+    let before = |end: &String| range_start.as_slice() < end.as_bytes();
     args.start.as_ref().is_none_or(after) && args.end.as_ref().is_none_or(before)
 }
 
-/// A bound of a range, whichever way it is written.
-fn bytes(range: &Value, field: &str) -> Vec<u8> {
+/// Decodes a range boundary from its text or base64 field.
+fn range_bound(range: &Value, field: &str) -> Vec<u8> {
     let base64 = range[format!("{field}_base64")].as_str();
     match base64.and_then(|text| BASE64.decode(text).ok()) {
         Some(bytes) => bytes,
-        None => range[field].as_str().unwrap_or_default().as_bytes().to_vec(),
+        None => range[field]
+            .as_str()
+            .unwrap_or_default()
+            .as_bytes()
+            .to_vec(),
     }
 }
 
@@ -225,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_neither_too_many_keys_nor_too_many_bytes() {
+    fn chunks_respect_key_and_byte_limits() {
         let small: Vec<Vec<u8>> = (0..1_201u32).map(|n| n.to_be_bytes().to_vec()).collect();
         let sizes: Vec<usize> = chunks(&small).iter().map(|chunk| chunk.len()).collect();
         assert_eq!(sizes, [500, 500, 201]);

@@ -1,4 +1,4 @@
-//! `holdfast range`.
+//! `holdfast range`: inspects and changes ranges.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -9,74 +9,75 @@ use clap::{Args, Subcommand};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
-use super::wait::change;
+use super::wait::run_operator;
 use super::{cell, heat, key_cell};
 use crate::args::{AdminArgs, ChangeArgs};
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RangeCommand {
     /// List ranges in key order
     Ls(LsArgs),
-    /// List the ranges of which most is asked
+    /// List the hottest ranges by load
     Heat {
-        /// How many of them
+        /// Number of ranges to list
         #[arg(long, default_value_t = 20)]
         top: usize,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Show one range
+    /// Show a range
     Show {
-        /// The range
+        /// Range ID
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Split a range, at a key or at the middle of its data, or the key space at many keys
+    /// Split a range at a key or at the midpoint of its data, or pre-split at many keys
     Split(SplitArgs),
-    /// Merge a range with its right neighbour
+    /// Merge a range with its right neighbor
     Merge {
-        /// The left range
+        /// ID of the left range
         id: u64,
         #[command(flatten)]
         change: ChangeArgs,
     },
     /// Move a replica from one store to another
     Move {
-        /// The range
+        /// Range ID
         id: u64,
-        /// The store that gives the replica up
+        /// Source store ID
         #[arg(long)]
         from: u64,
-        /// The store that takes it
+        /// Target store ID
         #[arg(long)]
         to: u64,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Hand a range's leadership to another store
+    /// Transfer a range's leadership to another store
     TransferLeader {
-        /// The range
+        /// Range ID
         id: u64,
-        /// The store that takes it
+        /// Target store ID
         #[arg(long)]
         to: u64,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Compare what a range's replicas hold, or those of every range
+    /// Check that the replicas of a range are consistent
     Check(super::check::CheckArgs),
-    /// Place a range's replicas and its leader anew, at random among the stores that hold least
+    /// Redistribute a range's replicas and leader randomly across the least loaded stores
     Scatter(super::presplit::ScatterArgs),
-    /// Bring ranges back that have lost their majority for good: unsafe, see docs/operations/unsafe-recovery.md
+    /// Recover ranges that have permanently lost quorum (unsafe, see
+    /// docs/operations/unsafe-recovery.md)
     Recover(super::recover::RecoverArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct LsArgs {
-    /// Only the range that holds this key
+    /// Show only the range that contains this key
     #[arg(long)]
     key: Option<OsString>,
     #[command(flatten)]
@@ -85,19 +86,19 @@ pub(crate) struct LsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SplitArgs {
-    /// The first key of the right part
+    /// Split key, which becomes the first key of the right range
     #[arg(long, required_unless_present_any = ["id", "keys", "file"], conflicts_with = "id")]
     at: Option<OsString>,
-    /// The range to split at the middle of its data
+    /// ID of a range to split at the midpoint of its data
     id: Option<u64>,
     #[command(flatten)]
-    many: super::presplit::KeysArgs,
+    presplit: super::presplit::PresplitArgs,
     #[command(flatten)]
     change: ChangeArgs,
 }
 
 /// Runs a range command.
-pub(crate) async fn run(command: RangeCommand) -> Outcome {
+pub(crate) async fn run(command: RangeCommand) -> CliResult {
     match command {
         RangeCommand::Ls(args) => list(args).await,
         RangeCommand::Heat { top, admin } => heat::run(&admin, top).await,
@@ -105,12 +106,14 @@ pub(crate) async fn run(command: RangeCommand) -> Outcome {
             let range = admin.api()?.get(&format!("/v1/ranges/{id}")).await?;
             print(&admin, &vec![range])
         }
-        RangeCommand::Split(args) if args.many.are_given() => {
-            super::presplit::split(&args.many, &args.change).await
+        RangeCommand::Split(args) if args.presplit.has_keys() => {
+            super::presplit::split(&args.presplit, &args.change).await
         }
-        RangeCommand::Split(args) => change(&args.change, "/v1/ranges/split", &split_body(&args)).await,
+        RangeCommand::Split(args) => {
+            run_operator(&args.change, "/v1/ranges/split", &split_body(&args)).await
+        }
         RangeCommand::Merge { id, change: args } => {
-            change(&args, &format!("/v1/ranges/{id}/merge"), &json!({})).await
+            run_operator(&args, &format!("/v1/ranges/{id}/merge"), &json!({})).await
         }
         RangeCommand::Move {
             id,
@@ -118,15 +121,19 @@ pub(crate) async fn run(command: RangeCommand) -> Outcome {
             to,
             change: args,
         } => {
-            change(
+            run_operator(
                 &args,
                 &format!("/v1/ranges/{id}/move"),
                 &json!({"from_store": from, "to_store": to}),
             )
             .await
         }
-        RangeCommand::TransferLeader { id, to, change: args } => {
-            change(
+        RangeCommand::TransferLeader {
+            id,
+            to,
+            change: args,
+        } => {
+            run_operator(
                 &args,
                 &format!("/v1/ranges/{id}/transfer-leader"),
                 &json!({"to_store": to}),
@@ -139,7 +146,7 @@ pub(crate) async fn run(command: RangeCommand) -> Outcome {
     }
 }
 
-async fn list(args: LsArgs) -> Outcome {
+async fn list(args: LsArgs) -> CliResult {
     let api = args.admin.api()?;
     let path = match &args.key {
         Some(key) => format!(
@@ -161,7 +168,7 @@ fn split_body(args: &SplitArgs) -> Value {
     }
 }
 
-fn print(admin: &AdminArgs, ranges: &Vec<Value>) -> Outcome {
+fn print(admin: &AdminArgs, ranges: &Vec<Value>) -> CliResult {
     let header = [
         "RANGE", "START", "END", "EPOCH", "LEADER", "STORES", "SIZE", "KEYS", "STATE",
     ];
@@ -172,11 +179,15 @@ fn print(admin: &AdminArgs, ranges: &Vec<Value>) -> Outcome {
 
 fn row(range: &Value) -> Vec<String> {
     let stores = range["replicas"].as_array().map(|replicas| {
-        let one = |replica: &Value| match replica["role"].as_str() {
+        let format_replica = |replica: &Value| match replica["role"].as_str() {
             Some("voter") | None => cell(&replica["store_id"]),
             Some(role) => format!("{} ({role})", cell(&replica["store_id"])),
         };
-        replicas.iter().map(one).collect::<Vec<_>>().join(" ")
+        replicas
+            .iter()
+            .map(format_replica)
+            .collect::<Vec<_>>()
+            .join(" ")
     });
     vec![
         cell(&range["id"]),

@@ -1,34 +1,34 @@
-//! `holdfast range recover`: bringing ranges back that have lost their majority for good.
+//! `holdfast range recover`: unsafe recovery of ranges that have permanently lost quorum.
 
 use clap::Args;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::wait::ended;
+use super::wait::wait_for_operator;
 use super::{cell, key_cell};
-use crate::api::Api;
+use crate::api::ApiClient;
 use crate::args::ChangeArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// The range; without it, every range that has lost its majority with these stores
+    /// Range ID [default: all ranges that lost quorum with these stores]
     id: Option<u64>,
-    /// A store that is down and will never come back; give every one of them
+    /// ID of a permanently lost store; repeat for every lost store
     #[arg(long = "lost-store", required = true, value_name = "STORE")]
     lost_stores: Vec<u64>,
-    /// Have ranges of which nothing is left begin anew, empty
+    /// Recreate ranges that have no surviving replica as empty ranges
     #[arg(long)]
     create_empty: bool,
-    /// Only say which survivors would be gone on with, and what that may lose
+    /// Show which surviving replicas would be used and what may be lost, without recovering
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     change: ChangeArgs,
 }
 
-pub(super) async fn run(args: RecoverArgs) -> Outcome {
+pub(super) async fn run(args: RecoverArgs) -> CliResult {
     let path = match args.id {
         Some(id) => format!("/v1/ranges/{id}/recover"),
         None => "/v1/recover".to_owned(),
@@ -36,85 +36,95 @@ pub(super) async fn run(args: RecoverArgs) -> Outcome {
     let query = if args.dry_run { "?dry_run=true" } else { "" };
     let api = args.change.admin.api()?;
     let body = json!({"lost_stores": args.lost_stores, "create_empty": args.create_empty});
-    let mut answer = api.change(Method::POST, &format!("{path}{query}"), &body).await?;
-    let followed = if args.change.no_wait {
+    let mut response = api
+        .send_json(Method::POST, &format!("{path}{query}"), &body)
+        .await?;
+    let wait_result = if args.change.no_wait {
         Ok(())
     } else {
-        follow(&api, &mut answer).await
+        wait_for_operators(&api, &mut response).await
     };
-    // What may be lost is told even if nobody tells how it ended.
+    // Print the potential data loss even if waiting for the operators failed.
     match args.change.admin.output {
-        Format::Json => output::json(&answer)?,
-        Format::Table => tell(&answer)?,
+        OutputFormat::Json => output::json(&response)?,
+        OutputFormat::Table => print_report(&response)?,
     }
-    followed?;
-    let left = unsolved(&answer);
-    if left == 0 {
+    wait_result?;
+    let unrecovered = count_unrecovered(&response);
+    if unrecovered == 0 {
         return Ok(());
     }
-    Err(Failure::new(
-        Exit::Precondition,
-        format!("{left} ranges can't be brought back now"),
+    Err(CliError::new(
+        ExitKind::PreconditionFailed,
+        format!("{unrecovered} ranges could not be recovered"),
     ))
 }
 
-/// Stays until every recovery that was begun has ended, and has the answer tell how. One that the placement driver has forgotten ended
-/// while others were waited for: the answer keeps what it said of it.
-async fn follow(api: &Api, answer: &mut Value) -> Outcome {
-    let begun = answer.get_mut("operators").and_then(Value::as_array_mut);
-    for operator in begun.into_iter().flatten() {
-        match ended(api, operator.clone()).await {
-            Ok(now) => *operator = now,
-            Err(failure) if failure.exit() == Exit::NotFound => {}
-            Err(failure) => return Err(failure),
+/// Waits for every recovery operator to finish and records its final state in `response`. An
+/// operator that the placement driver no longer knows finished while this was waiting for others,
+/// and keeps its original entry.
+async fn wait_for_operators(api: &ApiClient, response: &mut Value) -> CliResult {
+    let operators = response.get_mut("operators").and_then(Value::as_array_mut);
+    for operator in operators.into_iter().flatten() {
+        match wait_for_operator(api, operator.clone()).await {
+            Ok(finished) => *operator = finished,
+            Err(error) if error.kind() == ExitKind::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
-    let first = answer["operators"][0]["state"].clone();
-    if let Some(state) = answer.get_mut("state") {
+    let first = response["operators"][0]["state"].clone();
+    if let Some(state) = response.get_mut("state") {
         *state = first;
     }
     Ok(())
 }
 
-/// Ranges for which nothing can be done, or whose recovery went wrong.
-fn unsolved(answer: &Value) -> usize {
-    let verdicts = answer["items"].as_array().into_iter().flatten();
+/// Counts the ranges that cannot be recovered or whose recovery failed.
+fn count_unrecovered(response: &Value) -> usize {
+    let verdicts = response["items"].as_array().into_iter().flatten();
     let stuck = verdicts.filter(|item| matches!(item["verdict"].as_str(), Some("gone" | "wait")));
-    let operators = answer["operators"].as_array().into_iter().flatten();
-    let broken = operators.filter(|operator| !matches!(operator["state"].as_str(), Some("done" | "running")));
-    stuck.count() + broken.count()
+    let operators = response["operators"].as_array().into_iter().flatten();
+    let failed = operators
+        .filter(|operator| !matches!(operator["state"].as_str(), Some("done" | "running")));
+    stuck.count() + failed.count()
 }
 
-fn tell(answer: &Value) -> Outcome {
-    for item in answer["items"].as_array().into_iter().flatten() {
-        output::line(line(item))?;
+fn print_report(response: &Value) -> CliResult {
+    for item in response["items"].as_array().into_iter().flatten() {
+        output::line(format_item(item))?;
     }
-    output::line(format!("mind: {}", cell(&answer["warning"])))
+    output::line(format!("warning: {}", cell(&response["warning"])))
 }
 
-fn line(item: &Value) -> String {
+fn format_item(item: &Value) -> String {
     let range = format!(
         "range {} [{}, {})",
         cell(&item["range_id"]),
         key_cell(item, "start"),
         key_cell(item, "end")
     );
-    if item["verdict"] == "begin_anew" {
+    if item["verdict"] == "recreate_empty" {
         return format!(
-            "{range}: begins anew, empty, on store {}",
+            "{range}: recreate empty on store {}",
             cell(&item["from_store"])
         );
     }
     if item["verdict"] != "recover" {
-        return format!("{range}: {}: {}", cell(&item["verdict"]), cell(&item["reason"]));
+        return format!(
+            "{range}: {}: {}",
+            cell(&item["verdict"]),
+            cell(&item["reason"])
+        );
     }
     let best = &item["survivors"][0]["log_end"];
-    let behind = match item["entries_behind_when_last_heard"].as_u64() {
-        Some(entries) => format!(", {entries} entries behind the lost leader when that was last heard of"),
+    let lag = match item["last_known_lag_entries"].as_u64() {
+        Some(entries) => {
+            format!(", {entries} entries behind the lost leader at its last heartbeat")
+        }
         None => String::new(),
     };
     format!(
-        "{range}: goes on with the replica on store {}, whose log ends with entry {} of term {}{behind}",
+        "{range}: recover from the replica on store {} (last log index {}, term {}){lag}",
         cell(&item["from_store"]),
         cell(&best["index"]),
         cell(&best["term"])
@@ -127,28 +137,28 @@ mod tests {
     use axum::{Json, Router};
 
     use super::*;
-    use crate::api::Login;
+    use crate::api::AuthArgs;
 
     #[test]
-    fn a_range_that_stays_lost_is_a_failure() {
-        let answer = json!({"items": [{"verdict": "recover"}, {"verdict": "unharmed"}, {"verdict": "gone"}],
+    fn unrecovered_ranges_are_counted() {
+        let response = json!({"items": [{"verdict": "recover"}, {"verdict": "has_quorum"}, {"verdict": "gone"}],
                             "operators": [{"state": "done"}, {"state": "failed"}]});
-        assert_eq!(unsolved(&answer), 2);
+        assert_eq!(count_unrecovered(&response), 2);
     }
 
     #[tokio::test]
-    async fn a_recovery_that_ended_long_ago_ends_no_wait() {
+    async fn expired_operator_does_not_abort_the_wait() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let done = || async { Json(json!({"id": 2, "state": "done"})) };
-        // Anything else is answered 404.
-        let known = Router::new().route("/v1/operators/2", get(done));
-        tokio::spawn(async move { axum::serve(listener, known).await });
-        let api = Api::new(&url, &Login::default()).unwrap();
-        let begun = |id: u64| json!({"id": id, "state": "running"});
-        let mut answer = json!({"operators": [begun(1), begun(2)]});
-        follow(&api, &mut answer).await.unwrap();
-        assert_eq!(answer["operators"][1]["state"], "done");
-        assert_eq!(unsolved(&answer), 0);
+        // All other paths return 404.
+        let routes = Router::new().route("/v1/operators/2", get(done));
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        let api = ApiClient::new(&url, &AuthArgs::default()).unwrap();
+        let running = |id: u64| json!({"id": id, "state": "running"});
+        let mut response = json!({"operators": [running(1), running(2)]});
+        wait_for_operators(&api, &mut response).await.unwrap();
+        assert_eq!(response["operators"][1]["state"], "done");
+        assert_eq!(count_unrecovered(&response), 0);
     }
 }

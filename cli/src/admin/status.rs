@@ -1,17 +1,17 @@
-//! `holdfast status`.
+//! `holdfast status`: a summary of cluster health.
 
 use serde_json::Value;
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// Says in a few lines how the cluster is; fails when that is critical.
-pub(crate) async fn run(args: AdminArgs) -> Outcome {
+/// Prints a cluster summary. Fails if health is critical.
+pub(crate) async fn run(args: AdminArgs) -> CliResult {
     let api = args.api()?;
     let cluster = api.get("/v1/cluster").await?;
-    if args.output == Format::Json {
+    if args.output == OutputFormat::Json {
         output::json(&cluster)?;
     } else {
         output::line(format!(
@@ -22,25 +22,25 @@ pub(crate) async fn run(args: AdminArgs) -> Outcome {
         for reason in cluster["reasons"].as_array().into_iter().flatten() {
             output::line(format!("  {}", cell(reason)))?;
         }
-        output::print(args.output, &cluster, &["WHAT", "VALUE"], rows)?;
+        output::print(args.output, &cluster, &["FIELD", "VALUE"], rows)?;
     }
-    judged(&cluster)
+    check_health(&cluster)
 }
 
-/// So that a script need not read what was printed.
-fn judged(cluster: &Value) -> Outcome {
+/// Reports critical health through the exit code, so that scripts need not parse the output.
+fn check_health(cluster: &Value) -> CliResult {
     if cluster["health"] == "critical" {
-        return Err(Failure::told(Exit::Critical));
+        return Err(CliError::silent(ExitKind::Critical));
     }
     Ok(())
 }
 
-/// The scalar fields and counts of the cluster, one a row.
+/// Builds one row for each scalar field and count of the cluster.
 fn rows(cluster: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for (name, value) in cluster.as_object().into_iter().flatten() {
         match value {
-            // They were told.
+            // Already printed above the table.
             Value::Array(_) if name == "reasons" => {}
             Value::Object(counts) => rows.extend(
                 counts
@@ -61,9 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_hears_of_a_cluster_that_fails_its_clients() {
-        let exit = |health: &str| judged(&json!({"health": health})).map_err(|failure| failure.exit());
-        assert_eq!(exit("critical"), Err(Exit::Critical));
+    fn only_critical_health_fails() {
+        let exit =
+            |health: &str| check_health(&json!({"health": health})).map_err(|error| error.kind());
+        assert_eq!(exit("critical"), Err(ExitKind::Critical));
         for health in ["ok", "degraded", "unknown"] {
             assert_eq!(exit(health), Ok(()), "{health}");
         }

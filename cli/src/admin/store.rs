@@ -1,4 +1,4 @@
-//! `holdfast store ls|show|drain|decommission|resume|verify`.
+//! `holdfast store ls|show|drain|decommission|resume|verify`: manages stores.
 
 use std::path::PathBuf;
 
@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::{cell, decommission, labels_cell, verify};
 use crate::args::{AdminArgs, ChangeArgs};
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
@@ -17,53 +17,53 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Show one store
+    /// Show a store
     Show {
-        /// The store
+        /// Store ID
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Move every leadership off a store
+    /// Transfer all leaders off a store
     Drain {
-        /// The store
+        /// Store ID
         id: u64,
-        /// Only say what it would take and whether it can be done
+        /// Show the work required and whether it is feasible, without draining
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Move everything off a store, for good
+    /// Move all replicas off a store and remove it permanently
     Decommission {
-        /// The store
+        /// Store ID
         id: u64,
-        /// Only say what would move where and whether it can be done
+        /// Show the planned moves and whether they are feasible, without decommissioning
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Put a store that is being drained or decommissioned back into service
+    /// Cancel a drain or decommission and return the store to service
     Resume {
-        /// The store
+        /// Store ID
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Read all that a stopped store has on disk, and say what is damaged
+    /// Check a stopped store's data directory for corruption
     Verify {
-        /// Its data directory
+        /// Data directory of the store
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// How the report is printed
+        /// Output format
         #[arg(short, long, value_enum, default_value_t)]
-        output: Format,
+        output: OutputFormat,
     },
 }
 
 /// Runs a store command.
-pub(crate) async fn run(command: StoreCommand) -> Outcome {
+pub(crate) async fn run(command: StoreCommand) -> CliResult {
     match command {
         StoreCommand::Ls { admin } => {
             let stores = admin.api()?.list("/v1/stores").await?;
@@ -73,24 +73,35 @@ pub(crate) async fn run(command: StoreCommand) -> Outcome {
             let store = admin.api()?.get(&format!("/v1/stores/{id}")).await?;
             print(&admin, &vec![store])
         }
-        StoreCommand::Drain { id, dry_run, change } => send_away(id, dry_run, &change, "drain").await,
-        StoreCommand::Decommission { id, dry_run, change } => {
-            send_away(id, dry_run, &change, "decommission").await
-        }
+        StoreCommand::Drain {
+            id,
+            dry_run,
+            change,
+        } => drain_or_decommission(id, dry_run, &change, "drain").await,
+        StoreCommand::Decommission {
+            id,
+            dry_run,
+            change,
+        } => drain_or_decommission(id, dry_run, &change, "decommission").await,
         StoreCommand::Resume { id, admin } => decommission::resume(&admin, id).await,
         StoreCommand::Verify { data_dir, output } => verify::run(&data_dir, output).await,
     }
 }
 
-async fn send_away(id: u64, dry_run: bool, change: &ChangeArgs, how: &str) -> Outcome {
+async fn drain_or_decommission(
+    id: u64,
+    dry_run: bool,
+    change: &ChangeArgs,
+    action: &str,
+) -> CliResult {
     if dry_run {
-        decommission::ask(&change.admin, id, how).await
+        decommission::dry_run(&change.admin, id, action).await
     } else {
-        decommission::leave(change, id, how).await
+        decommission::run(change, id, action).await
     }
 }
 
-fn print(admin: &AdminArgs, stores: &Vec<Value>) -> Outcome {
+fn print(admin: &AdminArgs, stores: &Vec<Value>) -> CliResult {
     let header = [
         "STORE",
         "NAME",

@@ -1,4 +1,4 @@
-//! `holdfast token`.
+//! `holdfast token`: manages access tokens and client certificate grants.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,36 +10,39 @@ use x509_parser::time::ASN1Time;
 
 use super::cell;
 use crate::args::AdminArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
-const HEADER: [&str; 7] = ["ID", "NAME", "KIND", "ROLE", "PREFIXES", "EXPIRES", "LIMITS"];
+const HEADER: [&str; 7] = [
+    "ID", "NAME", "KIND", "ROLE", "PREFIXES", "EXPIRES", "LIMITS",
+];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token and print it, once; the first one has to be an admin's, and closes the cluster to those without
+    /// Create a token and print it once; the first token must have the admin role and enables
+    /// authentication
     Create(CreateArgs),
-    /// Print the credentials that there are
+    /// List tokens and certificate grants
     Ls {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// As `ls`
+    /// Alias for `ls`
     #[command(hide = true)]
     List {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make a token or the grant to a certificate worthless, everywhere within seconds
+    /// Revoke a token or certificate grant; takes effect cluster-wide within seconds
     Revoke {
-        /// Its id, as `holdfast token ls` prints it
+        /// Credential ID, as shown by `holdfast token ls`
         id: u64,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Set whether requests need a credential
+    /// Enable or disable authentication
     Require {
-        /// Whether they do
+        /// `on` to require credentials for all requests, `off` to allow anonymous access
         #[arg(value_enum)]
         required: Switch,
         #[command(flatten)]
@@ -49,28 +52,28 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// For people, and for the audit log
+    /// Name of the credential, shown in listings and the audit log
     #[arg(long)]
     name: String,
-    /// What it allows
+    /// Role to grant
     #[arg(long, value_enum)]
     role: TokenRole,
-    /// Only for keys that begin with this; may be given several times
+    /// Restrict access to keys with this prefix (repeatable)
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<String>,
-    /// How long it is good: 90s, 30m, 12h, 7d [default: until it is revoked]
-    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    /// Lifetime, such as 90s, 30m, 12h or 7d [default: no expiry]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_secs)]
     expires_in: Option<u64>,
-    /// Grant it to the client certificate of this name rather than to a token
+    /// Grant the role to the client certificate with this name instead of creating a token
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
-    /// Most requests a second at each router; 0 for no limit
+    /// Request rate limit per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
     requests_per_second: u32,
-    /// Most bytes of bodies a second at each router; 0 for no limit
+    /// Rate limit on body bytes per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
     bytes_per_second: u64,
-    /// Most requests at a time at each router; 0 for no limit
+    /// Maximum concurrent requests per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
     concurrent_requests: u32,
     #[command(flatten)]
@@ -92,7 +95,7 @@ pub(crate) enum Switch {
 }
 
 /// Runs a token command.
-pub(crate) async fn run(command: TokenCommand) -> Outcome {
+pub(crate) async fn run(command: TokenCommand) -> CliResult {
     match command {
         TokenCommand::Create(args) => create(&args).await,
         TokenCommand::Ls { admin } | TokenCommand::List { admin } => {
@@ -106,31 +109,37 @@ pub(crate) async fn run(command: TokenCommand) -> Outcome {
             api.send(api.request(Method::DELETE, &format!("/v1/tokens/{id}")))
                 .await?;
             match admin.output {
-                Format::Json => output::json(&json!({"revoked": id})),
-                Format::Table => output::line(format_args!("revoked {id}")),
+                OutputFormat::Json => output::json(&json!({"revoked": id})),
+                OutputFormat::Table => output::line(format_args!("revoked {id}")),
             }
         }
         TokenCommand::Require { required, admin } => {
             let body = json!({"required": required == Switch::On});
-            let answer = admin.api()?.change(Method::PUT, "/v1/auth", &body).await?;
-            if admin.output == Format::Json {
-                return output::json(&answer);
+            let response = admin
+                .api()?
+                .send_json(Method::PUT, "/v1/auth", &body)
+                .await?;
+            if admin.output == OutputFormat::Json {
+                return output::json(&response);
             }
-            let required = answer["required"] == Value::Bool(true);
+            let required = response["required"] == Value::Bool(true);
             output::line(if required {
-                "requests need a credential"
+                "authentication enabled"
             } else {
-                "requests need no credential: whoever can reach the cluster can read and change it"
+                "authentication disabled: any client that can reach the cluster can read and \
+                 modify it"
             })
         }
     }
 }
 
-/// What the first credential means for everybody else. Requests that are under way are refused, too, as soon as routers have heard of it.
-const CLOSED: &str = "from now on every request needs a credential, those of programs that run already, too; `holdfast token require off`, with \
-                      this one, lets everybody in again";
+/// Printed when the first credential is created. Routers also reject in-flight requests as soon as
+/// they receive the new rules.
+const AUTH_ENABLED_NOTICE: &str = "authentication is now enabled: all requests need a credential, \
+    including those from running clients; to disable it, run `holdfast token require off` with \
+    this credential";
 
-async fn create(args: &CreateArgs) -> Outcome {
+async fn create(args: &CreateArgs) -> CliResult {
     let body = json!({
         "name": args.name,
         "role": args.role,
@@ -145,22 +154,22 @@ async fn create(args: &CreateArgs) -> Outcome {
     });
     let api = args.admin.api()?;
     let is_first = api.get("/v1/auth").await?["credentials"] == 0;
-    let made = api.change(Method::POST, "/v1/tokens", &body).await?;
+    let created = api.send_json(Method::POST, "/v1/tokens", &body).await?;
     if is_first {
-        eprintln!("holdfast: {CLOSED}");
+        eprintln!("holdfast: {AUTH_ENABLED_NOTICE}");
     }
-    if args.admin.output == Format::Json {
-        return output::json(&made);
+    if args.admin.output == OutputFormat::Json {
+        return output::json(&created);
     }
-    match made["token"].as_str() {
-        // Nothing else on standard output: TOKEN=$(holdfast token create …)
+    match created["token"].as_str() {
+        // Print only the token on stdout, so that `TOKEN=$(holdfast token create …)` works.
         Some(token) => {
-            eprintln!("holdfast: this is shown once; whoever has it is let in");
+            eprintln!("holdfast: this token is shown only once; keep it secret");
             output::line(token)
         }
         None => output::line(format_args!(
             "granted to certificate {}",
-            cell(&made["certificate"])
+            cell(&created["certificate"])
         )),
     }
 }
@@ -172,7 +181,9 @@ fn row(token: &Value) -> Vec<String> {
     };
     let limits = token["limits"].as_object().into_iter().flatten();
     let limits = limits.filter(|(_, value)| **value != json!(0));
-    let limits: Vec<String> = limits.map(|(name, value)| format!("{name}={value}")).collect();
+    let limits: Vec<String> = limits
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     vec![
         cell(&token["id"]),
         cell(&token["name"]),
@@ -181,13 +192,13 @@ fn row(token: &Value) -> Vec<String> {
         list("prefixes") + &list("prefixes_base64"),
         token["expires_ms"]
             .as_u64()
-            .map_or_else(|| "never".to_owned(), moment),
+            .map_or_else(|| "never".to_owned(), format_time),
         limits.join(" "),
     ]
 }
 
-/// A time for people, given in milliseconds since the Unix epoch.
-fn moment(ms: u64) -> String {
+/// Formats a timestamp given in milliseconds since the Unix epoch.
+fn format_time(ms: u64) -> String {
     let seconds = ms / 1_000;
     let time = i64::try_from(seconds).map(ASN1Time::from_timestamp);
     match time {
@@ -196,22 +207,22 @@ fn moment(ms: u64) -> String {
     }
 }
 
-/// A duration with its unit, in seconds.
-fn seconds(text: &str) -> Result<u64, String> {
-    let wrong = || "expected a number and s, m, h or d, as in 12h".to_owned();
-    let unit = text.chars().last().ok_or_else(wrong)?;
+/// Parses a duration with a unit suffix into seconds.
+fn parse_duration_secs(text: &str) -> Result<u64, String> {
+    let invalid = || "expected a number followed by s, m, h or d, such as 12h".to_owned();
+    let unit = text.chars().last().ok_or_else(invalid)?;
     let factor = match unit {
         's' => 1,
         'm' => 60,
         'h' => 3_600,
         'd' => 86_400,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
+    let number: u64 = text[..text.len() - 1].parse().map_err(|_| invalid())?;
     number
         .checked_mul(factor)
         .filter(|seconds| *seconds > 0)
-        .ok_or_else(wrong)
+        .ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -219,19 +230,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn when_a_token_expires_is_told_as_a_date() {
+    fn expiry_is_formatted_as_a_date() {
         let token = json!({"id": 1, "expires_ms": 1_800_000_000_000_u64});
         assert_eq!(row(&token)[5], "Jan 15 08:00:00 2027 +00:00");
         assert_eq!(row(&json!({"id": 1}))[5], "never");
-        assert_eq!(moment(u64::MAX), (u64::MAX / 1_000).to_string());
+        assert_eq!(format_time(u64::MAX), (u64::MAX / 1_000).to_string());
     }
 
     #[test]
-    fn durations_have_units() {
-        assert_eq!(seconds("90s"), Ok(90));
-        assert_eq!(seconds("7d"), Ok(604_800));
-        for wrong in ["", "7", "d", "0s", "-1h", "1w", "99999999999999999999d", "7é"] {
-            assert!(seconds(wrong).is_err(), "{wrong}");
+    fn durations_require_a_unit() {
+        assert_eq!(parse_duration_secs("90s"), Ok(90));
+        assert_eq!(parse_duration_secs("7d"), Ok(604_800));
+        for invalid in [
+            "",
+            "7",
+            "d",
+            "0s",
+            "-1h",
+            "1w",
+            "99999999999999999999d",
+            "7é",
+        ] {
+            assert!(parse_duration_secs(invalid).is_err(), "{invalid}");
         }
     }
 }

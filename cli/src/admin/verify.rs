@@ -1,66 +1,70 @@
-//! `holdfast store verify`.
+//! `holdfast store verify`: an offline corruption check of a store's data directory.
 
 use std::path::Path;
 
 use holdfast_store::server::identity;
-use holdfast_store::server::verify::{Error, Report, verify};
+use holdfast_store::server::verify::{Error, VerifyReport, verify};
 use indicatif::ProgressBar;
 
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// Reads everything in a store's directory; fails when something is damaged.
-pub(super) async fn run(dir: &Path, output: Format) -> Outcome {
+/// Reads all data in a store's directory. Fails if any of it is corrupt.
+pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
     let progress = ProgressBar::new_spinner();
-    let told = progress.clone();
-    let report = verify(dir, move |report: &Report| {
+    let spinner = progress.clone();
+    let report = verify(dir, move |report: &VerifyReport| {
         let (entries, records) = (report.entries, report.records);
-        told.set_message(format!("{entries} entries, {records} records"));
-        told.tick();
+        spinner.set_message(format!("{entries} entries, {records} records"));
+        spinner.tick();
     });
     let report = report.await;
     progress.finish_and_clear();
-    let report = report.map_err(failure)?;
-    let store = report.store.map_or_else(|| "-".to_owned(), |id| id.to_string());
+    let report = report.map_err(to_cli_error)?;
+    let store = report
+        .store
+        .map_or_else(|| "-".to_owned(), |id| id.to_string());
     let counts = [
         ("store", store),
-        ("tables", report.tables.to_string()),
+        ("SSTs", report.ssts.to_string()),
         ("ranges", report.ranges.to_string()),
-        ("logs", report.logs.to_string()),
-        ("entries", report.entries.to_string()),
+        ("Raft logs", report.logs.to_string()),
+        ("log entries", report.entries.to_string()),
         ("records", report.records.to_string()),
-        ("names of writes", report.tokens.to_string()),
-        ("remembered outcomes", report.outcomes.to_string()),
+        ("idempotency keys", report.idempotency_keys.to_string()),
+        ("cached write outcomes", report.outcomes.to_string()),
         ("locked keys", report.locks.to_string()),
         ("unfinished transactions", report.decisions.to_string()),
-        ("rows of no range", report.strays.to_string()),
-        ("data", output::bytes(report.bytes)),
-        ("damaged", report.damaged.to_string()),
+        ("orphaned rows", report.orphans.to_string()),
+        ("data size", output::bytes(report.bytes)),
+        ("corrupt", report.corrupt.to_string()),
     ];
-    output::print(output, &report, &["WHAT", "THERE IS"], |_| {
+    output::print(output, &report, &["FIELD", "VALUE"], |_| {
         counts
             .into_iter()
-            .map(|(what, count)| vec![what.to_owned(), count])
+            .map(|(name, count)| vec![name.to_owned(), count])
             .collect()
     })?;
-    if report.damaged == 0 {
+    if report.corrupt == 0 {
         return Ok(());
     }
-    Err(Failure::new(
-        Exit::Damaged,
+    Err(CliError::new(
+        ExitKind::Corrupt,
         format!(
-            "{} is damaged: {}. Start the store with --rebuild-damaged: it sets the content of the directory aside and joins as a \
-             new store, and the others bring it what it had",
+            "{} is corrupt: {}. Start the store with --rebuild-corrupt to set this data aside, \
+             rejoin as a new store and restore its replicas from the other stores",
             dir.display(),
-            report.damage.join("; ")
+            report.corruptions.join("; ")
         ),
     ))
 }
 
-fn failure(error: Error) -> Failure {
+fn to_cli_error(error: Error) -> CliError {
     match error {
-        Error::Directory(error @ identity::Error::InUse(_)) => Failure::new(Exit::Unavailable, error),
-        Error::Directory(error) => Failure::usage(error),
-        error @ Error::Interrupted => Failure::new(Exit::Other, error),
+        Error::Directory(error @ identity::Error::InUse(_)) => {
+            CliError::new(ExitKind::Unavailable, error)
+        }
+        Error::Directory(error) => CliError::usage(error),
+        error @ Error::Interrupted => CliError::new(ExitKind::Other, error),
     }
 }

@@ -1,6 +1,7 @@
-//! Following what was begun to its end.
+//! Waiting for long-running admin operations to finish.
 //!
-//! The placement driver does it without whoever waits: a member that restarts, or a leadership that moves, ends neither the change nor the wait.
+//! The placement driver runs an operation independently of the waiting client. A member restart or
+//! a leader change aborts neither the operation nor the wait.
 
 use std::time::Duration;
 
@@ -10,39 +11,41 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::cell;
-use crate::api::Api;
+use crate::api::ApiClient;
 use crate::args::ChangeArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
-/// The pause before the first look at a change, and the longest: it doubles.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Initial and maximum delay between polls. The delay doubles after each poll.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How long one answer may take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for a single poll request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long nobody may answer before the wait is given up.
-const SILENCE: Duration = Duration::from_secs(120);
+/// Time without a successful response after which the wait is abandoned.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Sends a change and, unless told not to, stays until its operator has ended; fails when the operator did.
-pub(super) async fn change(args: &ChangeArgs, path: &str, body: &Value) -> Outcome {
+/// Submits a request that creates an operator and waits for the operator to finish, unless
+/// `--no-wait` is set. Fails if the operator failed, was cancelled or timed out.
+pub(super) async fn run_operator(args: &ChangeArgs, path: &str, body: &Value) -> CliResult {
     let api = args.admin.api()?;
-    let progress = ProgressBar::new_spinner()
-        .with_style(ProgressStyle::with_template("{spinner} {msg} {elapsed}").map_err(anyhow::Error::from)?);
+    let progress = ProgressBar::new_spinner().with_style(
+        ProgressStyle::with_template("{spinner} {msg} {elapsed}").map_err(anyhow::Error::from)?,
+    );
     progress.enable_steady_tick(Duration::from_millis(100));
-    progress.set_message("under way");
-    let mut operator = api.change(Method::POST, path, body).await?;
+    progress.set_message("running");
+    let mut operator = api.send_json(Method::POST, path, body).await?;
     if !args.no_wait {
-        operator = ended(&api, operator).await?;
+        operator = wait_for_operator(&api, operator).await?;
     }
     progress.finish_and_clear();
-    report(args.admin.output, &operator)?;
+    print_operator(args.admin.output, &operator)?;
     match operator["state"].as_str() {
-        Some("failed" | "cancelled" | "timed_out") => Err(Failure::new(
-            Exit::Other,
+        Some("failed" | "cancelled" | "timed_out") => Err(CliError::new(
+            ExitKind::Other,
             format!(
-                "operator {} ended as {}: {}",
+                "operator {} did not complete ({}): {}",
                 cell(&operator["id"]),
                 cell(&operator["state"]),
                 cell(&operator["reason"])
@@ -52,45 +55,49 @@ pub(super) async fn change(args: &ChangeArgs, path: &str, body: &Value) -> Outco
     }
 }
 
-/// An operator as it is once it has ended.
-pub(super) async fn ended(api: &Api, mut operator: Value) -> Outcome<Value> {
+/// Polls an operator until it stops running and returns its final state.
+pub(super) async fn wait_for_operator(api: &ApiClient, mut operator: Value) -> CliResult<Value> {
     let path = format!("/v1/operators/{}", cell(&operator["id"]));
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     while operator["state"] == "running" {
-        clock::sleep(pause).await;
-        pause = (2 * pause).min(LONGEST_PAUSE);
-        operator = look(api, &path).await?;
+        clock::sleep(backoff).await;
+        backoff = (2 * backoff).min(MAX_BACKOFF);
+        operator = get_with_retry(api, &path).await?;
     }
     Ok(operator)
 }
 
-/// What the placement driver says at `path` of something that was begun, as soon as it says anything.
-pub(super) async fn look(api: &Api, path: &str) -> Outcome<Value> {
-    let until = clock::now() + SILENCE;
+/// Fetches the state of a started operation from `path`, retrying transient errors.
+pub(super) async fn get_with_retry(api: &ApiClient, path: &str) -> CliResult<Value> {
+    let deadline = clock::now() + UNREACHABLE_TIMEOUT;
     loop {
-        let why = match clock::timeout(ANSWER_WITHIN, api.get(path)).await {
-            Ok(Ok(said)) => return Ok(said),
-            Ok(Err(failure)) if is_final(failure.exit()) => return Err(failure),
-            Ok(Err(failure)) => failure.to_string(),
-            Err(_) => format!("no answer within {} s", ANSWER_WITHIN.as_secs()),
+        let reason = match clock::timeout(REQUEST_TIMEOUT, api.get(path)).await {
+            Ok(Ok(body)) => return Ok(body),
+            Ok(Err(error)) if is_permanent(error.kind()) => return Err(error),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {} s", REQUEST_TIMEOUT.as_secs()),
         };
-        if clock::now() >= until {
-            let message = format!("it was begun, and nobody tells how it goes on: {why}");
-            return Err(Failure::new(Exit::OutcomeUnknown, message));
+        if clock::now() >= deadline {
+            let message =
+                format!("the operation was started, but its status is unavailable: {reason}");
+            return Err(CliError::new(ExitKind::OutcomeUnknown, message));
         }
-        clock::sleep(LONGEST_PAUSE).await;
+        clock::sleep(MAX_BACKOFF).await;
     }
 }
 
-/// Whether a question that failed so need not be asked again.
-fn is_final(exit: Exit) -> bool {
-    matches!(exit, Exit::Usage | Exit::NotFound | Exit::Precondition)
+/// Returns true if retrying a request that failed this way cannot help.
+fn is_permanent(exit: ExitKind) -> bool {
+    matches!(
+        exit,
+        ExitKind::Usage | ExitKind::NotFound | ExitKind::PreconditionFailed
+    )
 }
 
-fn report(format: Format, operator: &Value) -> Outcome {
+fn print_operator(format: OutputFormat, operator: &Value) -> CliResult {
     match format {
-        Format::Json => output::json(operator),
-        Format::Table => output::line(format!(
+        OutputFormat::Json => output::json(operator),
+        OutputFormat::Table => output::line(format!(
             "operator {}: {} of range {}: {}",
             cell(&operator["id"]),
             cell(&operator["kind"]),
@@ -109,42 +116,61 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::Login;
+    use crate::api::AuthArgs;
     use crate::args::AdminArgs;
 
-    /// How the change ends if the placement driver says these things, one after the other.
-    async fn told(said: Vec<(StatusCode, Value)>) -> Result<(), Exit> {
+    /// Runs a change against a mock placement driver that returns `responses` in order.
+    async fn run_with_responses(responses: Vec<(StatusCode, Value)>) -> Result<(), ExitKind> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let turn = std::sync::Arc::new(AtomicUsize::new(0));
-        let answer = move || {
-            let (status, body) = said[turn.fetch_add(1, Ordering::Relaxed)].clone();
+        let next_index = std::sync::Arc::new(AtomicUsize::new(0));
+        let handler = move || {
+            let (status, body) = responses[next_index.fetch_add(1, Ordering::Relaxed)].clone();
             async move { (status, Json(body)) }
         };
-        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         let admin = AdminArgs {
-            output: Format::Json,
+            output: OutputFormat::Json,
             url,
-            login: Login::default(),
+            auth: AuthArgs::default(),
         };
         let args = ChangeArgs {
             no_wait: false,
             admin,
         };
-        let changed = change(&args, "/v1/ranges/1/move", &json!({})).await;
-        changed.map_err(|failure| failure.exit())
+        let result = run_operator(&args, "/v1/ranges/1/move", &json!({})).await;
+        result.map_err(|error| error.kind())
     }
 
     #[tokio::test]
-    async fn a_change_is_followed_through_whatever_becomes_of_the_members() {
-        let begun = (StatusCode::ACCEPTED, json!({"id": 7, "state": "running"}));
-        let nobody = (StatusCode::SERVICE_UNAVAILABLE, json!({"detail": "no leader"}));
-        let still = (StatusCode::OK, begun.1.clone());
-        let end = |state: &str| (StatusCode::OK, json!({"id": 7, "state": state}));
-        let through = |end| vec![begun.clone(), nobody.clone(), still.clone(), end];
-        assert_eq!(told(through(end("done"))).await, Ok(()));
-        assert_eq!(told(through(end("failed"))).await, Err(Exit::Other));
-        let forgotten = (StatusCode::NOT_FOUND, json!({"detail": "there is no operator 7"}));
-        assert_eq!(told(vec![begun.clone(), forgotten]).await, Err(Exit::NotFound));
+    async fn wait_survives_placement_leader_change() {
+        let accepted = (StatusCode::ACCEPTED, json!({"id": 7, "state": "running"}));
+        let unavailable = (
+            StatusCode::SERVICE_UNAVAILABLE,
+            json!({"detail": "no leader"}),
+        );
+        let running = (StatusCode::OK, accepted.1.clone());
+        let finished = |state: &str| (StatusCode::OK, json!({"id": 7, "state": state}));
+        let sequence = |finished| {
+            vec![
+                accepted.clone(),
+                unavailable.clone(),
+                running.clone(),
+                finished,
+            ]
+        };
+        assert_eq!(run_with_responses(sequence(finished("done"))).await, Ok(()));
+        assert_eq!(
+            run_with_responses(sequence(finished("failed"))).await,
+            Err(ExitKind::Other)
+        );
+        let not_found = (
+            StatusCode::NOT_FOUND,
+            json!({"detail": "there is no operator 7"}),
+        );
+        assert_eq!(
+            run_with_responses(vec![accepted.clone(), not_found]).await,
+            Err(ExitKind::NotFound)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! How a command proves who runs it, and whom it believes.
+//! Client credentials and TLS arguments.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,85 +6,87 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_client::{Options, Tls, Token};
+use holdfast_client::{ClientOptions, TlsOptions, Token};
 use holdfast_common::security::tls;
-use holdfast_common::security::tls::Files;
+use holdfast_common::security::tls::TlsFiles;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 
-use crate::exit::{Failure, Outcome};
+use crate::exit::{CliError, CliResult};
 
-/// How long a data command tries, before it says that it could not; unless it is told otherwise.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// Default for `--timeout`: total time that a data command retries before it fails.
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long it tries an address at which nobody listens: somebody sits in front of it.
-const UNREACHABLE: Duration = Duration::from_secs(1);
+/// Time to retry an address that refuses connections. Kept short because a user is waiting.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What every command that talks to a cluster takes.
+/// Authentication arguments shared by all commands that connect to a cluster.
 #[derive(Default, Args)]
-pub(crate) struct Login {
-    /// The authority that signed the server's certificate, PEM, for https
+pub(crate) struct AuthArgs {
+    /// CA certificate (PEM) used to verify the server; required for https
     #[arg(
-        id = "login_ca",
+        id = "auth_ca",
         long = "ca",
         visible_alias = "tls-ca",
         value_name = "FILE",
         env = "HOLDFAST_CA"
     )]
     ca: Option<PathBuf>,
-    /// A client certificate to show, PEM
+    /// Client certificate (PEM)
     #[arg(
-        id = "login_cert",
+        id = "auth_cert",
         long = "cert",
         visible_alias = "tls-cert",
         value_name = "FILE",
         env = "HOLDFAST_CERT",
-        requires_all = ["login_key", "login_ca"]
+        requires_all = ["auth_key", "auth_ca"]
     )]
     cert: Option<PathBuf>,
-    /// Its key, PEM
+    /// Private key of the client certificate (PEM)
     #[arg(
-        id = "login_key",
+        id = "auth_key",
         long = "cert-key",
         visible_alias = "tls-key",
         value_name = "FILE",
         env = "HOLDFAST_CERT_KEY",
-        requires = "login_cert"
+        requires = "auth_cert"
     )]
     key: Option<PathBuf>,
-    /// A bearer token; better given by the environment or a file, since others can read command lines
+    /// Bearer token; prefer the environment variable or --token-file, since other users can see
+    /// command lines
     #[arg(
-        id = "login_token",
+        id = "auth_token",
         long = "token",
         value_name = "TOKEN",
         env = "HOLDFAST_TOKEN",
         hide_env_values = true
     )]
     token: Option<String>,
-    /// A file with a bearer token and nothing else
+    /// File that contains a bearer token
     #[arg(
-        id = "login_token_file",
+        id = "auth_token_file",
         long = "token-file",
         value_name = "FILE",
         env = "HOLDFAST_TOKEN_FILE",
-        conflicts_with = "login_token"
+        conflicts_with = "auth_token"
     )]
     token_file: Option<PathBuf>,
 }
 
-// The token is a secret.
-impl fmt::Debug for Login {
+// Omits the token, which is a secret.
+impl fmt::Debug for AuthArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login")
+        f.debug_struct("AuthArgs")
             .field("ca", &self.ca)
             .field("cert", &self.cert)
             .finish_non_exhaustive()
     }
 }
 
-impl Login {
-    /// A token alone, from the environment, for what takes no such arguments.
+impl AuthArgs {
+    /// Reads only the token settings from the environment, for commands that have no authentication
+    /// flags.
     pub(crate) fn from_environment() -> Self {
         Self {
             token: std::env::var("HOLDFAST_TOKEN").ok(),
@@ -93,57 +95,65 @@ impl Login {
         }
     }
 
-    /// The token, if there is one.
-    pub(crate) fn token(&self) -> Outcome<Option<String>> {
-        let given = match (&self.token, &self.token_file) {
-            (None, Some(file)) => Some(text(file)?),
+    /// Returns the bearer token, if one is configured.
+    pub(crate) fn token(&self) -> CliResult<Option<String>> {
+        let raw = match (&self.token, &self.token_file) {
+            (None, Some(file)) => Some(read_text(file)?),
             (token, _) => token.clone(),
         };
-        let token = given.map(|token| token.trim().to_owned());
+        let token = raw.map(|token| token.trim().to_owned());
         Ok(token.filter(|token| !token.is_empty()))
     }
 
-    /// The headers of every request.
-    pub(crate) fn headers(&self) -> Outcome<HeaderMap> {
+    /// Returns the headers to send with every request.
+    pub(crate) fn headers(&self) -> CliResult<HeaderMap> {
         let mut headers = HeaderMap::new();
         if let Some(token) = self.token()? {
             let value = HeaderValue::from_str(&format!("Bearer {token}"));
             let mut value =
-                value.map_err(|_| Failure::usage("the token has characters that no token has"))?;
+                value.map_err(|_| CliError::usage("token contains invalid characters"))?;
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
         Ok(headers)
     }
 
-    /// How a client of a router behaves.
-    pub(crate) fn options(&self) -> Outcome<Options> {
+    /// Builds the options for a router client.
+    pub(crate) fn client_options(&self) -> CliResult<ClientOptions> {
         let token = self.token()?.map(|token| Token::new(&token)).transpose()?;
-        let tls = self.ca.as_deref().map(bytes).transpose()?.map(Tls::trusting);
+        let tls = self
+            .ca
+            .as_deref()
+            .map(read_bytes)
+            .transpose()?
+            .map(TlsOptions::from_ca);
         let tls = match (tls, &self.cert, &self.key) {
-            (Some(tls), Some(cert), Some(key)) => Some(tls.showing(&bytes(cert)?, &bytes(key)?)),
+            (Some(tls), Some(cert), Some(key)) => {
+                Some(tls.with_identity(&read_bytes(cert)?, &read_bytes(key)?))
+            }
             (tls, ..) => tls,
         };
-        Ok(Options {
-            timeout: PATIENCE,
-            unreachable_timeout: UNREACHABLE,
+        Ok(ClientOptions {
+            timeout: DEFAULT_TIMEOUT,
+            unreachable_timeout: UNREACHABLE_TIMEOUT,
             token,
             tls,
-            ..Options::default()
+            ..ClientOptions::default()
         })
     }
 
-    /// The files for TLS between processes of a cluster, if any is given.
-    pub(crate) fn files(&self) -> Outcome<Option<Files>> {
-        Files::all(self.ca.as_ref(), self.cert.as_ref(), self.key.as_ref()).map_err(Failure::usage)
+    /// Returns the files for mutual TLS between cluster processes, if any were given.
+    pub(crate) fn tls_files(&self) -> CliResult<Option<TlsFiles>> {
+        TlsFiles::from_paths(self.ca.as_ref(), self.cert.as_ref(), self.key.as_ref())
+            .map_err(CliError::usage)
     }
 
-    /// Whom to believe by TLS, and what to show.
-    pub(crate) fn tls(&self) -> Outcome<Option<ClientConfig>> {
+    /// Builds the TLS client configuration: the trusted CA and an optional client certificate.
+    pub(crate) fn tls_config(&self) -> CliResult<Option<ClientConfig>> {
         let Some(ca) = &self.ca else {
             return Ok(None);
         };
-        let roots = tls::read_roots(ca).map_err(Failure::usage)?;
+        let roots = tls::read_roots(ca).map_err(CliError::usage)?;
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -151,11 +161,11 @@ impl Login {
             .with_root_certificates(roots);
         let config = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
-                let chain = tls::read_chain(cert).map_err(Failure::usage)?;
-                let key = tls::read_key(key).map_err(Failure::usage)?;
+                let chain = tls::read_chain(cert).map_err(CliError::usage)?;
+                let key = tls::read_key(key).map_err(CliError::usage)?;
                 builder
                     .with_client_auth_cert(chain, key)
-                    .map_err(Failure::usage)?
+                    .map_err(CliError::usage)?
             }
             _ => builder.with_no_client_auth(),
         };
@@ -163,8 +173,8 @@ impl Login {
     }
 }
 
-/// The address with its scheme, which may be left out.
-pub(crate) fn absolute(url: &str) -> String {
+/// Prepends `http://` to an address that has no scheme.
+pub(crate) fn with_default_scheme(url: &str) -> String {
     if url.contains("://") {
         url.to_owned()
     } else {
@@ -172,12 +182,13 @@ pub(crate) fn absolute(url: &str) -> String {
     }
 }
 
-fn bytes(file: &Path) -> Outcome<Vec<u8>> {
-    std::fs::read(file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
+fn read_bytes(file: &Path) -> CliResult<Vec<u8>> {
+    std::fs::read(file).map_err(|error| CliError::usage(format!("{}: {error}", file.display())))
 }
 
-fn text(file: &Path) -> Outcome<String> {
-    std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
+fn read_text(file: &Path) -> CliResult<String> {
+    std::fs::read_to_string(file)
+        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))
 }
 
 #[cfg(test)]
@@ -185,23 +196,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_taken_from_a_file_without_its_line_end() {
+    fn token_file_is_trimmed() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "hf_from_a_file\n").unwrap();
-        let login = Login {
+        let auth = AuthArgs {
             token_file: Some(file.path().to_owned()),
-            ..Login::default()
+            ..AuthArgs::default()
         };
-        assert_eq!(login.token().unwrap().as_deref(), Some("hf_from_a_file"));
-        let empty = Login {
+        assert_eq!(auth.token().unwrap().as_deref(), Some("hf_from_a_file"));
+        let empty = AuthArgs {
             token: Some(" ".to_owned()),
-            ..Login::default()
+            ..AuthArgs::default()
         };
-        assert_eq!(empty.token().unwrap(), None, "as an empty variable has it");
-        let missing = Login {
+        assert_eq!(
+            empty.token().unwrap(),
+            None,
+            "a blank token counts as unset"
+        );
+        let missing = AuthArgs {
             token_file: Some("/nowhere/token".into()),
-            ..Login::default()
+            ..AuthArgs::default()
         };
-        assert!(missing.token().is_err() && missing.options().is_err());
+        assert!(missing.token().is_err() && missing.client_options().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP client of every command, and how a problem document becomes an exit code.
+//! HTTP client for admin commands and probes, and the mapping from HTTP errors to exit codes.
 
 mod auth;
 
@@ -9,93 +9,99 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-pub(crate) use self::auth::{Login, PATIENCE, absolute};
-use crate::exit::{Exit, Failure, Outcome};
+pub(crate) use self::auth::{AuthArgs, DEFAULT_TIMEOUT, with_default_scheme};
+use crate::exit::{CliError, CliResult, ExitKind};
 
-/// How long a server may say nothing: some wait a minute for others before they answer.
-const SILENCE: Duration = Duration::from_secs(120);
+/// Read timeout. Some endpoints wait up to a minute for other nodes before they respond.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A problem document (RFC 9457), as far as a command needs it.
+/// The fields of an RFC 9457 problem document that commands use.
 #[derive(Debug, Deserialize)]
-struct Problem {
+struct ProblemDetails {
     title: Option<String>,
     detail: Option<String>,
 }
 
-/// A router or a placement member.
-pub(crate) struct Api {
+/// HTTP client for a router or a placement driver member.
+pub(crate) struct ApiClient {
     base: String,
     client: reqwest::Client,
 }
 
-impl Api {
-    /// A client of the server at `base`, for example `http://127.0.0.1:7400`.
-    pub(crate) fn new(base: &str, login: &Login) -> Outcome<Self> {
-        Self::patient(base, login, SILENCE)
+impl ApiClient {
+    /// Creates a client for the server at `base`, for example `http://127.0.0.1:7400`.
+    pub(crate) fn new(base: &str, auth: &AuthArgs) -> CliResult<Self> {
+        Self::with_read_timeout(base, auth, READ_TIMEOUT)
     }
 
-    /// The same of a server that may say nothing for so long.
-    fn patient(base: &str, login: &Login, silence: Duration) -> Outcome<Self> {
+    /// Creates a client with the given read timeout.
+    fn with_read_timeout(base: &str, auth: &AuthArgs, read_timeout: Duration) -> CliResult<Self> {
         let mut client = reqwest::Client::builder()
             .connect_timeout(Duration::from_secs(5))
-            .read_timeout(silence)
-            .default_headers(login.headers()?)
-            // Asked elsewhere, a change would be a question, and its answer pass for what was done.
+            .read_timeout(read_timeout)
+            .default_headers(auth.headers()?)
+            // A redirect could turn a mutation into a GET, whose success would be mistaken for the
+            // mutation's.
             .redirect(Policy::none())
             .no_proxy();
-        if let Some(mut tls) = login.tls()? {
+        if let Some(mut tls) = auth.tls_config()? {
             tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
             client = client.use_preconfigured_tls(tls);
         } else if base.starts_with("https:") {
-            return Err(Failure::usage(
-                "https needs --ca, the authority that signed the server's certificate",
+            return Err(CliError::usage(
+                "https requires --ca, the CA that signed the server certificate",
             ));
         }
         let client = client.build().map_err(anyhow::Error::from)?;
-        let base = auth::absolute(base);
+        let base = auth::with_default_scheme(base);
         Ok(Self {
             base: base.trim_end_matches('/').to_owned(),
             client,
         })
     }
 
-    /// A request for `path`, which begins with a slash and is percent-encoded already.
+    /// Builds a request for `path`, which must start with a slash and be percent-encoded.
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.client.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends a request and accepts any 2xx.
-    pub(crate) async fn send(&self, request: RequestBuilder) -> Outcome<Response> {
+    /// Sends a request. Any status other than 2xx is an error.
+    pub(crate) async fn send(&self, request: RequestBuilder) -> CliResult<Response> {
         let (client, request) = request.build_split();
-        let wrong = |error| Failure::usage(format!("{}: {}", self.base, cause(&error)));
-        let request = request.map_err(wrong)?;
-        let only_reads = request.method().is_safe();
-        let failure = match client.execute(request).await {
+        let invalid_url = |error| CliError::usage(format!("{}: {}", self.base, root_cause(&error)));
+        let request = request.map_err(invalid_url)?;
+        let is_read_only = request.method().is_safe();
+        let error = match client.execute(request).await {
             Ok(response) if response.status().is_success() => return Ok(response),
-            Ok(response) => refusal(response).await,
-            Err(error) => self.unreachable(&error),
+            Ok(response) => error_from_response(response).await,
+            Err(error) => self.transport_error(&error),
         };
-        // Whatever became of a question, nothing was done.
-        if only_reads && failure.exit() == Exit::OutcomeUnknown {
-            return Err(Failure::new(Exit::Unavailable, failure));
+        // A read has no side effects, so its outcome is never unknown.
+        if is_read_only && error.kind() == ExitKind::OutcomeUnknown {
+            return Err(CliError::new(ExitKind::Unavailable, error));
         }
-        Err(failure)
+        Err(error)
     }
 
-    /// GETs JSON.
-    pub(crate) async fn get(&self, path: &str) -> Outcome<Value> {
+    /// Sends a GET request and returns the JSON response.
+    pub(crate) async fn get(&self, path: &str) -> CliResult<Value> {
         let response = self.send(self.request(Method::GET, path)).await?;
         Ok(response.json().await.map_err(anyhow::Error::from)?)
     }
 
-    /// Sends JSON and returns the JSON that comes back.
-    pub(crate) async fn change(&self, method: Method, path: &str, body: &Value) -> Outcome<Value> {
+    /// Sends a request with a JSON body and returns the JSON response.
+    pub(crate) async fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> CliResult<Value> {
         let response = self.send(self.request(method, path).json(body)).await?;
         Ok(response.json().await.map_err(anyhow::Error::from)?)
     }
 
-    /// GETs every page of a list and returns the items.
-    pub(crate) async fn list(&self, path: &str) -> Outcome<Vec<Value>> {
+    /// Fetches every page of a list and returns all items.
+    pub(crate) async fn list(&self, path: &str) -> CliResult<Vec<Value>> {
         let mut items = Vec::new();
         let mut cursor: Option<String> = None;
         loop {
@@ -112,9 +118,9 @@ impl Api {
             match page["items"].take() {
                 Value::Array(more) => items.extend(more),
                 _ => {
-                    return Err(Failure::new(
-                        Exit::Other,
-                        "the answer has no items: is this the right address?",
+                    return Err(CliError::new(
+                        ExitKind::Other,
+                        "response has no `items` field: check the server address",
                     ));
                 }
             }
@@ -125,74 +131,79 @@ impl Api {
         }
     }
 
-    /// A request that got no answer. Only one that never connected has certainly not been carried out.
-    fn unreachable(&self, error: &reqwest::Error) -> Failure {
-        let (base, cause) = (&self.base, cause(error));
+    /// Converts an error that produced no response. The request is known not to have been applied
+    /// only if the connection was never established.
+    fn transport_error(&self, error: &reqwest::Error) -> CliError {
+        let (base, cause) = (&self.base, root_cause(error));
         if error.is_connect() {
-            let message = format!("can't connect to {base}: {cause}: is the cluster running?");
-            return Failure::new(Exit::Unavailable, message);
+            let message = format!("cannot connect to {base}: {cause}: is the cluster running?");
+            return CliError::new(ExitKind::Unavailable, message);
         }
-        let message = format!("{base} gave no answer: {cause}");
-        Failure::new(Exit::OutcomeUnknown, message)
+        let message = format!("no response from {base}: {cause}");
+        CliError::new(ExitKind::OutcomeUnknown, message)
     }
 }
 
-/// What went wrong, which stands in the sources of reqwest's error: a refused connection, a certificate that is not believed.
-fn cause(error: &reqwest::Error) -> String {
+/// Returns the innermost source of a reqwest error, such as a refused connection or an untrusted
+/// certificate.
+fn root_cause(error: &reqwest::Error) -> String {
     let sources = std::iter::successors(std::error::Error::source(error), |source| source.source());
     let cause = sources
         .last()
         .map_or_else(|| error.to_string(), ToString::to_string);
-    // So hyper reads the alert of a server that wants TLS.
+    // hyper reports this when it parses a TLS alert as an HTTP response.
     match cause.as_str() {
-        "invalid HTTP version parsed" => "it does not speak plain HTTP: is it https?".to_owned(),
+        "invalid HTTP version parsed" => {
+            "the server does not accept plain HTTP: try https".to_owned()
+        }
         _ => cause,
     }
 }
 
-impl From<holdfast_client::Error> for Failure {
+impl From<holdfast_client::Error> for CliError {
     fn from(error: holdfast_client::Error) -> Self {
         use holdfast_client::Error;
         let text = error.to_string();
         match error {
-            Error::Address(_) | Error::Credentials(_) => Self::usage(text),
-            Error::Refused(problem) => {
+            Error::InvalidAddress(_) | Error::InvalidCredentials(_) => Self::usage(text),
+            Error::Rejected(problem) => {
                 let status = StatusCode::from_u16(problem.status).unwrap_or_default();
                 Self::new(exit_for(status), problem.detail)
             }
-            Error::Unavailable(_) => Self::new(Exit::Unavailable, text),
-            Error::OutcomeUnknown(_) => Self::new(Exit::OutcomeUnknown, text),
-            Error::Nonsense(_) => Self::new(Exit::Other, text),
+            Error::Unavailable(_) => Self::new(ExitKind::Unavailable, text),
+            Error::OutcomeUnknown(_) => Self::new(ExitKind::OutcomeUnknown, text),
+            Error::InvalidResponse(_) => Self::new(ExitKind::Other, text),
         }
     }
 }
 
-/// Turns an answer that is not a success into a failure.
-async fn refusal(response: Response) -> Failure {
+/// Converts a non-2xx response into an error.
+async fn error_from_response(response: Response) -> CliError {
     let status = response.status();
     let text = response.text().await.unwrap_or_default();
-    let message = match serde_json::from_str::<Problem>(&text) {
-        Ok(Problem {
-            detail: Some(detail), ..
+    let message = match serde_json::from_str::<ProblemDetails>(&text) {
+        Ok(ProblemDetails {
+            detail: Some(detail),
+            ..
         }) => detail,
-        Ok(Problem {
+        Ok(ProblemDetails {
             title: Some(title), ..
         }) => title,
         _ if text.is_empty() => status.to_string(),
         _ => text.chars().take(500).collect(),
     };
-    Failure::new(exit_for(status), message)
+    CliError::new(exit_for(status), message)
 }
 
-/// The exit code for a refusal.
-fn exit_for(status: StatusCode) -> Exit {
+/// Maps an HTTP error status to an exit code.
+fn exit_for(status: StatusCode) -> ExitKind {
     match status.as_u16() {
-        404 => Exit::NotFound,
-        409 | 410 | 412 | 428 => Exit::Precondition,
-        429 | 502 | 503 | 507 => Exit::Unavailable,
-        504 => Exit::OutcomeUnknown,
-        400..500 => Exit::Usage,
-        _ => Exit::Other,
+        404 => ExitKind::NotFound,
+        409 | 410 | 412 | 428 => ExitKind::PreconditionFailed,
+        429 | 502 | 503 | 507 => ExitKind::Unavailable,
+        504 => ExitKind::OutcomeUnknown,
+        400..500 => ExitKind::Usage,
+        _ => ExitKind::Other,
     }
 }
 
@@ -201,57 +212,69 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_that_may_have_been_applied_is_told_apart() {
+    fn http_status_maps_to_exit_code() {
         let exit = |code| exit_for(StatusCode::from_u16(code).unwrap());
-        assert_eq!(exit(503), Exit::Unavailable);
-        assert_eq!(exit(504), Exit::OutcomeUnknown);
-        assert_eq!(exit(412), Exit::Precondition);
-        assert_eq!(exit(410), Exit::Precondition);
-        assert_eq!(exit(404), Exit::NotFound);
-        assert_eq!(exit(414), Exit::Usage);
-        assert_eq!(exit(500), Exit::Other);
+        assert_eq!(exit(503), ExitKind::Unavailable);
+        assert_eq!(exit(504), ExitKind::OutcomeUnknown);
+        assert_eq!(exit(412), ExitKind::PreconditionFailed);
+        assert_eq!(exit(410), ExitKind::PreconditionFailed);
+        assert_eq!(exit(404), ExitKind::NotFound);
+        assert_eq!(exit(414), ExitKind::Usage);
+        assert_eq!(exit(500), ExitKind::Other);
     }
 
     #[tokio::test]
-    async fn a_server_that_stands_still_is_given_up() {
-        // Connections are made, and nobody takes them.
+    async fn stalled_server_times_out() {
+        // The kernel completes the TCP handshake, but the listener never accepts.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let api = Api::patient(&url, &Login::default(), Duration::from_millis(50)).unwrap();
-        let change = api.change(Method::POST, "/v1/ranges/1/move", &Value::Null).await;
+        let api =
+            ApiClient::with_read_timeout(&url, &AuthArgs::default(), Duration::from_millis(50))
+                .unwrap();
+        let result = api
+            .send_json(Method::POST, "/v1/ranges/1/move", &Value::Null)
+            .await;
         assert_eq!(
-            change.map_err(|failure| failure.exit()),
-            Err(Exit::OutcomeUnknown)
+            result.map_err(|error| error.kind()),
+            Err(ExitKind::OutcomeUnknown)
         );
     }
 
     #[tokio::test]
-    async fn nobody_is_followed_elsewhere() {
+    async fn redirects_are_not_followed() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let elsewhere = || async { axum::response::Redirect::to("/elsewhere") };
-        let known = axum::Router::new()
-            .route("/v1/operators", axum::routing::post(elsewhere))
+        let redirect = || async { axum::response::Redirect::to("/elsewhere") };
+        let routes = axum::Router::new()
+            .route("/v1/operators", axum::routing::post(redirect))
             .route("/elsewhere", axum::routing::get(|| async { "{}" }));
-        tokio::spawn(async move { axum::serve(listener, known).await });
-        let api = Api::new(&url, &Login::default()).unwrap();
-        let change = api.change(Method::POST, "/v1/operators", &Value::Null).await;
-        assert_eq!(change.map_err(|failure| failure.exit()), Err(Exit::Other));
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        let api = ApiClient::new(&url, &AuthArgs::default()).unwrap();
+        let result = api
+            .send_json(Method::POST, "/v1/operators", &Value::Null)
+            .await;
+        assert_eq!(result.map_err(|error| error.kind()), Err(ExitKind::Other));
     }
 
     #[tokio::test]
-    async fn a_question_that_is_not_answered_did_nothing() {
+    async fn failed_read_is_unavailable_not_unknown() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        // Everybody is hung up on.
+        // Close every connection immediately.
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let exit = async |url: &str, method: Method| {
-            let api = Api::new(url, &Login::default()).unwrap();
-            let sent = api.send(api.request(method, "/v1/ranges")).await;
-            sent.map(drop).map_err(|failure| failure.exit())
+            let api = ApiClient::new(url, &AuthArgs::default()).unwrap();
+            let result = api.send(api.request(method, "/v1/ranges")).await;
+            result.map(drop).map_err(|error| error.kind())
         };
-        assert_eq!(exit(url.as_str(), Method::GET).await, Err(Exit::Unavailable));
-        assert_eq!(exit(url.as_str(), Method::POST).await, Err(Exit::OutcomeUnknown));
-        assert_eq!(exit("http://a b", Method::GET).await, Err(Exit::Usage));
+        assert_eq!(
+            exit(url.as_str(), Method::GET).await,
+            Err(ExitKind::Unavailable)
+        );
+        assert_eq!(
+            exit(url.as_str(), Method::POST).await,
+            Err(ExitKind::OutcomeUnknown)
+        );
+        assert_eq!(exit("http://a b", Method::GET).await, Err(ExitKind::Usage));
     }
 }

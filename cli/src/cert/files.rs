@@ -1,19 +1,19 @@
-//! A certificate and its key on disk: `NAME.pem`, and `NAME-key.pem` that only its owner reads.
+//! Certificate files: `NAME.pem`, and `NAME-key.pem`, which only its owner can read.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::exit::{Exit, Failure, Outcome};
+use crate::exit::{CliError, CliResult, ExitKind};
 
-/// A certificate and its key, PEM.
-pub(super) struct Made {
+/// A PEM-encoded certificate and private key.
+pub(super) struct PemPair {
     pub(super) certificate: String,
     pub(super) key: String,
 }
 
-/// Where the certificate and the key of `name` are.
+/// Returns the certificate and key paths for `name`.
 pub(super) fn paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (
         dir.join(format!("{name}.pem")),
@@ -21,28 +21,33 @@ pub(super) fn paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     )
 }
 
-/// Writes both. Without `replace`, what is there is left as it is.
+/// Writes the certificate and the key. Unless `overwrite` is set, fails without changes if either
+/// file exists.
 ///
-/// Each comes to its place whole. The certificate comes first: a process that looks in between finds that it does not fit the
-/// old key, goes on with what it has, and looks again.
-pub(super) fn write(dir: &Path, name: &str, made: &Made, replace: bool) -> Outcome {
+/// Each file is replaced atomically, the certificate first. A process that reloads between the two
+/// writes sees that the certificate does not match the old key, keeps its current pair and retries
+/// later.
+pub(super) fn write(dir: &Path, name: &str, pair: &PemPair, overwrite: bool) -> CliResult {
     fs::create_dir_all(dir)?;
     let (certificate, key) = paths(dir, name);
-    if let Some(there) = [&certificate, &key]
+    if let Some(existing) = [&certificate, &key]
         .into_iter()
-        .find(|path| !replace && path.exists())
+        .find(|path| !overwrite && path.exists())
     {
-        let message = format!("{} is there already; --force replaces it", there.display());
-        return Err(Failure::new(Exit::Precondition, message));
+        let message = format!(
+            "{} already exists: use --force to overwrite it",
+            existing.display()
+        );
+        return Err(CliError::new(ExitKind::PreconditionFailed, message));
     }
-    put(&certificate, &made.certificate, 0o644)?;
-    put(&key, &made.key, 0o600)
+    write_atomic(&certificate, &pair.certificate, 0o644)?;
+    write_atomic(&key, &pair.key, 0o600)
 }
 
-fn put(path: &Path, text: &str, mode: u32) -> Outcome {
-    let new = path.with_extension("pem.new");
-    // What an earlier attempt left has other rights, perhaps.
-    match fs::remove_file(&new) {
+fn write_atomic(path: &Path, text: &str, mode: u32) -> CliResult {
+    let temp_path = path.with_extension("pem.new");
+    // A file left by an earlier attempt may have the wrong permissions.
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
         _ => {}
     }
@@ -50,8 +55,8 @@ fn put(path: &Path, text: &str, mode: u32) -> Outcome {
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(&new)?;
+        .open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    Ok(fs::rename(&new, path)?)
+    Ok(fs::rename(&temp_path, path)?)
 }

@@ -1,7 +1,8 @@
-//! `holdfast cert`: the certificates with which processes and clients prove who they are.
+//! `holdfast cert`: creates and inspects TLS certificates for nodes and clients.
 //!
-//! [`authority`] is the cluster's own authority and what it signs, [`files`] where both are kept, [`show`] what a certificate
-//! says. The names in certificates are `common::tls::identity`'s.
+//! [`authority`] implements the cluster's certificate authority (CA), [`files`] stores certificates
+//! and keys, and [`show`] prints them. `common::tls::identity` defines the identities encoded in
+//! certificates.
 
 mod authority;
 mod files;
@@ -12,99 +13,101 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_common::env::clock;
 use holdfast_common::rpc::Role;
-use holdfast_common::security::tls::{Identity, Kind};
+use holdfast_common::security::tls::{CertIdentity, IdentityKind};
 use holdfast_common::types::ids::ClusterId;
 
-use self::authority::{Authority, Wish};
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
+use self::authority::{CertAuthority, CertRequest};
+use crate::exit::{CliError, CliResult};
+use crate::output::{self, OutputFormat};
 
 const CA_DAYS: i64 = 3_650;
 const NODE_DAYS: i64 = 365;
 const CLIENT_DAYS: i64 = 90;
 
-/// Longest validity, in days: a hundred years.
+/// Maximum validity in days (100 years).
 const MAX_DAYS: i64 = 36_500;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Found an authority: ca.pem, which every process and client gets, and ca-key.pem, which stays where it is
+    /// Create a CA: distribute ca.pem to all nodes and clients, and keep ca-key.pem private
     CreateCa(CaArgs),
-    /// Sign a certificate for a placement member, a store or a router
+    /// Issue a certificate for a placement driver member, store or router
     CreateNode(NodeArgs),
-    /// Sign a certificate for a client of the HTTP interfaces
+    /// Issue a certificate for a client of the HTTP APIs
     CreateClient(ClientArgs),
-    /// Print what a certificate says
+    /// Show the contents of a certificate
     Show {
-        /// The certificate, PEM
+        /// Certificate file (PEM)
         file: PathBuf,
-        /// How it is printed
+        /// Output format
         #[arg(short, long, value_enum, default_value_t)]
-        output: Format,
+        output: OutputFormat,
     },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// The cluster that the authority is for; a cluster that is founded with its certificates gets this id [default: random]
+    /// Cluster ID; a cluster bootstrapped with this CA's certificates takes this ID [default:
+    /// random]
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     cluster_id: Option<u64>,
-    /// Where to write ca.pem and ca-key.pem
+    /// Output directory for ca.pem and ca-key.pem
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
     #[command(flatten)]
-    life: Life,
+    validity: ValidityArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// What the process is
+    /// Role of the node
     #[arg(long, value_enum)]
     role: NodeRole,
-    /// The name with which it is started; a router takes it from here
+    /// Node name; must match the node's --name (a router takes its name from the certificate)
     #[arg(long)]
     name: String,
-    /// Host names and IP addresses by which HTTP clients reach it, besides localhost; with commas between them, or one each time
+    /// Host names and IP addresses that HTTP clients connect to, in addition to localhost
+    /// (comma-separated or repeatable)
     #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     #[command(flatten)]
-    signing: Signing,
+    signing: SigningArgs,
     #[command(flatten)]
-    life: Life,
+    validity: ValidityArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ClientArgs {
-    /// The name to which rights are granted: `holdfast token create --certificate NAME`
+    /// Client name, used to grant access with `holdfast token create --certificate NAME`
     #[arg(long)]
     name: String,
-    /// It may do everything, without a grant; it is good until it ends, or until the authority is exchanged
+    /// Give full access without a grant; valid until the certificate expires or the CA is replaced
     #[arg(long)]
     admin: bool,
     #[command(flatten)]
-    signing: Signing,
+    signing: SigningArgs,
     #[command(flatten)]
-    life: Life,
+    validity: ValidityArgs,
 }
 
-/// Where the authority is, and where its work goes.
+/// CA and output directories.
 #[derive(Debug, Args)]
-pub(crate) struct Signing {
-    /// Where ca.pem and ca-key.pem are
+pub(crate) struct SigningArgs {
+    /// Directory that contains ca.pem and ca-key.pem
     #[arg(long, value_name = "DIR", default_value = ".")]
     ca: PathBuf,
-    /// Where to write NAME.pem and NAME-key.pem
+    /// Output directory for NAME.pem and NAME-key.pem
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
 }
 
-/// How long a certificate is good, and whether it may take the place of another.
+/// Validity period and overwrite option.
 #[derive(Debug, Args)]
-pub(crate) struct Life {
-    /// Days for which it is good [default: 3650 for an authority, 365 for a node, 90 for a client]
+pub(crate) struct ValidityArgs {
+    /// Validity in days [default: 3650 for a CA, 365 for a node, 90 for a client]
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..=MAX_DAYS))]
     days: Option<i64>,
-    /// Replace files that are there
+    /// Overwrite existing files
     #[arg(long)]
     force: bool,
 }
@@ -116,7 +119,7 @@ enum NodeRole {
     Router,
 }
 
-impl From<NodeRole> for Kind {
+impl From<NodeRole> for IdentityKind {
     fn from(role: NodeRole) -> Self {
         Self::Node(match role {
             NodeRole::Placement => Role::Placement,
@@ -127,81 +130,104 @@ impl From<NodeRole> for Kind {
 }
 
 /// Runs a cert command.
-pub(crate) fn run(command: CertCommand) -> Outcome {
+pub(crate) fn run(command: CertCommand) -> CliResult {
     match command {
         CertCommand::CreateCa(args) => create_ca(&args),
         CertCommand::CreateNode(args) => {
             let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
             let hosts = hosts.into_iter().chain(args.hosts).collect();
-            sign(args.role.into(), &args.name, hosts, &args.signing, &args.life)
+            sign(
+                args.role.into(),
+                &args.name,
+                hosts,
+                &args.signing,
+                &args.validity,
+            )
         }
         CertCommand::CreateClient(args) => {
             let kind = if args.admin {
-                Kind::Node(Role::Admin)
+                IdentityKind::Node(Role::Admin)
             } else {
-                Kind::Client
+                IdentityKind::Client
             };
-            sign(kind, &args.name, Vec::new(), &args.signing, &args.life)
+            sign(kind, &args.name, Vec::new(), &args.signing, &args.validity)
         }
         CertCommand::Show { file, output } => show::run(&file, output),
     }
 }
 
-fn create_ca(args: &CaArgs) -> Outcome {
+fn create_ca(args: &CaArgs) -> CliResult {
     let cluster = ClusterId(args.cluster_id.unwrap_or_else(clock::random_id));
-    let made = Authority::found(cluster, args.life.days.unwrap_or(CA_DAYS))?;
-    files::write(&args.out, "ca", &made, args.life.force)?;
+    let pair = CertAuthority::create(cluster, args.validity.days.unwrap_or(CA_DAYS))?;
+    files::write(&args.out, "ca", &pair, args.validity.force)?;
     output::line(format_args!(
-        "authority of cluster {cluster} in {}",
+        "created CA for cluster {cluster} in {}",
         args.out.display()
     ))
 }
 
-fn sign(kind: Kind, name: &str, hosts: Vec<String>, signing: &Signing, life: &Life) -> Outcome {
-    // With --force its files would take the place of the authority's, which nothing brings back.
+fn sign(
+    kind: IdentityKind,
+    name: &str,
+    hosts: Vec<String>,
+    signing: &SigningArgs,
+    validity: &ValidityArgs,
+) -> CliResult {
+    // With --force, these names would overwrite the CA's files, which cannot be recovered.
     if matches!(name, "ca" | "ca-key") {
-        return Err(Failure::usage(format!(
-            "{name} is what the authority's files are called: choose another name"
+        return Err(CliError::usage(format!(
+            "the name {name} is reserved for the CA's files: choose another name"
         )));
     }
-    let authority = Authority::read(&signing.ca)?;
-    let identity = Identity::new(authority.cluster(), kind, name).map_err(Failure::usage)?;
-    let hosts_reach_it = !hosts.is_empty();
-    let made = authority.sign(&Wish {
+    let authority = CertAuthority::read(&signing.ca)?;
+    let identity = CertIdentity::new(authority.cluster(), kind, name).map_err(CliError::usage)?;
+    let is_server = !hosts.is_empty();
+    let pair = authority.sign(&CertRequest {
         identity: &identity,
         hosts,
-        days: life
+        days: validity
             .days
-            .unwrap_or(if hosts_reach_it { NODE_DAYS } else { CLIENT_DAYS }),
+            .unwrap_or(if is_server { NODE_DAYS } else { CLIENT_DAYS }),
     })?;
-    files::write(&signing.out, name, &made, life.force)?;
-    output::line(format_args!("{identity} in {}", signing.out.display()))
+    files::write(&signing.out, name, &pair, validity.force)?;
+    output::line(format_args!(
+        "created certificate for {identity} in {}",
+        signing.out.display()
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Exit;
+    use crate::exit::ExitKind;
 
     #[test]
-    fn no_certificate_takes_the_place_of_the_authority() {
+    fn ca_file_names_are_reserved() {
         let dir = tempfile::tempdir().unwrap();
         let (ca, out) = (dir.path().to_owned(), dir.path().to_owned());
-        let life = Life {
+        let validity = ValidityArgs {
             days: None,
             force: true,
         };
-        let founded = CaArgs {
+        let ca_args = CaArgs {
             cluster_id: None,
             out: ca.clone(),
-            life,
+            validity,
         };
-        create_ca(&founded).unwrap();
-        let signing = Signing { ca, out };
-        let sign = |name| sign(Kind::Client, name, Vec::new(), &signing, &founded.life);
+        create_ca(&ca_args).unwrap();
+        let signing = SigningArgs { ca, out };
+        let sign = |name| {
+            sign(
+                IdentityKind::Client,
+                name,
+                Vec::new(),
+                &signing,
+                &ca_args.validity,
+            )
+        };
         for name in ["ca", "ca-key"] {
-            let refused = sign(name).map_err(|failure| failure.exit());
-            assert_eq!(refused, Err(Exit::Usage), "{name}");
+            let result = sign(name).map_err(|error| error.kind());
+            assert_eq!(result, Err(ExitKind::Usage), "{name}");
         }
         assert!(sign("app").is_ok());
     }

@@ -1,4 +1,4 @@
-//! What a certificate says.
+//! `holdfast cert show`: prints the contents of certificates.
 
 use std::path::Path;
 
@@ -8,31 +8,36 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use crate::exit::{Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult};
+use crate::output::{self, OutputFormat};
 
-/// Prints the certificates of a file.
-pub(super) fn run(file: &Path, format: Format) -> Outcome {
-    let chain = tls::read_chain(file).map_err(Failure::usage)?;
-    let described: Vec<Value> = chain.iter().map(|der| describe(der)).collect::<Outcome<_>>()?;
-    if described.is_empty() {
-        return Err(Failure::usage(format!(
-            "{}: no certificate in it",
+/// Prints every certificate in a file.
+pub(super) fn run(file: &Path, format: OutputFormat) -> CliResult {
+    let chain = tls::read_chain(file).map_err(CliError::usage)?;
+    let certificates: Vec<Value> = chain
+        .iter()
+        .map(|der| describe(der))
+        .collect::<CliResult<_>>()?;
+    if certificates.is_empty() {
+        return Err(CliError::usage(format!(
+            "{}: no certificate found",
             file.display()
         )));
     }
-    let header = ["SUBJECT", "NAMES", "NOT BEFORE", "NOT AFTER", "AUTHORITY"];
-    output::print(format, &described, &header, |all| all.iter().map(row).collect())
+    let header = ["SUBJECT", "NAMES", "NOT BEFORE", "NOT AFTER", "CA"];
+    output::print(format, &certificates, &header, |all| {
+        all.iter().map(row).collect()
+    })
 }
 
-fn describe(der: &[u8]) -> Outcome<Value> {
+fn describe(der: &[u8]) -> CliResult<Value> {
     let (_, certificate) =
-        X509Certificate::from_der(der).map_err(|_| Failure::usage("a certificate can't be read"))?;
+        X509Certificate::from_der(der).map_err(|_| CliError::usage("cannot parse certificate"))?;
     let names = certificate.subject_alternative_name().ok().flatten();
     let names: Vec<String> = names
         .iter()
         .flat_map(|names| &names.value.general_names)
-        .filter_map(written)
+        .filter_map(format_san)
         .collect();
     let validity = certificate.validity();
     Ok(json!({
@@ -46,7 +51,7 @@ fn describe(der: &[u8]) -> Outcome<Value> {
     }))
 }
 
-fn written(name: &GeneralName<'_>) -> Option<String> {
+fn format_san(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::URI(text) | GeneralName::DNSName(text) => Some((*text).to_owned()),
         GeneralName::IPAddress(bytes) => match bytes.len() {

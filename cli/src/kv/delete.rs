@@ -1,4 +1,4 @@
-//! `holdfast kv delete`: one key, or every key of a prefix or between two bounds.
+//! `holdfast kv delete`: deletes one key, a prefix or a key range.
 
 use std::ffi::OsString;
 
@@ -8,78 +8,80 @@ use holdfast_client::{Client, Error};
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use super::argument;
-use super::selection::Span;
+use super::arg_bytes;
+use super::selection::KeySpanArgs;
 use crate::args::DataArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("what").required(true).multiple(true).args(["key", "prefix", "start", "end"]))]
+#[command(group = clap::ArgGroup::new("target").required(true).multiple(true).args(["key", "prefix", "start", "end"]))]
 pub(crate) struct DeleteArgs {
-    /// The key
+    /// Key to delete
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<OsString>,
-    /// Only if the key's revision is this one
+    /// Delete only if the key has this revision
     #[arg(long, value_name = "REVISION", requires = "key")]
     if_revision: Option<u64>,
-    /// Every key that begins with this; an empty one is every key
+    /// Delete all keys with this prefix; an empty prefix deletes every key
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
-    /// Every key from this one on
+    /// Start of the key range to delete (inclusive)
     #[arg(long)]
     start: Option<OsString>,
-    /// Every key up to this one, which is left out
+    /// End of the key range to delete (exclusive)
     #[arg(long)]
     end: Option<OsString>,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// Deletes the key, or the keys; one that is absent is deleted already.
-pub(crate) async fn run(args: DeleteArgs) -> Outcome {
-    let client = args.data.reach.client()?;
+/// Deletes the selected keys. Deleting a key that does not exist succeeds.
+pub(crate) async fn run(args: DeleteArgs) -> CliResult {
+    let client = args.data.conn.client()?;
     let Some(key) = &args.key else {
-        return many(&client, args).await;
+        return delete_range(&client, args).await;
     };
     match args.if_revision {
-        Some(revision) => client.delete_revision(argument(key), revision).await?,
-        None => client.delete(argument(key)).await?,
+        Some(revision) => client.delete_if_revision(arg_bytes(key), revision).await?,
+        None => client.delete(arg_bytes(key)).await?,
     }
     Ok(())
 }
 
-/// Follows the removal, which says after each page how far it is.
-async fn many(client: &Client, args: DeleteArgs) -> Outcome {
+/// Runs a range delete and updates the progress display after each page.
+async fn delete_range(client: &Client, args: DeleteArgs) -> CliResult {
     let output = args.data.output;
-    let span = Span {
+    let span = KeySpanArgs {
         prefix: args.prefix,
         start: args.start,
         end: args.end,
     };
     let progress = ProgressBar::new_spinner();
-    let mut removal = std::pin::pin!(client.delete_all(span.scan()));
+    let mut counts = std::pin::pin!(client.delete_range(span.to_scan()));
     let mut deleted = 0;
-    let ended = loop {
-        match removal.try_next().await {
-            Ok(Some(so_far)) => {
-                deleted = so_far;
+    let result = loop {
+        match counts.try_next().await {
+            Ok(Some(total)) => {
+                deleted = total;
                 progress.set_message(format!("{deleted} keys deleted"));
             }
             Ok(None) => break Ok(()),
             Err(error @ Error::OutcomeUnknown(_)) => {
-                let message = format!("stopped after {deleted} keys: {error}; run it again to go on");
-                break Err(Failure::new(Exit::OutcomeUnknown, message));
+                let message = format!(
+                    "stopped after deleting {deleted} keys: {error}; rerun the command to continue"
+                );
+                break Err(CliError::new(ExitKind::OutcomeUnknown, message));
             }
-            // Any other says that none is gone.
+            // Any other error means that no key was deleted.
             Err(error) => break Err(error.into()),
         }
     };
     progress.finish_and_clear();
-    ended?;
+    result?;
     match output {
-        Format::Json => output::json(&json!({"deleted": deleted})),
-        Format::Table => output::line(format!("{deleted} keys deleted")),
+        OutputFormat::Json => output::json(&json!({"deleted": deleted})),
+        OutputFormat::Table => output::line(format!("{deleted} keys deleted")),
     }
 }
 
@@ -92,21 +94,24 @@ mod tests {
     use axum::routing::delete;
 
     use super::*;
-    use crate::api::{Login, PATIENCE};
-    use crate::args::ReachArgs;
+    use crate::api::{AuthArgs, DEFAULT_TIMEOUT};
+    use crate::args::ConnectionArgs;
 
-    /// How the command fails with a router that gives these answers, and the last of them again and again.
-    async fn exit(answers: Vec<(StatusCode, &'static str)>) -> Exit {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let answer = move || {
-            let turn = asked.fetch_add(1, Ordering::Relaxed).min(answers.len() - 1);
-            let (status, body) = answers[turn];
-            // Later than the client has time for: it gives up at once.
+    /// Returns the exit code against a mock router that sends `responses` in order and then repeats
+    /// the last one.
+    async fn exit_with_responses(responses: Vec<(StatusCode, &'static str)>) -> ExitKind {
+        let request_count = Arc::new(AtomicUsize::new(0));
+        let handler = move || {
+            let index = request_count
+                .fetch_add(1, Ordering::Relaxed)
+                .min(responses.len() - 1);
+            let (status, body) = responses[index];
+            // `Retry-After` exceeds the client's timeout, so the client fails immediately.
             async move { (status, [(header::RETRY_AFTER, "60")], body) }
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let routes = axum::Router::new().route("/v1/kv", delete(answer));
+        let routes = axum::Router::new().route("/v1/kv", delete(handler));
         tokio::spawn(async move { axum::serve(listener, routes).await });
         let args = DeleteArgs {
             key: None,
@@ -115,25 +120,34 @@ mod tests {
             start: None,
             end: None,
             data: DataArgs {
-                output: Format::Table,
-                reach: ReachArgs {
+                output: OutputFormat::Table,
+                conn: ConnectionArgs {
                     url,
-                    timeout: PATIENCE.as_secs(),
-                    login: Login::default(),
+                    timeout: DEFAULT_TIMEOUT.as_secs(),
+                    auth: AuthArgs::default(),
                 },
             },
         };
-        run(args).await.unwrap_err().exit()
+        run(args).await.unwrap_err().kind()
     }
 
     #[tokio::test]
-    async fn the_exit_code_says_whether_keys_may_be_gone() {
-        let begun = (StatusCode::OK, "{\"deleted\":3}\n");
-        let unable = (StatusCode::SERVICE_UNAVAILABLE, "");
+    async fn partial_delete_exits_with_outcome_unknown() {
+        let started = (StatusCode::OK, "{\"deleted\":3}\n");
+        let unavailable = (StatusCode::SERVICE_UNAVAILABLE, "");
         let forbidden = (StatusCode::FORBIDDEN, "");
-        assert_eq!(exit(vec![unable]).await, Exit::Unavailable);
-        assert_eq!(exit(vec![forbidden]).await, Exit::Usage);
-        assert_eq!(exit(vec![begun, unable]).await, Exit::OutcomeUnknown);
-        assert_eq!(exit(vec![begun, forbidden]).await, Exit::OutcomeUnknown);
+        assert_eq!(
+            exit_with_responses(vec![unavailable]).await,
+            ExitKind::Unavailable
+        );
+        assert_eq!(exit_with_responses(vec![forbidden]).await, ExitKind::Usage);
+        assert_eq!(
+            exit_with_responses(vec![started, unavailable]).await,
+            ExitKind::OutcomeUnknown
+        );
+        assert_eq!(
+            exit_with_responses(vec![started, forbidden]).await,
+            ExitKind::OutcomeUnknown
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast kv export`.
+//! `holdfast kv export`: writes rows to an NDJSON or TSV file.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Stdout, Write};
@@ -12,39 +12,42 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use holdfast_client::{Client, Error};
 
 use super::import::{format_of, is_gzip};
-use super::rows::{self, Entry, FileFormat};
-use super::selection::Selection;
-use crate::args::ReachArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use super::rows::{self, FileFormat, RawRow};
+use super::selection::SelectionArgs;
+use crate::args::ConnectionArgs;
+use crate::exit::{CliError, CliResult, ExitKind};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Where to write; `-` for standard output. A name that ends in .gz is compressed
+    /// Output file, or `-` for stdout; gzip-compressed if the name ends in .gz
     file: PathBuf,
-    /// The file's format [default: by its name, else ndjson]
+    /// File format [default: from the file extension, otherwise ndjson]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// Have all rows as they were at one moment. Writes wait for some milliseconds; if it breaks off, it has to begin anew
+    /// Export a consistent snapshot; pauses writes for a few milliseconds and cannot resume if
+    /// interrupted
     #[arg(long, conflicts_with = "reverse")]
     one_moment: bool,
     #[command(flatten)]
-    selection: Selection,
+    selection: SelectionArgs,
     #[command(flatten)]
-    reach: ReachArgs,
+    conn: ConnectionArgs,
 }
 
-/// Writes every row that is selected, in order. The file appears under its name only once it is whole and on disk.
-pub(crate) async fn run(args: ExportArgs) -> Outcome {
-    let client = args.reach.client()?;
+/// Writes the selected rows in order. The file is renamed to its final name only once it is
+/// complete and synced.
+pub(crate) async fn run(args: ExportArgs) -> CliResult {
+    let client = args.conn.client()?;
     let format = args.format.unwrap_or_else(|| format_of(&args.file));
-    let progress = indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
+    let progress =
+        indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
     let mut rows = entries(&client, &args);
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
-    let partial = partial_name(&args.file);
+    let partial = partial_path(&args.file);
     let mut out = match file {
-        None => Sink::Stream(BufWriter::new(std::io::stdout())),
-        Some(file) => Sink::create(&partial, is_gzip(file))
-            .map_err(|error| Failure::usage(format!("{}: {error}", partial.display())))?,
+        None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),
+        Some(file) => ExportWriter::create(&partial, is_gzip(file))
+            .map_err(|error| CliError::usage(format!("{}: {error}", partial.display())))?,
     };
     let (mut line, mut expiring) = (Vec::new(), 0u64);
     while let Some(entry) = rows.try_next().await? {
@@ -57,56 +60,58 @@ pub(crate) async fn run(args: ExportArgs) -> Outcome {
     out.finish()?;
     if let Some(file) = file {
         std::fs::rename(&partial, file)?;
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?;
+        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
     }
     progress.finish_and_clear();
     eprintln!("exported {} rows", progress.position());
     if format == FileFormat::Tsv && expiring > 0 {
-        eprintln!("{expiring} of them have a time to live, which TSV does not keep: NDJSON does");
+        eprintln!(
+            "warning: {expiring} rows have a TTL, which TSV does not preserve; use NDJSON to keep \
+             it"
+        );
     }
     Ok(())
 }
 
-/// The rows that are selected, in order.
-fn entries(client: &Client, args: &ExportArgs) -> BoxStream<'static, Outcome<Entry>> {
-    let entry = |key: Bytes, value: Bytes, expires_ms| Entry {
+/// Streams the selected rows in order.
+fn entries(client: &Client, args: &ExportArgs) -> BoxStream<'static, CliResult<RawRow>> {
+    let entry = |key: Bytes, value: Bytes, expires_ms| RawRow {
         key: key.into(),
         value: value.into(),
         expires_ms,
     };
-    let selected = args.selection.scan();
+    let scan = args.selection.to_scan();
     if args.one_moment {
-        let rows = client.export(selected);
+        let rows = client.export(scan);
         let rows = rows.map_ok(move |row| entry(row.key, row.value, row.expires_ms));
-        return rows.map_err(final_failure).boxed();
+        return rows.map_err(snapshot_export_error).boxed();
     }
-    let rows = client.scan(selected);
+    let rows = client.scan(scan);
     let rows = rows.map_ok(move |row| entry(row.key, row.value, row.expires_ms));
-    rows.map_err(Failure::from).boxed()
+    rows.map_err(CliError::from).boxed()
 }
 
-/// What is to be said of an export of one moment that has failed: unlike others, nobody can go on with it.
-fn final_failure(error: Error) -> Failure {
-    let failure = Failure::from(error);
-    match failure.exit() {
-        Exit::Unavailable => {
-            let why =
-                "an export of one moment does not go on where it ended: run it again, from the beginning";
-            Failure::new(Exit::Unavailable, format!("{failure}; {why}"))
+/// Converts an error from a snapshot export, which, unlike a scan, cannot be resumed.
+fn snapshot_export_error(error: Error) -> CliError {
+    let error = CliError::from(error);
+    match error.kind() {
+        ExitKind::Unavailable => {
+            let hint = "a snapshot export cannot be resumed: rerun the command to start over";
+            CliError::new(ExitKind::Unavailable, format!("{error}; {hint}"))
         }
-        _ => failure,
+        _ => error,
     }
 }
 
-/// Where rows go.
-enum Sink {
-    Stream(BufWriter<Stdout>),
+/// Destination of an export.
+enum ExportWriter {
+    Stdout(BufWriter<Stdout>),
     Plain(BufWriter<File>),
     Gzip(GzEncoder<BufWriter<File>>),
 }
 
-impl Sink {
+impl ExportWriter {
     fn create(file: &Path, gzip: bool) -> io::Result<Self> {
         let file = BufWriter::new(File::create(file)?);
         Ok(match gzip {
@@ -117,16 +122,16 @@ impl Sink {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
-            Self::Stream(out) => out.write_all(bytes),
+            Self::Stdout(out) => out.write_all(bytes),
             Self::Plain(out) => out.write_all(bytes),
             Self::Gzip(out) => out.write_all(bytes),
         }
     }
 
-    /// Writes what is left, the end of a compressed file too, and has a file on disk.
+    /// Flushes buffered data and the gzip trailer, and fsyncs the file.
     fn finish(self) -> io::Result<()> {
         let file = match self {
-            Self::Stream(mut out) => return out.flush(),
+            Self::Stdout(mut out) => return out.flush(),
             Self::Plain(out) => out,
             Self::Gzip(out) => out.finish()?,
         };
@@ -135,7 +140,7 @@ impl Sink {
     }
 }
 
-fn partial_name(file: &Path) -> PathBuf {
+fn partial_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".partial");
     PathBuf::from(name)
@@ -150,42 +155,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_moment_has_one_direction() {
+    fn snapshot_export_conflicts_with_reverse() {
         #[derive(Parser)]
-        struct Line {
+        struct TestCli {
             #[command(flatten)]
             _export: ExportArgs,
         }
-        let is_taken = |words: &[&str]| Line::try_parse_from(words).is_ok();
-        assert!(is_taken(&["export", "--one-moment", "--prefix", "a", "rows"]));
-        assert!(!is_taken(&["export", "--one-moment", "--reverse", "rows"]));
+        let parses = |argv: &[&str]| TestCli::try_parse_from(argv).is_ok();
+        assert!(parses(&["export", "--one-moment", "--prefix", "a", "rows"]));
+        assert!(!parses(&["export", "--one-moment", "--reverse", "rows"]));
     }
 
     #[test]
-    fn an_export_of_one_moment_that_broke_off_begins_anew() {
-        let broken = final_failure(Error::Unavailable("the connection is gone".to_owned()));
-        assert_eq!(broken.exit(), Exit::Unavailable);
-        assert!(broken.to_string().contains("run it again"), "{broken}");
+    fn interrupted_snapshot_export_suggests_rerun() {
+        let error = snapshot_export_error(Error::Unavailable("connection closed".to_owned()));
+        assert_eq!(error.kind(), ExitKind::Unavailable);
+        assert!(error.to_string().contains("rerun the command"), "{error}");
     }
 
     #[test]
-    fn a_file_whose_end_could_not_be_written_is_no_success() {
+    fn failed_final_flush_is_an_error() {
         for gzip in [true, false] {
-            let mut out = Sink::create(Path::new("/dev/full"), gzip).unwrap();
+            let mut out = ExportWriter::create(Path::new("/dev/full"), gzip).unwrap();
             out.write(b"a row").unwrap();
             assert!(out.finish().is_err(), "gzip: {gzip}");
         }
     }
 
     #[test]
-    fn a_compressed_file_is_whole() {
+    fn gzip_output_round_trips() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut out = Sink::create(file.path(), true).unwrap();
+        let mut out = ExportWriter::create(file.path(), true).unwrap();
         out.write(b"a row").unwrap();
         out.finish().unwrap();
         let mut text = String::new();
-        let mut read = flate2::read::GzDecoder::new(File::open(file.path()).unwrap());
-        read.read_to_string(&mut text).unwrap();
+        let mut decoder = flate2::read::GzDecoder::new(File::open(file.path()).unwrap());
+        decoder.read_to_string(&mut text).unwrap();
         assert_eq!(text, "a row");
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast kv get`.
+//! `holdfast kv get`: reads one key.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -7,45 +7,45 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::argument;
-use super::rows::Row;
+use super::arg_bytes;
+use super::rows::JsonRow;
 use crate::args::DataArgs;
-use crate::exit::{Exit, Failure, Outcome};
-use crate::output::{self, Format};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
-    /// The key
+    /// Key to read
     key: OsString,
-    /// Accept what any replica has, which may be old
+    /// Read from any replica; the value may be stale
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// How old a stale value may be: as old as can be asked for.
-const STALE: Duration = Duration::MAX;
+/// Staleness bound for `--stale`. The client caps it at the largest value that the API accepts.
+const MAX_STALENESS: Duration = Duration::MAX;
 
-/// Prints the value as it is; with a line end on a terminal.
-pub(crate) async fn run(args: GetArgs) -> Outcome {
-    let client = args.data.reach.client()?;
-    let key = argument(&args.key);
+/// Prints the raw value, followed by a newline if stdout is a terminal.
+pub(crate) async fn run(args: GetArgs) -> CliResult {
+    let client = args.data.conn.client()?;
+    let key = arg_bytes(&args.key);
     let record = match args.stale {
-        true => client.get_stale(key, STALE).await?,
+        true => client.get_stale(key, MAX_STALENESS).await?,
         false => client.get(key).await?,
     };
-    let record = record.ok_or_else(|| Failure::new(Exit::NotFound, "there is no such key"))?;
-    if args.data.output == Format::Json {
-        let row = Row::new(key.to_vec(), record.value.to_vec()).until(record.expires_ms);
+    let record = record.ok_or_else(|| CliError::new(ExitKind::NotFound, "key not found"))?;
+    if args.data.output == OutputFormat::Json {
+        let row = JsonRow::new(key.to_vec(), record.value.to_vec()).with_expiry(record.expires_ms);
         let mut row = serde_json::to_value(row).map_err(anyhow::Error::from)?;
         row["revision"] = json!(record.revision.to_string());
         return output::json(&row);
     }
     let mut out = std::io::stdout().lock();
-    output::written(out.write_all(&record.value))?;
+    output::check_write(out.write_all(&record.value))?;
     if out.is_terminal() {
         out.write_all(b"\n")?;
     }
-    output::written(out.flush())
+    output::check_write(out.flush())
 }

@@ -1,4 +1,4 @@
-//! `holdfast kv`: data commands through a router.
+//! `holdfast kv`: data commands, which go through a router.
 
 mod delete;
 mod export;
@@ -15,28 +15,28 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Subcommand;
 
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
-    /// Print the value of a key
+    /// Get the value of a key
     Get(get::GetArgs),
-    /// Write a value
+    /// Set the value of a key
     Put(put::PutArgs),
-    /// Delete a key
+    /// Delete a key, a prefix or a key range
     Delete(delete::DeleteArgs),
-    /// List keys and values in order
+    /// List keys and values in key order
     Scan(scan::ScanArgs),
-    /// Tell what changes, as it changes, until Ctrl-C
+    /// Stream changes to keys until interrupted
     Watch(watch::WatchArgs),
-    /// Write every row of a file
+    /// Import rows from an NDJSON or TSV file
     Import(import::ImportArgs),
-    /// Read every row into a file
+    /// Export rows to an NDJSON or TSV file
     Export(export::ExportArgs),
 }
 
 /// Runs a data command.
-pub(crate) async fn run(command: KvCommand) -> Outcome {
+pub(crate) async fn run(command: KvCommand) -> CliResult {
     match command {
         KvCommand::Get(args) => get::run(args).await,
         KvCommand::Put(args) => put::run(args).await,
@@ -48,7 +48,7 @@ pub(crate) async fn run(command: KvCommand) -> Outcome {
     }
 }
 
-/// The bytes of an argument, whatever its encoding.
-fn argument(text: &OsString) -> &[u8] {
+/// Returns the raw bytes of an argument, which need not be UTF-8.
+fn arg_bytes(text: &OsString) -> &[u8] {
     text.as_bytes()
 }

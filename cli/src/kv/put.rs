@@ -1,40 +1,40 @@
-//! `holdfast kv put`.
+//! `holdfast kv put`: writes one key.
 
 use std::ffi::OsString;
 use std::io::Read;
 
 use clap::Args;
-use holdfast_client::{Condition, Written};
+use holdfast_client::{Condition, PutResponse};
 use serde_json::json;
 
-use super::argument;
+use super::arg_bytes;
 use crate::args::DataArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
-    /// The key
+    /// Key to write
     key: OsString,
-    /// The value; `-` reads it from standard input
+    /// Value, or `-` to read it from stdin
     value: OsString,
-    /// Only if the key does not exist
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_revision")]
     if_absent: bool,
-    /// Only if the key's revision is this one
+    /// Write only if the key has this revision (compare-and-set)
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
-    /// Let the key expire after so many seconds
+    /// Time to live, in seconds
     #[arg(long, value_name = "SECONDS")]
     ttl: Option<u64>,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// Writes the value and says which revision it got.
-pub(crate) async fn run(args: PutArgs) -> Outcome {
-    let client = args.data.reach.client()?;
-    let value = match argument(&args.value) {
+/// Writes the value and prints its new revision.
+pub(crate) async fn run(args: PutArgs) -> CliResult {
+    let client = args.data.conn.client()?;
+    let value = match arg_bytes(&args.value) {
         b"-" => {
             let mut value = Vec::new();
             std::io::stdin().read_to_end(&mut value)?;
@@ -42,7 +42,7 @@ pub(crate) async fn run(args: PutArgs) -> Outcome {
         }
         bytes => bytes.to_vec(),
     };
-    let mut write = client.write(argument(&args.key), value);
+    let mut write = client.write(arg_bytes(&args.key), value);
     if let Some(seconds) = args.ttl {
         write = write.ttl(seconds);
     }
@@ -52,10 +52,12 @@ pub(crate) async fn run(args: PutArgs) -> Outcome {
     if let Some(revision) = args.if_revision {
         write = write.only_if(Condition::Revision(revision));
     }
-    let Written { created, revision } = write.send().await?;
+    let PutResponse { created, revision } = write.send().await?;
     match args.data.output {
-        Format::Json => output::json(&json!({"created": created, "revision": revision.to_string()})),
-        Format::Table => output::line(format!(
+        OutputFormat::Json => {
+            output::json(&json!({"created": created, "revision": revision.to_string()}))
+        }
+        OutputFormat::Table => output::line(format!(
             "{} at revision {revision}",
             if created { "created" } else { "replaced" }
         )),

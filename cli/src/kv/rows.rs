@@ -1,48 +1,49 @@
-//! Rows in files: NDJSON as the HTTP API has it, or TSV.
+//! Row formats for import and export: NDJSON, as in the HTTP API, and TSV.
 //!
-//! TSV is `key TAB value`, with `\t`, `\n`, `\r`, `\\` and `\xHH` for what would break a line or command a terminal; so any bytes
-//! survive, and text without those characters stands as it is. When a row ceases to exist, only NDJSON tells.
+//! A TSV line is `key TAB value`. Backslashes, control characters and invalid UTF-8 are escaped as
+//! `\t`, `\n`, `\r`, `\\` or `\xHH`, so arbitrary bytes round-trip and other text is unchanged.
+//! Only NDJSON preserves expiry times.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 
-/// How a file holds rows.
+/// File format for import and export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum FileFormat {
-    /// One JSON object a line
+    /// One JSON object per line
     Ndjson,
-    /// Key, tab, value
+    /// Tab-separated key and value
     Tsv,
 }
 
-/// Why a line is not a row.
+/// Error from parsing a line.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("not a JSON row: {0}")]
+    #[error("invalid JSON row: {0}")]
     Json(String),
-    #[error("a row needs exactly one of {0} and {0}_base64")]
+    #[error("row must have exactly one of {0} and {0}_base64")]
     Field(&'static str),
-    #[error("{0}_base64 is not base64")]
+    #[error("{0}_base64 is not valid base64")]
     Base64(&'static str),
-    #[error("no tab between key and value")]
+    #[error("missing tab between key and value")]
     NoTab,
-    #[error("a backslash is followed by one of t n r \\ or x and two hexadecimal digits")]
+    #[error("invalid escape sequence: expected \\t, \\n, \\r, \\\\ or \\xHH")]
     Escape,
 }
 
-/// What a line holds.
+/// A decoded row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct RawRow {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
-    /// When it ceases to exist, milliseconds since the Unix epoch; none if it does not.
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if the row has no TTL.
     pub(crate) expires_ms: Option<u64>,
 }
 
-/// A row as JSON: text where it is UTF-8, base64 where it is not.
+/// JSON form of a row. Keys and values are strings if they are UTF-8, and base64 otherwise.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Row {
+pub(crate) struct JsonRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,8 +56,8 @@ pub(crate) struct Row {
     expires_ms: Option<u64>,
 }
 
-impl Row {
-    /// The JSON form of a row.
+impl JsonRow {
+    /// Encodes a key and a value.
     pub(crate) fn new(key: Vec<u8>, value: Vec<u8>) -> Self {
         let (key, key_base64) = text_or_base64(key);
         let (value, value_base64) = text_or_base64(value);
@@ -69,7 +70,7 @@ impl Row {
         }
     }
 
-    /// The JSON form of a key alone.
+    /// Encodes a key without a value.
     pub(crate) fn key(key: Vec<u8>) -> Self {
         let (key, key_base64) = text_or_base64(key);
         Self {
@@ -79,30 +80,34 @@ impl Row {
         }
     }
 
-    /// The same, which also tells when it ceases to exist, if it does.
-    pub(crate) fn until(self, expires_ms: Option<u64>) -> Self {
+    /// Sets the expiry time.
+    pub(crate) fn with_expiry(self, expires_ms: Option<u64>) -> Self {
         Self { expires_ms, ..self }
     }
 
-    fn into_entry(self) -> Result<Entry, Error> {
-        Ok(Entry {
-            key: bytes("key", self.key, self.key_base64)?,
-            value: bytes("value", self.value, self.value_base64)?,
+    fn into_raw(self) -> Result<RawRow, Error> {
+        Ok(RawRow {
+            key: decode_field("key", self.key, self.key_base64)?,
+            value: decode_field("value", self.value, self.value_base64)?,
             expires_ms: self.expires_ms,
         })
     }
 }
 
-/// Reads one line, which has no line end.
-pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<Entry, Error> {
+/// Parses one line, given without its newline.
+pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<RawRow, Error> {
     match format {
         FileFormat::Ndjson => {
-            let row: Row = serde_json::from_slice(line).map_err(|error| Error::Json(error.to_string()))?;
-            row.into_entry()
+            let row: JsonRow =
+                serde_json::from_slice(line).map_err(|error| Error::Json(error.to_string()))?;
+            row.into_raw()
         }
         FileFormat::Tsv => {
-            let tab = line.iter().position(|&byte| byte == b'\t').ok_or(Error::NoTab)?;
-            Ok(Entry {
+            let tab = line
+                .iter()
+                .position(|&byte| byte == b'\t')
+                .ok_or(Error::NoTab)?;
+            Ok(RawRow {
                 key: unescape(&line[..tab])?,
                 value: unescape(&line[tab + 1..])?,
                 expires_ms: None,
@@ -111,16 +116,16 @@ pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<Entry, Error> {
     }
 }
 
-/// Writes one line, with its end.
-pub(crate) fn format(format: FileFormat, entry: Entry, out: &mut Vec<u8>) {
-    let Entry {
+/// Appends one line, including its newline, to `out`.
+pub(crate) fn format(format: FileFormat, raw: RawRow, out: &mut Vec<u8>) {
+    let RawRow {
         key,
         value,
         expires_ms,
-    } = entry;
+    } = raw;
     match format {
         FileFormat::Ndjson => {
-            let row = Row::new(key, value).until(expires_ms);
+            let row = JsonRow::new(key, value).with_expiry(expires_ms);
             // Strings, base64 and numbers always serialize.
             serde_json::to_writer(&mut *out, &row).unwrap_or_default();
         }
@@ -140,7 +145,11 @@ fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
     }
 }
 
-fn bytes(name: &'static str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, Error> {
+fn decode_field(
+    name: &'static str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Vec<u8>, Error> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(base64)) => BASE64.decode(base64).map_err(|_| Error::Base64(name)),
@@ -148,27 +157,27 @@ fn bytes(name: &'static str, text: Option<String>, base64: Option<String>) -> Re
     }
 }
 
-/// Writes a key or a value as it stands in TSV.
+/// Appends a TSV-escaped key or value to `out`.
 pub(super) fn escape(bytes: &[u8], out: &mut Vec<u8>) {
-    let hexadecimal = |bytes: &[u8], out: &mut Vec<u8>| {
+    let escape_hex = |bytes: &[u8], out: &mut Vec<u8>| {
         for byte in bytes {
             out.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
         }
     };
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            let mut room = [0; 4];
-            let text = character.encode_utf8(&mut room).as_bytes();
+            let mut buffer = [0; 4];
+            let text = character.encode_utf8(&mut buffer).as_bytes();
             match character {
                 '\t' => out.extend_from_slice(b"\\t"),
                 '\n' => out.extend_from_slice(b"\\n"),
                 '\r' => out.extend_from_slice(b"\\r"),
                 '\\' => out.extend_from_slice(b"\\\\"),
-                _ if character.is_control() => hexadecimal(text, out),
+                _ if character.is_control() => escape_hex(text, out),
                 _ => out.extend_from_slice(text),
             }
         }
-        hexadecimal(chunk.invalid(), out);
+        escape_hex(chunk.invalid(), out);
     }
 }
 
@@ -206,8 +215,8 @@ fn unescape(text: &[u8]) -> Result<Vec<u8>, Error> {
 mod tests {
     use super::*;
 
-    fn entry(key: &[u8], value: &[u8], expires_ms: Option<u64>) -> Entry {
-        Entry {
+    fn raw_row(key: &[u8], value: &[u8], expires_ms: Option<u64>) -> RawRow {
+        RawRow {
             key: key.to_vec(),
             value: value.to_vec(),
             expires_ms,
@@ -215,14 +224,14 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_survive_both_formats() {
-        let every: Vec<u8> = (0..=255).collect();
+    fn arbitrary_bytes_round_trip_in_both_formats() {
+        let all_bytes: Vec<u8> = (0..=255).collect();
         for file_format in [FileFormat::Ndjson, FileFormat::Tsv] {
             for row in [
-                entry(&every, &every, None),
-                entry(b"k", b"", None),
-                entry("ü\t".as_bytes(), b"\\x\n", None),
-                entry(b"\x1b[2J", "\u{9b}2J\0".as_bytes(), None),
+                raw_row(&all_bytes, &all_bytes, None),
+                raw_row(b"k", b"", None),
+                raw_row("ü\t".as_bytes(), b"\\x\n", None),
+                raw_row(b"\x1b[2J", "\u{9b}2J\0".as_bytes(), None),
             ] {
                 let mut line = Vec::new();
                 format(file_format, row.clone(), &mut line);
@@ -234,39 +243,42 @@ mod tests {
     }
 
     #[test]
-    fn json_tells_when_a_row_ceases_to_exist() {
-        let row = entry(b"k", b"v", Some(1_700));
+    fn ndjson_preserves_expiry() {
+        let row = raw_row(b"k", b"v", Some(1_700));
         let mut line = Vec::new();
         format(FileFormat::Ndjson, row.clone(), &mut line);
-        assert_eq!(line, b"{\"key\":\"k\",\"value\":\"v\",\"expires_ms\":1700}\n");
+        assert_eq!(
+            line,
+            b"{\"key\":\"k\",\"value\":\"v\",\"expires_ms\":1700}\n"
+        );
         assert_eq!(parse(FileFormat::Ndjson, &line), Ok(row));
         // A row without a TTL, as an export writes it and as `GET /v1/kv` returns it.
         for line in [
             r#"{"key":"k","value":"v"}"#,
             r#"{"key":"k","value":"v","revision":"7"}"#,
         ] {
-            let lasting = entry(b"k", b"v", None);
-            assert_eq!(parse(FileFormat::Ndjson, line.as_bytes()), Ok(lasting));
+            let expected = raw_row(b"k", b"v", None);
+            assert_eq!(parse(FileFormat::Ndjson, line.as_bytes()), Ok(expected));
         }
     }
 
     #[test]
-    fn plain_text_stands_as_it_is_in_tsv() {
+    fn tsv_leaves_plain_text_unescaped() {
         let mut line = Vec::new();
-        let row = entry(b"U+0041", "LATIN;Lu; ü".as_bytes(), Some(1_700));
+        let row = raw_row(b"U+0041", "LATIN;Lu; ü".as_bytes(), Some(1_700));
         format(FileFormat::Tsv, row, &mut line);
         assert_eq!(line, "U+0041\tLATIN;Lu; ü\n".as_bytes());
     }
 
     #[test]
-    fn nothing_in_tsv_commands_a_terminal() {
+    fn tsv_escapes_control_characters() {
         let mut line = Vec::new();
         escape("\u{1b}[2J\u{9b}2J\u{7f}".as_bytes(), &mut line);
         assert_eq!(line, br"\x1b[2J\xc2\x9b2J\x7f");
     }
 
     #[test]
-    fn what_is_not_a_row_is_refused() {
+    fn malformed_lines_are_rejected() {
         assert_eq!(parse(FileFormat::Tsv, b"no tab"), Err(Error::NoTab));
         assert_eq!(parse(FileFormat::Tsv, b"a\\\tb"), Err(Error::Escape));
         assert_eq!(parse(FileFormat::Tsv, b"a\tb\\x1"), Err(Error::Escape));
@@ -281,6 +293,9 @@ mod tests {
             ),
             Err(Error::Field("key"))
         );
-        assert!(matches!(parse(FileFormat::Ndjson, b"{"), Err(Error::Json(_))));
+        assert!(matches!(
+            parse(FileFormat::Ndjson, b"{"),
+            Err(Error::Json(_))
+        ));
     }
 }

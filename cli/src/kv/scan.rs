@@ -1,70 +1,70 @@
-//! `holdfast kv scan`.
+//! `holdfast kv scan`: lists keys and values.
 
 use std::pin::pin;
 
 use clap::Args;
 use futures::TryStreamExt;
-use holdfast_client::Item;
+use holdfast_client::ScanItem;
 
-use super::rows::{self, Row};
-use super::selection::Selection;
+use super::rows::{self, JsonRow};
+use super::selection::SelectionArgs;
 use crate::args::DataArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct ScanArgs {
     #[command(flatten)]
-    selection: Selection,
-    /// Print keys alone
+    selection: SelectionArgs,
+    /// Print only keys
     #[arg(long)]
     keys_only: bool,
-    /// Stop after so many rows
+    /// Maximum number of rows to print
     #[arg(long, default_value_t = 1000)]
     limit: u64,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// Prints rows as they arrive: `key TAB value`, or the API's JSON, one a line.
-pub(crate) async fn run(args: ScanArgs) -> Outcome {
-    // One more, to know whether there is any.
-    let mut scan = args.selection.scan().limit(args.limit.saturating_add(1));
+/// Prints rows as they arrive, one per line, as `key TAB value` or as the API's JSON.
+pub(crate) async fn run(args: ScanArgs) -> CliResult {
+    // Request one extra row to detect truncation.
+    let mut scan = args.selection.to_scan().limit(args.limit.saturating_add(1));
     if args.keys_only {
         scan = scan.keys_only();
     }
-    let client = args.data.reach.client()?;
+    let client = args.data.conn.client()?;
     let mut rows = pin!(client.scan(scan));
     let mut printed = 0;
     while let Some(row) = rows.try_next().await? {
         if printed == args.limit {
-            eprintln!("holdfast: there are more than {printed} rows: --limit says how many to print");
+            eprintln!("holdfast: output truncated after {printed} rows; raise --limit to see more");
             break;
         }
         printed += 1;
         match args.data.output {
-            Format::Json => output::line(json(&row, args.keys_only)?)?,
-            Format::Table => output::line(text(&row, args.keys_only))?,
+            OutputFormat::Json => output::line(to_json(&row, args.keys_only)?)?,
+            OutputFormat::Table => output::line(to_text(&row, args.keys_only))?,
         }
     }
     Ok(())
 }
 
-/// A row as the API writes it.
-fn json(row: &Item, keys_only: bool) -> Outcome<serde_json::Value> {
+/// Encodes a row as the API does.
+fn to_json(row: &ScanItem, keys_only: bool) -> CliResult<serde_json::Value> {
     let key = row.key.to_vec();
-    let written = match keys_only {
-        true => Row::key(key),
-        false => Row::new(key, row.value.to_vec()),
+    let encoded = match keys_only {
+        true => JsonRow::key(key),
+        false => JsonRow::new(key, row.value.to_vec()),
     };
-    let written = written.until(row.expires_ms);
-    let mut written = serde_json::to_value(written).map_err(anyhow::Error::from)?;
-    written["revision"] = row.revision.to_string().into();
-    Ok(written)
+    let encoded = encoded.with_expiry(row.expires_ms);
+    let mut encoded = serde_json::to_value(encoded).map_err(anyhow::Error::from)?;
+    encoded["revision"] = row.revision.to_string().into();
+    Ok(encoded)
 }
 
-/// A row for a person, and as `kv import` reads it: what would break a line or command the terminal is escaped.
-fn text(row: &Item, keys_only: bool) -> String {
+/// Formats a row as TSV that `kv import` can read. Control characters are escaped.
+fn to_text(row: &ScanItem, keys_only: bool) -> String {
     let mut line = Vec::new();
     rows::escape(&row.key, &mut line);
     if !keys_only {
@@ -80,20 +80,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_printed_as_it_is_and_a_row_on_one_line() {
-        let row = |key: &'static str, value: &'static str| Item {
+    fn text_output_escapes_only_control_characters() {
+        let row = |key: &'static str, value: &'static str| ScanItem {
             key: key.into(),
             value: value.into(),
             revision: 7,
             expires_ms: None,
         };
-        assert_eq!(text(&row("it's ü", ""), true), "it's ü");
+        assert_eq!(to_text(&row("it's ü", ""), true), "it's ü");
         let forged = row("k", "v\nk2\tfake\u{1b}[2J");
-        let line = text(&forged, false);
+        let line = to_text(&forged, false);
         assert_eq!(line, "k\tv\\nk2\\tfake\\x1b[2J");
-        let read = rows::parse(FileFormat::Tsv, line.as_bytes()).unwrap();
+        let parsed = rows::parse(FileFormat::Tsv, line.as_bytes()).unwrap();
         assert_eq!(
-            (&read.key[..], &read.value[..]),
+            (&parsed.key[..], &parsed.value[..]),
             (&forged.key[..], &forged.value[..])
         );
     }

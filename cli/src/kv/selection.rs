@@ -1,4 +1,4 @@
-//! Which rows a command is about.
+//! Arguments that select a key range.
 
 use std::ffi::OsString;
 
@@ -6,47 +6,49 @@ use bytes::Bytes;
 use clap::Args;
 use holdfast_client::Scan;
 
-use super::argument;
+use super::arg_bytes;
 
-/// Which keys.
+/// A key prefix or key range.
 #[derive(Debug, Args)]
-pub(crate) struct Span {
-    /// Only keys that begin with this
+pub(crate) struct KeySpanArgs {
+    /// Select keys with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     pub(crate) prefix: Option<OsString>,
-    /// From this key on
+    /// Start key (inclusive)
     #[arg(long)]
     pub(crate) start: Option<OsString>,
-    /// Up to this key, which is left out
+    /// End key (exclusive)
     #[arg(long)]
     pub(crate) end: Option<OsString>,
 }
 
-/// Which rows, and how.
+/// A key range and a scan direction.
 #[derive(Debug, Args)]
-pub(crate) struct Selection {
+pub(crate) struct SelectionArgs {
     #[command(flatten)]
-    span: Span,
-    /// From the last key to the first
+    span: KeySpanArgs,
+    /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
 }
 
-impl Span {
-    /// As a scan.
-    pub(crate) fn scan(&self) -> Scan {
-        let bytes = |text: &OsString| Bytes::copy_from_slice(argument(text));
+impl KeySpanArgs {
+    /// Converts the arguments to a scan.
+    pub(crate) fn to_scan(&self) -> Scan {
+        let bytes = |text: &OsString| Bytes::copy_from_slice(arg_bytes(text));
         match &self.prefix {
             Some(prefix) => Scan::prefix(bytes(prefix)),
-            None => Scan::everything().bounds(self.start.as_ref().map(bytes), self.end.as_ref().map(bytes)),
+            None => {
+                Scan::all().bounds(self.start.as_ref().map(bytes), self.end.as_ref().map(bytes))
+            }
         }
     }
 }
 
-impl Selection {
-    /// As a scan.
-    pub(crate) fn scan(&self) -> Scan {
-        let scan = self.span.scan();
+impl SelectionArgs {
+    /// Converts the arguments to a scan.
+    pub(crate) fn to_scan(&self) -> Scan {
+        let scan = self.span.to_scan();
         if self.reverse { scan.reverse() } else { scan }
     }
 }

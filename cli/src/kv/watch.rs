@@ -1,86 +1,88 @@
-//! `holdfast kv watch`.
+//! `holdfast kv watch`: streams changes to keys.
 
 use clap::Args;
 use futures::TryStreamExt;
-use holdfast_client::{Change, News};
+use holdfast_client::{WatchEvent, WatchEventKind};
 use serde_json::Value;
 
-use super::rows::{self, Row};
-use super::selection::Span;
+use super::rows::{self, JsonRow};
+use super::selection::KeySpanArgs;
 use crate::args::DataArgs;
-use crate::exit::Outcome;
-use crate::output::{self, Format};
+use crate::exit::CliResult;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
-    span: Span,
-    /// Print keys alone
+    span: KeySpanArgs,
+    /// Print only keys
     #[arg(long)]
     keys_only: bool,
-    /// Begin with what has changed since this token, which an earlier watch printed as JSON. If that is forgotten, the exit code is 4
-    #[arg(long, value_name = "TOKEN")]
+    /// Resume after this cursor, taken from the "token" field in the JSON output of an earlier
+    /// watch; exits with code 4 if the history was compacted
+    #[arg(long, value_name = "CURSOR")]
     after: Option<String>,
     #[command(flatten)]
     data: DataArgs,
 }
 
-/// Prints changes as they happen, one a line: `put TAB key TAB value`, `delete TAB key` and `expire TAB key`, or as JSON.
-pub(crate) async fn run(args: WatchArgs) -> Outcome {
-    let client = args.data.reach.client()?;
-    let mut keys = args.span.scan();
+/// Prints one event per line, as JSON or as `put TAB key TAB value`, `delete TAB key` or
+/// `expire TAB key`.
+pub(crate) async fn run(args: WatchArgs) -> CliResult {
+    let client = args.data.conn.client()?;
+    let mut scan = args.span.to_scan();
     if args.keys_only {
-        keys = keys.keys_only();
+        scan = scan.keys_only();
     }
-    let mut changes = match &args.after {
-        Some(token) => client.watch_after(keys, token).await?,
-        None => client.watch(keys).await?,
+    let mut events = match &args.after {
+        Some(cursor) => client.watch_after(scan, cursor).await?,
+        None => client.watch(scan).await?,
     };
-    // Only what is written from here on is sure to be told.
-    eprintln!("watching; Ctrl-C ends it");
-    while let Some(change) = changes.try_next().await? {
+    // Only writes made after this point are guaranteed to be delivered.
+    eprintln!("watching; press Ctrl-C to stop");
+    while let Some(event) = events.try_next().await? {
         match args.data.output {
-            Format::Json => output::line(json(&change, args.keys_only, changes.token())?)?,
-            Format::Table => output::line(text(&change, args.keys_only))?,
+            OutputFormat::Json => output::line(to_json(&event, args.keys_only, events.cursor())?)?,
+            OutputFormat::Table => output::line(to_text(&event, args.keys_only))?,
         }
     }
     Ok(())
 }
 
-/// What happened, as the API calls it.
-fn event(news: &News) -> &'static str {
-    match news {
-        News::Put { .. } => "put",
-        News::Deleted => "delete",
-        News::Expired => "expire",
+/// Returns the API's name for an event kind.
+fn event_name(kind: &WatchEventKind) -> &'static str {
+    match kind {
+        WatchEventKind::Put { .. } => "put",
+        WatchEventKind::Deleted => "delete",
+        WatchEventKind::Expired => "expire",
     }
 }
 
-/// A change as the API tells it, with the token behind it.
-fn json(change: &Change, keys_only: bool, token: Option<&str>) -> Outcome<Value> {
-    let key = change.key.to_vec();
-    let row = match &change.news {
-        News::Put { value, .. } if !keys_only => Row::new(key, value.to_vec()),
-        _ => Row::key(key),
+/// Encodes an event as the API does, adding the cursor that resumes after it.
+fn to_json(event: &WatchEvent, keys_only: bool, cursor: Option<&str>) -> CliResult<Value> {
+    let key = event.key.to_vec();
+    let row = match &event.kind {
+        WatchEventKind::Put { value, .. } if !keys_only => JsonRow::new(key, value.to_vec()),
+        _ => JsonRow::key(key),
     };
-    let mut told = serde_json::to_value(row).map_err(anyhow::Error::from)?;
-    told["event"] = event(&change.news).into();
-    told["revision"] = change.revision.to_string().into();
-    if let News::Put { expires_ms, .. } = change.news
+    let mut encoded = serde_json::to_value(row).map_err(anyhow::Error::from)?;
+    encoded["event"] = event_name(&event.kind).into();
+    encoded["revision"] = event.revision.to_string().into();
+    if let WatchEventKind::Put { expires_ms, .. } = event.kind
         && expires_ms.is_some()
     {
-        told["expires_ms"] = expires_ms.into();
+        encoded["expires_ms"] = expires_ms.into();
     }
-    told["token"] = token.into();
-    Ok(told)
+    encoded["token"] = cursor.into();
+    Ok(encoded)
 }
 
-/// A change for a person: what would break a line or command the terminal is escaped.
-fn text(change: &Change, keys_only: bool) -> String {
-    let mut line = event(&change.news).as_bytes().to_vec();
+/// Formats an event as text. Control characters are escaped.
+fn to_text(event: &WatchEvent, keys_only: bool) -> String {
+    let mut line = event_name(&event.kind).as_bytes().to_vec();
     line.push(b'\t');
-    rows::escape(&change.key, &mut line);
-    if let News::Put { value, .. } = &change.news
+    rows::escape(&event.key, &mut line);
+    if let WatchEventKind::Put { value, .. } = &event.kind
         && !keys_only
     {
         line.push(b'\t');
@@ -96,22 +98,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_one_line_that_tells_what_happened() {
-        let change = |news| Change {
+    fn event_is_printed_on_one_line() {
+        let event = |kind| WatchEvent {
             key: "k\n".into(),
             revision: 7,
-            news,
+            kind,
         };
-        let put = change(News::Put {
+        let put = event(WatchEventKind::Put {
             value: "v\u{1b}[2J".into(),
             expires_ms: Some(1_700),
         });
-        assert_eq!(text(&put, false), "put\tk\\n\tv\\x1b[2J");
-        assert_eq!(text(&put, true), "put\tk\\n");
-        assert_eq!(text(&change(News::Deleted), false), "delete\tk\\n");
-        let told = json!({"event": "put", "key": "k\n", "revision": "7", "expires_ms": 1_700, "token": "t"});
-        assert_eq!(json(&put, true, Some("t")).unwrap(), told);
-        let told = json!({"event": "expire", "key": "k\n", "revision": "7", "token": null});
-        assert_eq!(json(&change(News::Expired), false, None).unwrap(), told);
+        assert_eq!(to_text(&put, false), "put\tk\\n\tv\\x1b[2J");
+        assert_eq!(to_text(&put, true), "put\tk\\n");
+        assert_eq!(
+            to_text(&event(WatchEventKind::Deleted), false),
+            "delete\tk\\n"
+        );
+        let expected = json!({"event": "put", "key": "k\n", "revision": "7", "expires_ms": 1_700, "token": "t"});
+        assert_eq!(to_json(&put, true, Some("t")).unwrap(), expected);
+        let expected = json!({"event": "expire", "key": "k\n", "revision": "7", "token": null});
+        assert_eq!(
+            to_json(&event(WatchEventKind::Expired), false, None).unwrap(),
+            expected
+        );
     }
 }

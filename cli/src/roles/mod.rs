@@ -1,4 +1,5 @@
-//! The three roles: from flags, environment and file to a running process.
+//! The three server roles: builds the configuration from flags, environment and file, and runs the
+//! process.
 
 pub(crate) mod placement;
 mod process;
@@ -14,56 +15,59 @@ use clap::Args;
 use holdfast_common::telemetry::LogFormat;
 use serde::Serialize;
 
-/// What every role takes. Everything else that a role's configuration knows can be set in the file or the environment.
+/// Flags shared by all roles. Settings without a flag can be set in the config file or the
+/// environment.
 #[derive(Debug, Default, Args, Serialize)]
 pub(crate) struct ProcessArgs {
-    /// Settings as TOML, under the names of the flags; the environment wins over it, and flags win over both
+    /// TOML config file, with the same names as the flags; flags override environment variables,
+    /// which override the file
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub(crate) config: Option<PathBuf>,
-    /// How log lines look [default: text]
-    #[arg(long, value_name = "FORMAT", value_parser = log_format)]
+    /// Log format: text or json [default: text]
+    #[arg(long, value_name = "FORMAT", value_parser = parse_log_format)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Threads that serve [default: a router's as many as there are processors; the others' 1 on up to four, else half of them]
+    /// Number of worker threads [default: one per CPU for a router; for other roles, 1 with up to 4
+    /// CPUs, otherwise half the CPUs]
     #[arg(long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<usize>,
-    /// Listen on addresses other than loopback although nothing is encrypted or authenticated
+    /// Allow listening on non-loopback addresses without encryption or authentication
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) insecure: bool,
-    /// Certificates of the authorities that are trusted, PEM; TLS is on with this, --tls-cert and --tls-key
+    /// Trusted CA certificates (PEM); enables TLS together with --tls-cert and --tls-key
     #[arg(long, value_name = "FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// This process's certificate, PEM; looked at again while it runs
+    /// Certificate of this process (PEM); reloaded without a restart
     #[arg(long, value_name = "FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_cert: Option<PathBuf>,
-    /// The key of the certificate, PEM
+    /// Private key of the certificate (PEM)
     #[arg(long, value_name = "FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Be killed when the process that started this one ends
+    /// Terminate when the parent process exits
     #[arg(long, hide = true)]
     #[serde(skip)]
     pub(crate) die_with_parent: bool,
 }
 
-fn log_format(text: &str) -> Result<LogFormat, String> {
+fn parse_log_format(text: &str) -> Result<LogFormat, String> {
     match text {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => Err("text or json".into()),
+        _ => Err("expected text or json".into()),
     }
 }
 
-/// `NAME=VALUE`, as in `--label zone=a`.
-fn pair(text: &str) -> Result<(String, String), String> {
+/// Parses `NAME=VALUE`, as in `--label zone=a`.
+fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     if name.is_empty() {
-        Err("the name is empty".into())
+        Err("name must not be empty".into())
     } else {
         Ok((name.to_owned(), value.to_owned()))
     }

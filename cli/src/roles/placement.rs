@@ -1,4 +1,4 @@
-//! `holdfast placement`.
+//! `holdfast placement`: runs a placement driver member.
 
 use std::path::PathBuf;
 
@@ -6,73 +6,74 @@ use clap::Args;
 use serde::Serialize;
 
 use super::ProcessArgs;
-use super::process::{self, Threads};
-use crate::exit::Outcome;
+use super::process::{self, ThreadModel};
+use crate::exit::CliResult;
 
 #[derive(Debug, Args)]
-pub(crate) struct RoleArgs {
+pub(crate) struct PlacementRoleArgs {
     #[command(flatten)]
-    flags: Flags,
+    flags: PlacementFlags,
     #[command(flatten)]
     process: ProcessArgs,
 }
 
 #[derive(Debug, Args, Serialize)]
-struct Flags {
-    /// This member's name, one of those in --members
+struct PlacementFlags {
+    /// Name of this member; must appear in --members
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// Where it keeps everything
+    /// Data directory
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// Address for the admin API and the console [default: 127.0.0.1:7410]
+    /// Listen address for the admin API and the console [default: 127.0.0.1:7410]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
-    /// Address for RPC [default: 127.0.0.1:7450]
+    /// Listen address for internal RPC [default: 127.0.0.1:7450]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,
-    /// What others dial for RPC, when that is another address
+    /// RPC address to advertise to other nodes, if different from --rpc
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
-    /// Every member, this one too: 1, 3 or 5 of them
+    /// All members, including this one (1, 3 or 5)
     #[arg(long, value_name = "NAME=RPC,NAME=RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
-    /// Routers through which the console looks at data
+    /// Routers that the console uses to access data
     #[arg(long, value_name = "ADDR,ADDR…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     routers: Vec<String>,
-    /// The control API of the launcher that runs the cluster
+    /// Address of the local launcher's control API
     #[arg(long, value_name = "ADDR", hide = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
     control: Option<String>,
-    /// Found a new cluster; obeyed once, by one member with an empty directory
+    /// Initialize a new cluster; valid only once, on one member with an empty data directory
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     bootstrap: bool,
-    /// With --bootstrap: found no new cluster, but take over this one, whose placement members have lost their data for good
+    /// With --bootstrap, take over this existing cluster, whose placement driver data is
+    /// permanently lost, instead of creating a new one
     #[arg(long, value_name = "CLUSTER_ID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     adopt: Option<String>,
-    /// Refuse requests without a credential, even before the first token was made; so it is anyway where others can reach
-    /// the address
+    /// Require credentials even before the first token is created; always on if the listen address
+    /// is reachable from other hosts
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
 }
 
-/// Runs a placement member.
-pub(crate) fn run(args: RoleArgs) -> Outcome {
+/// Runs a placement driver member.
+pub(crate) fn run(args: PlacementRoleArgs) -> CliResult {
     process::run(
         "placement",
         &args.process,
         &args.flags,
-        Threads::Together,
+        ThreadModel::WorkStealing,
         |config: holdfast_placement::Config, process| async move {
             let render = std::sync::Arc::new(move || process.metrics.render());
             Ok(holdfast_placement::run(config, render, process.shutdown).await?)

@@ -1,4 +1,4 @@
-//! What all roles have in common once they are configured: logs, metrics, the runtime, signals.
+//! Process setup shared by all roles: logging, metrics, the Tokio runtime and signal handling.
 
 use std::ffi::OsString;
 
@@ -10,57 +10,58 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{ProcessArgs, settings};
-use crate::exit::{Exit, Failure, Outcome};
+use crate::exit::{CliError, CliResult, ExitKind};
 
-/// What a role has from its process.
-pub(super) struct Process {
-    /// Threads that it may have.
+/// Process-wide resources passed to a role.
+pub(super) struct ProcessContext {
+    /// Number of threads that the role may use.
     pub threads: usize,
-    /// All that the process measures.
+    /// Metrics registry of the process.
     pub metrics: Metrics,
-    /// Cancelled by SIGINT and SIGTERM.
+    /// Cancelled on SIGINT or SIGTERM.
     pub shutdown: CancellationToken,
 }
 
-/// How a role uses its threads.
+/// Threading model of a role.
 #[derive(Clone, Copy)]
-pub(super) enum Threads {
-    /// One runtime is over all, and moves work to whichever is free.
-    Together,
-    /// Each does its own work. The role begins on one of them and starts the others.
-    Apart,
+pub(super) enum ThreadModel {
+    /// One work-stealing runtime spans all threads.
+    WorkStealing,
+    /// Threads work independently. The role starts on one thread and spawns the others itself.
+    ThreadPerCore,
 }
 
-impl Threads {
-    /// Where nobody says how many. Threads that wake each other cost more than they bring on few processors; those that don't cost
-    /// little (docs/measurements.md).
+impl ThreadModel {
+    /// Returns the default thread count. With few CPUs, cross-thread wakeups in a shared runtime
+    /// cost more than the parallelism gains, whereas independent threads add little overhead.
     fn default_count(self) -> usize {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        match (self, processors) {
-            (Self::Apart, _) => processors,
-            (Self::Together, 0..=4) => 1,
-            (Self::Together, _) => processors / 2,
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        match (self, cpus) {
+            (Self::ThreadPerCore, _) => cpus,
+            (Self::WorkStealing, 0..=4) => 1,
+            (Self::WorkStealing, _) => cpus / 2,
         }
     }
 
-    fn runtime(self, count: usize) -> Outcome<tokio::runtime::Runtime> {
+    fn runtime(self, count: usize) -> CliResult<tokio::runtime::Runtime> {
         let mut builder = match (self, count) {
-            (_, 0) => return Err(Failure::usage("threads must not be zero")),
-            (Self::Apart, _) | (_, 1) => tokio::runtime::Builder::new_current_thread(),
-            (Self::Together, _) => tokio::runtime::Builder::new_multi_thread(),
+            (_, 0) => return Err(CliError::usage("threads must be at least 1")),
+            (Self::ThreadPerCore, _) | (_, 1) => tokio::runtime::Builder::new_current_thread(),
+            (Self::WorkStealing, _) => tokio::runtime::Builder::new_multi_thread(),
         };
         Ok(builder.worker_threads(count).enable_all().build()?)
     }
 }
 
-/// Configures and runs a role until it ends or is told to. `flags` are the role's own; `body` gets its configuration.
+/// Configures a role and runs it until it fails or is shut down. `flags` are the role-specific
+/// flags, and `body` receives the parsed configuration.
 pub(super) fn run<C, F>(
     role: &'static str,
     process: &ProcessArgs,
     flags: &(impl Serialize + ?Sized),
-    threads: Threads,
-    body: impl FnOnce(C, Process) -> F,
-) -> Outcome
+    threads: ThreadModel,
+    body: impl FnOnce(C, ProcessContext) -> F,
+) -> CliResult
 where
     C: DeserializeOwned,
     F: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>>,
@@ -68,11 +69,11 @@ where
     if process.die_with_parent {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
     }
-    let mut settings = settings::layered(
+    let mut settings = settings::merge_layers(
         role,
         process.config.as_deref(),
         environment(),
-        &Flags { process, flags },
+        &CombinedFlags { process, flags },
     )?;
     let format = settings::take::<LogFormat>(&mut settings, "log_format")?.unwrap_or_default();
     let count = settings::take::<usize>(&mut settings, "threads")?;
@@ -80,13 +81,13 @@ where
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
     let config = settings::parse(settings)?;
     telemetry::init_logs(format).map_err(anyhow::Error::from)?;
-    raise_descriptor_limit();
+    raise_fd_limit();
     let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
-    telemetry::tell_insecure(insecure);
+    telemetry::report_insecure(insecure);
     threads.runtime(count)?.block_on(async {
         let shutdown = CancellationToken::new();
         tokio::spawn(cancel_on_signal(shutdown.clone()));
-        let process = Process {
+        let process = ProcessContext {
             threads: count,
             metrics,
             shutdown,
@@ -94,61 +95,71 @@ where
         match body(config, process).await {
             Ok(()) => {
                 tracing::info!("stopped");
-                telemetry::last_words("");
+                telemetry::flush_logs("");
                 Ok(())
             }
             Err(error) => {
-                tracing::error!(%error, "ended");
-                telemetry::last_words(&format!("holdfast: {error}\n"));
-                Err(Failure::told(exit_for(&*error)))
+                tracing::error!(%error, "fatal error");
+                telemetry::flush_logs(&format!("holdfast: {error}\n"));
+                Err(CliError::silent(exit_for(&*error)))
             }
         }
     })
 }
 
-/// The exit code of a role that ended so.
-fn exit_for(error: &(dyn std::error::Error + Send + Sync + 'static)) -> Exit {
-    use holdfast_placement::Error as Placement;
-    use holdfast_router::Error as Router;
-    use holdfast_store::Error as Store;
-    let is_misconfigured = matches!(error.downcast_ref::<Store>(), Some(Store::Config(_)))
-        || matches!(error.downcast_ref::<Placement>(), Some(Placement::Config(_)))
-        || matches!(error.downcast_ref::<Router>(), Some(Router::Config(_)));
+/// Maps a role's fatal error to an exit code.
+fn exit_for(error: &(dyn std::error::Error + Send + Sync + 'static)) -> ExitKind {
+    use holdfast_placement::Error as PlacementError;
+    use holdfast_router::Error as RouterError;
+    use holdfast_store::Error as StoreError;
+    let is_misconfigured = matches!(
+        error.downcast_ref::<StoreError>(),
+        Some(StoreError::Config(_))
+    ) || matches!(
+        error.downcast_ref::<PlacementError>(),
+        Some(PlacementError::Config(_))
+    ) || matches!(
+        error.downcast_ref::<RouterError>(),
+        Some(RouterError::Config(_))
+    );
     if is_misconfigured {
-        return Exit::Usage;
+        return ExitKind::Usage;
     }
-    match error.downcast_ref::<Store>() {
-        Some(error) if error.is_damage() => Exit::Damaged,
-        _ => Exit::Other,
+    match error.downcast_ref::<StoreError>() {
+        Some(error) if error.is_corruption() => ExitKind::Corrupt,
+        _ => ExitKind::Other,
     }
 }
 
-/// A role's flags together with those of every role.
+/// Role-specific flags combined with the shared ones.
 #[derive(Serialize)]
-struct Flags<'a, T: ?Sized> {
+struct CombinedFlags<'a, T: ?Sized> {
     #[serde(flatten)]
     process: &'a ProcessArgs,
     #[serde(flatten)]
     flags: &'a T,
 }
 
-/// File descriptors with which a process warns: each connection and each open table takes one.
-const FEW_DESCRIPTORS: u64 = 8_192;
+/// File descriptor limit below which a process logs a warning. Each connection and each open SST
+/// uses one descriptor.
+const RECOMMENDED_FD_LIMIT: u64 = 8_192;
 
-/// Takes as many file descriptors as it may have: the usual soft limit of 1,024 is for programs that call select(2).
-fn raise_descriptor_limit() {
+/// Raises the soft file descriptor limit to the hard limit. The usual soft limit of 1,024 exists
+/// for programs that use select(2).
+fn raise_fd_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "the limit of open files can't be raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
     if let Some(limit) = getrlimit(Resource::Nofile)
         .current
-        .filter(|limit| *limit < FEW_DESCRIPTORS)
+        .filter(|limit| *limit < RECOMMENDED_FD_LIMIT)
     {
         tracing::warn!(
             limit,
-            "few files may be open; raise the limit (ulimit -Hn) to {FEW_DESCRIPTORS} or more"
+            "open file limit is low: raise the hard limit (ulimit -Hn) to at least \
+             {RECOMMENDED_FD_LIMIT}"
         );
     }
 }
@@ -157,12 +168,13 @@ fn environment() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os()
 }
 
-/// The first signal asks for an ordered end; a second one does not wait for it.
+/// Starts a graceful shutdown on the first signal, and exits immediately on the second.
 async fn cancel_on_signal(shutdown: CancellationToken) {
-    let (Ok(mut interrupt), Ok(mut terminate)) =
-        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
-        tracing::error!("no signal handlers: this process can only be killed");
+    let (Ok(mut interrupt), Ok(mut terminate)) = (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    ) else {
+        tracing::error!("failed to install signal handlers: graceful shutdown is unavailable");
         return;
     };
     for cancel in [true, false] {
@@ -171,8 +183,8 @@ async fn cancel_on_signal(shutdown: CancellationToken) {
             _ = terminate.recv() => {}
         }
         if !cancel {
-            tracing::warn!("second signal: ending at once");
-            telemetry::last_words("");
+            tracing::warn!("received a second signal: exiting immediately");
+            telemetry::flush_logs("");
             std::process::exit(130);
         }
         tracing::info!("stopping");
@@ -185,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_configuration_is_the_users_mistake_in_every_role() {
+    fn invalid_config_is_a_usage_error_in_every_role() {
         let placement = holdfast_placement::Config::default().validate().err();
         let store = holdfast_store::Config::default().validate().err();
         let router = serde_json::json!({"http": "127.0.0.1:7400", "placement": []});
@@ -193,16 +205,19 @@ mod tests {
         let router = router.validate().err();
         assert_eq!(
             exit_for(&holdfast_placement::Error::from(placement.unwrap())),
-            Exit::Usage
+            ExitKind::Usage
         );
         assert_eq!(
             exit_for(&holdfast_store::Error::from(store.unwrap())),
-            Exit::Usage
+            ExitKind::Usage
         );
         assert_eq!(
             exit_for(&holdfast_router::Error::from(router.unwrap())),
-            Exit::Usage
+            ExitKind::Usage
         );
-        assert_eq!(exit_for(&std::io::Error::other("a disk")), Exit::Other);
+        assert_eq!(
+            exit_for(&std::io::Error::other("disk error")),
+            ExitKind::Other
+        );
     }
 }

@@ -1,48 +1,48 @@
-//! `holdfast router`.
+//! `holdfast router`: runs a router.
 
 use clap::Args;
 use serde::Serialize;
 
 use super::ProcessArgs;
-use super::process::{self, Threads};
-use crate::exit::Outcome;
+use super::process::{self, ThreadModel};
+use crate::exit::CliResult;
 
 #[derive(Debug, Args)]
 pub(crate) struct RouterArgs {
     #[command(flatten)]
-    flags: Flags,
+    flags: RouterFlags,
     #[command(flatten)]
     process: ProcessArgs,
 }
 
 #[derive(Debug, Args, Serialize)]
-struct Flags {
-    /// Address for clients
+struct RouterFlags {
+    /// Listen address for client requests
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
-    /// RPC addresses of the placement members
+    /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
-    /// What clients dial, when that is another address
+    /// Address to advertise to clients, if different from --http
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
-    /// Refuse requests without a credential, even before the first token was made; so it is anyway where others can reach
-    /// the address
+    /// Require credentials even before the first token is created; always on if the listen address
+    /// is reachable from other hosts
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
 }
 
 /// Runs a router.
-pub(crate) fn run(args: RouterArgs) -> Outcome {
+pub(crate) fn run(args: RouterArgs) -> CliResult {
     process::run(
         "router",
         &args.process,
         &args.flags,
-        Threads::Apart,
+        ThreadModel::ThreadPerCore,
         |config: holdfast_router::Config, process| async move {
             let render = std::sync::Arc::new(move || process.metrics.render());
             Ok(holdfast_router::run(config, process.threads, render, process.shutdown).await?)

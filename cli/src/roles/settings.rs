@@ -1,7 +1,8 @@
-//! One configuration from three layers: file, then environment, then flags. Pure but for reading the file.
+//! Layered configuration: the file is overridden by the environment, which is overridden by flags.
+//! Performs no I/O except for reading the file.
 //!
-//! Each layer is a table of the role's settings by name. The role's own configuration type is what refuses a name or a type
-//! that it does not know, so nothing is spelled twice.
+//! Each layer is a table of settings by name. The role's config type rejects unknown names and
+//! wrong types, so the schema is defined in only one place.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -10,21 +11,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use crate::exit::{Failure, Outcome};
+use crate::exit::{CliError, CliResult};
 
-/// Settings that are lists, which environment and flags write with commas.
-const LISTS: [&str; 3] = ["placement", "members", "routers"];
+/// List settings, which are comma-separated in environment variables and flags.
+const LIST_SETTINGS: [&str; 3] = ["placement", "members", "routers"];
 
-/// Settings that are text, even where that reads as a number.
-const TEXTS: [&str; 2] = ["adopt", "name"];
+/// String settings, which are never parsed as numbers.
+const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];
 
-/// Merges the layers for `role`; `flags` serializes to what was given on the command line alone.
-pub(super) fn layered(
+/// Merges the layers for `role`. `flags` must serialize only the values given on the command line.
+pub(super) fn merge_layers(
     role: &str,
     file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,
     flags: &impl Serialize,
-) -> Outcome<Table> {
+) -> CliResult<Table> {
     let mut settings = match file {
         Some(file) => read(file)?,
         None => Table::new(),
@@ -34,38 +35,44 @@ pub(super) fn layered(
     Ok(settings)
 }
 
-/// Reads a role's configuration off the merged settings; what it does not know is the user's mistake.
-pub(super) fn parse<T: DeserializeOwned>(settings: Table) -> Outcome<T> {
-    settings
-        .try_into()
-        .map_err(|error: toml::de::Error| Failure::usage(format!("configuration: {}", error.message())))
+/// Deserializes a role's configuration from the merged settings. An unknown setting is a usage
+/// error.
+pub(super) fn parse<T: DeserializeOwned>(settings: Table) -> CliResult<T> {
+    settings.try_into().map_err(|error: toml::de::Error| {
+        CliError::usage(format!("invalid configuration: {}", error.message()))
+    })
 }
 
-/// Takes one setting out, if it is there.
-pub(super) fn take<T: DeserializeOwned>(settings: &mut Table, name: &str) -> Outcome<Option<T>> {
+/// Removes one setting and deserializes it, if it is present.
+pub(super) fn take<T: DeserializeOwned>(settings: &mut Table, name: &str) -> CliResult<Option<T>> {
     let Some(value) = settings.remove(name) else {
         return Ok(None);
     };
-    value
-        .try_into()
-        .map(Some)
-        .map_err(|error| Failure::usage(format!("configuration: {name}: {}", error.message())))
+    value.try_into().map(Some).map_err(|error| {
+        CliError::usage(format!(
+            "invalid configuration: {name}: {}",
+            error.message()
+        ))
+    })
 }
 
-fn read(file: &Path) -> Outcome<Table> {
+fn read(file: &Path) -> CliResult<Table> {
     let text = std::fs::read_to_string(file)
-        .map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
+        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
     let table: Table = text
         .parse()
-        .map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
-    // Names may be written as the flags are.
+        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+    // Accept the hyphenated spelling that flags use.
     Ok(table
         .into_iter()
         .map(|(name, value)| (name.replace('-', "_"), value))
         .collect())
 }
 
-fn from_environment(role: &str, environment: impl Iterator<Item = (OsString, OsString)>) -> Outcome<Table> {
+fn from_environment(
+    role: &str,
+    environment: impl Iterator<Item = (OsString, OsString)>,
+) -> CliResult<Table> {
     let prefix = format!("HOLDFAST_{}_", role.to_uppercase());
     let mut settings = Table::new();
     for (name, value) in environment {
@@ -74,36 +81,45 @@ fn from_environment(role: &str, environment: impl Iterator<Item = (OsString, OsS
         };
         let text = value
             .to_str()
-            .ok_or_else(|| Failure::usage(format!("{prefix}{setting} is not UTF-8")))?;
+            .ok_or_else(|| CliError::usage(format!("{prefix}{setting} is not valid UTF-8")))?;
         let setting = setting.to_lowercase();
-        let value = typed(&setting, text);
+        let value = parse_env_value(&setting, text);
         settings.insert(setting, value);
     }
     Ok(settings)
 }
 
-/// The environment knows only text. It writes a table as `name=value` with commas.
-fn typed(setting: &str, text: &str) -> Value {
-    let parts = || text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    if TEXTS.contains(&setting) {
+/// Converts an environment variable to a typed value. A table is written as comma-separated
+/// `name=value` pairs.
+fn parse_env_value(setting: &str, text: &str) -> Value {
+    let parts = || {
+        text.split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+    };
+    if STRING_SETTINGS.contains(&setting) {
         return Value::String(text.to_owned());
     }
-    if LISTS.contains(&setting) {
+    if LIST_SETTINGS.contains(&setting) {
         return Value::Array(parts().map(|part| Value::String(part.to_owned())).collect());
     }
     let table = |read: fn(&str) -> Value| {
         let pairs = parts().map(|part| part.split_once('=').unwrap_or((part, "")));
-        Value::Table(pairs.map(|(name, text)| (name.to_owned(), read(text))).collect())
+        Value::Table(
+            pairs
+                .map(|(name, text)| (name.to_owned(), read(text)))
+                .collect(),
+        )
     };
     match setting {
         "labels" => table(|text| Value::String(text.to_owned())),
-        "limits" => table(scalar),
-        _ => scalar(text),
+        "limits" => table(parse_scalar),
+        _ => parse_scalar(text),
     }
 }
 
-/// What reads as a number or a truth value is that; all else is text.
-fn scalar(text: &str) -> Value {
+/// Parses a number or a boolean, falling back to a string.
+fn parse_scalar(text: &str) -> Value {
     let parsed = format!("value = {text}")
         .parse::<Table>()
         .ok()
@@ -122,30 +138,39 @@ mod tests {
 
     #[derive(Debug, Deserialize, PartialEq)]
     #[serde(deny_unknown_fields)]
-    struct Config {
+    struct TestConfig {
         name: String,
         placement: Vec<String>,
-        max_waiting: u64,
+        max_pending_requests: u64,
     }
 
     #[derive(Serialize)]
-    struct Flags {
+    struct TestFlags {
         #[serde(skip_serializing_if = "Option::is_none")]
         name: Option<&'static str>,
     }
 
-    fn merge(file: &str, environment: &[(&str, &str)], name: Option<&'static str>) -> Outcome<Config> {
+    fn merge(
+        file: &str,
+        environment: &[(&str, &str)],
+        name: Option<&'static str>,
+    ) -> CliResult<TestConfig> {
         let path = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&path, file).unwrap();
         let environment = environment
             .iter()
             .map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        parse(layered("store", Some(path.path()), environment, &Flags { name })?)
+        parse(merge_layers(
+            "store",
+            Some(path.path()),
+            environment,
+            &TestFlags { name },
+        )?)
     }
 
     #[test]
-    fn flags_win_over_environment_and_environment_over_file() {
-        let file = "name = 'file'\nmax-waiting = 5\nplacement = ['a:1']";
+    fn flags_override_environment_overrides_file() {
+        let file = "name = 'file'\nmax-pending-requests = 5\nplacement = ['a:1']";
         let environment = [
             ("HOLDFAST_STORE_NAME", "environment"),
             ("HOLDFAST_STORE_PLACEMENT", "b:1, c:1"),
@@ -155,36 +180,42 @@ mod tests {
         let merged = merge(file, &environment, Some("flag")).unwrap();
         assert_eq!(
             merged,
-            Config {
+            TestConfig {
                 name: "flag".into(),
                 placement,
-                max_waiting: 5
+                max_pending_requests: 5
             }
         );
         assert_eq!(merge(file, &environment, None).unwrap().name, "environment");
         let number = [("HOLDFAST_STORE_NAME", "7")];
         assert_eq!(merge(file, &number, None).unwrap().name, "7");
         assert_eq!(
-            merge(file, &[("HOLDFAST_STORE_MAX_WAITING", "7")], None)
+            merge(file, &[("HOLDFAST_STORE_MAX_PENDING_REQUESTS", "7")], None)
                 .unwrap()
-                .max_waiting,
+                .max_pending_requests,
             7
         );
     }
 
     #[test]
-    fn the_environment_has_limits_as_numbers_and_labels_as_text() {
+    fn env_limits_are_numbers_and_labels_are_strings() {
         let limits = toml::toml! {
             max_scans = 8
-            wave_wait_ms = 0
+            write_batch_max_delay_ms = 0
         };
-        assert_eq!(typed("limits", "max_scans=8, wave_wait_ms=0"), limits.into());
-        assert_eq!(typed("labels", "rack=7"), toml::toml! { rack = "7" }.into());
+        assert_eq!(
+            parse_env_value("limits", "max_scans=8, write_batch_max_delay_ms=0"),
+            limits.into()
+        );
+        assert_eq!(
+            parse_env_value("labels", "rack=7"),
+            toml::toml! { rack = "7" }.into()
+        );
     }
 
     #[test]
-    fn an_unknown_name_is_refused_wherever_it_stands() {
-        let file = "name = 'a'\nmax_waiting = 5\nplacement = []";
+    fn unknown_setting_is_rejected_in_any_layer() {
+        let file = "name = 'a'\nmax_pending_requests = 5\nplacement = []";
         assert!(
             merge(&format!("{file}\nnmae = 'b'"), &[], None)
                 .unwrap_err()
@@ -192,10 +223,10 @@ mod tests {
                 .contains("nmae")
         );
         assert!(
-            merge(file, &[("HOLDFAST_STORE_MAX_WAITIN", "7")], None)
+            merge(file, &[("HOLDFAST_STORE_MAX_PENDING_REQEUSTS", "7")], None)
                 .unwrap_err()
                 .to_string()
-                .contains("max_waitin")
+                .contains("max_pending_reqeusts")
         );
         assert!(merge("name = ", &[], None).is_err());
     }

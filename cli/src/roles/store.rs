@@ -1,4 +1,4 @@
-//! `holdfast store`.
+//! `holdfast store`: runs a store.
 
 use std::path::PathBuf;
 
@@ -6,50 +6,51 @@ use clap::Args;
 use serde::Serialize;
 use toml::Table;
 
-use super::process::{self, Threads};
-use super::{ProcessArgs, pair};
-use crate::exit::Outcome;
+use super::process::{self, ThreadModel};
+use super::{ProcessArgs, parse_pair};
+use crate::exit::CliResult;
 
 #[derive(Debug, Args)]
-pub(crate) struct RoleArgs {
+pub(crate) struct StoreRoleArgs {
     #[command(flatten)]
-    flags: Flags,
+    flags: StoreFlags,
     #[command(flatten)]
     process: ProcessArgs,
 }
 
 #[derive(Debug, Args, Serialize)]
-struct Flags {
-    /// The store's name, unique in the cluster
+struct StoreFlags {
+    /// Store name; must be unique in the cluster
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// Where it keeps everything
+    /// Data directory
     #[arg(long, value_name = "DIR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// Address for health, metrics and debug [default: 127.0.0.1:7420]
+    /// Listen address for the health, metrics and debug endpoints [default: 127.0.0.1:7420]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
-    /// Address for RPC [default: 127.0.0.1:7460]
+    /// Listen address for internal RPC [default: 127.0.0.1:7460]
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,
-    /// What others dial for RPC, when that is another address
+    /// RPC address to advertise to other nodes, if different from --rpc
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
-    /// RPC addresses of the placement members
+    /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
-    /// When the data is damaged, set it aside and join as a new store, if the others have all of it
+    /// If the data is corrupt, set it aside and rejoin as a new store, provided that other stores
+    /// hold all of it
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    rebuild_damaged: bool,
-    /// A label such as zone=a; may be given several times
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    rebuild_corrupt: bool,
+    /// Store label, such as zone=a (repeatable)
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
     #[serde(
         rename = "labels",
         skip_serializing_if = "Vec::is_empty",
@@ -58,7 +59,10 @@ struct Flags {
     label: Vec<(String, String)>,
 }
 
-fn as_table<S: serde::Serializer>(pairs: &[(String, String)], serializer: S) -> Result<S::Ok, S::Error> {
+fn as_table<S: serde::Serializer>(
+    pairs: &[(String, String)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     pairs
         .iter()
         .map(|(name, value)| (name.clone(), value.clone().into()))
@@ -67,12 +71,12 @@ fn as_table<S: serde::Serializer>(pairs: &[(String, String)], serializer: S) -> 
 }
 
 /// Runs a store.
-pub(crate) fn run(args: RoleArgs) -> Outcome {
+pub(crate) fn run(args: StoreRoleArgs) -> CliResult {
     process::run(
         "store",
         &args.process,
         &args.flags,
-        Threads::Together,
+        ThreadModel::WorkStealing,
         |config: holdfast_store::Config, process| async move {
             let render = std::sync::Arc::new(move || process.metrics.render());
             Ok(holdfast_store::run(config, render, process.shutdown).await?)

@@ -1,5 +1,6 @@
-//! `docs/reference/configuration.md` says what the configurations are: its tables are made from the types that are parsed, their
-//! defaults, and the command line. The examples in `deploy/` are held to the same types.
+//! Checks that `docs/reference/configuration.md` is up to date. Its tables are generated from the
+//! config types, their defaults and the command line. Also validates the example configs in
+//! `deploy/`.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -10,65 +11,73 @@ use holdfast_placement::fsm::settings::Settings;
 use serde_json::{Value, json};
 use toml::Table;
 
-use super::settings::{layered, parse, take};
+use super::settings::{merge_layers, parse, take};
 use crate::args::Cli;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
+const DOCUMENT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../docs/reference/configuration.md"
+);
 
-/// What every role takes besides its own configuration; what they mean is said by the command line.
-const OF_EVERY_ROLE: [&str; 2] = ["log_format", "threads"];
+/// Settings shared by all roles that are not in a role's config type. Their descriptions come from
+/// the flag help.
+const SHARED_SETTINGS: [&str; 2] = ["log_format", "threads"];
 
-/// A public field and what its documentation says.
-struct Field {
+/// A public field and its doc comment.
+struct DocumentedField {
     name: String,
-    meaning: String,
+    description: String,
 }
 
-/// The fields of a struct, from its source: their meaning is in comments, and there alone.
-fn fields(source: &str, name: &str) -> Vec<Field> {
+/// Parses a struct's fields from its source code, since their descriptions exist only as doc
+/// comments.
+fn fields(source: &str, name: &str) -> Vec<DocumentedField> {
     let body = source
         .split_once(&format!("pub struct {name} {{\n"))
-        .expect("the struct")
+        .expect("struct is defined in the source file")
         .1;
-    let mut found = Vec::new();
-    let mut meaning = Vec::new();
+    let mut parsed = Vec::new();
+    let mut description = Vec::new();
     for line in body.lines().take_while(|line| *line != "}") {
         let line = line.trim();
         if let Some(text) = line.strip_prefix("///") {
-            meaning.push(text.trim());
-        } else if let Some((name, _)) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(':')) {
-            found.push(Field {
+            description.push(text.trim());
+        } else if let Some((name, _)) = line
+            .strip_prefix("pub ")
+            .and_then(|rest| rest.split_once(':'))
+        {
+            parsed.push(DocumentedField {
                 name: name.to_owned(),
-                meaning: plain(&meaning.join(" ")),
+                description: strip_links(&description.join(" ")),
             });
-            meaning.clear();
+            description.clear();
         }
     }
-    found
+    parsed
 }
 
-/// A comment without its links.
-fn plain(comment: &str) -> String {
-    let largest = holdfast_common::types::limits::MAX_VALUE_BYTES.to_string();
+/// Converts a doc comment to Markdown table text without rustdoc links.
+fn strip_links(comment: &str) -> String {
+    let max_value_bytes = holdfast_common::types::limits::MAX_VALUE_BYTES.to_string();
     comment
-        .replace("[`MAX_VALUE_BYTES`]", &largest)
+        .replace("[`MAX_VALUE_BYTES`]", &max_value_bytes)
         .replace("[`Config::", "`")
         .replace("[`Limits::", "`")
         .replace("`]", "`")
         .replace('|', "\\|")
 }
 
-/// A default, as one writes it in the file.
-fn written(name: &str, value: &Value) -> String {
-    let nothing = match value {
+/// Formats a default value as it would be written in the config file.
+fn format_default(name: &str, value: &Value) -> String {
+    let is_empty = match value {
         Value::Null => true,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
         Value::Object(items) => items.is_empty(),
         _ => false,
     };
-    if nothing {
+    if is_empty {
         return String::new();
     }
     let bytes = value
@@ -80,97 +89,123 @@ fn written(name: &str, value: &Value) -> String {
     }
 }
 
-/// The flag that sets a setting, if one does.
+/// Returns the flag for a setting, if it has one.
 fn flag(command: &Command, setting: &str) -> Option<String> {
-    let named = |id: &str| id == setting || format!("{id}s") == setting;
+    let matches_setting = |id: &str| id == setting || format!("{id}s") == setting;
     command
         .get_arguments()
-        .find(|argument| !argument.is_hide_set() && named(argument.get_id().as_str()))
+        .find(|argument| !argument.is_hide_set() && matches_setting(argument.get_id().as_str()))
         .and_then(|argument| argument.get_long().map(|long| format!("`--{long}`")))
 }
 
-/// One table: `fields` of something whose defaults are `defaults`, below `prefix`. They have to be the same fields.
-fn table(command: Option<&Command>, prefix: &str, fields: &[Field], defaults: &Value) -> String {
-    let names = |known: &serde_json::Map<String, Value>| known.keys().cloned().collect::<Vec<_>>();
+/// Renders the table for `fields`, with `prefix` before each name. `defaults` must have exactly the
+/// same fields.
+fn table(
+    command: Option<&Command>,
+    prefix: &str,
+    fields: &[DocumentedField],
+    defaults: &Value,
+) -> String {
+    let names =
+        |object: &serde_json::Map<String, Value>| object.keys().cloned().collect::<Vec<_>>();
     let mut listed: Vec<String> = fields.iter().map(|field| field.name.clone()).collect();
     listed.sort();
-    assert_eq!(listed, names(defaults.as_object().expect("an object")));
+    assert_eq!(
+        listed,
+        names(defaults.as_object().expect("defaults are a JSON object"))
+    );
     let mut text = match command {
-        Some(_) => "| setting | flag | default | meaning |\n|---|---|---|---|\n".to_owned(),
-        None => "| setting | default | meaning |\n|---|---|---|\n".to_owned(),
+        Some(_) => "| setting | flag | default | description |\n|---|---|---|---|\n".to_owned(),
+        None => "| setting | default | description |\n|---|---|---|\n".to_owned(),
     };
-    for Field { name, meaning } in fields {
-        if defaults[name].as_object().is_some_and(|inner| !inner.is_empty()) {
+    for DocumentedField { name, description } in fields {
+        if defaults[name]
+            .as_object()
+            .is_some_and(|inner| !inner.is_empty())
+        {
             continue;
         }
-        let default = written(name, &defaults[name]);
+        let default = format_default(name, &defaults[name]);
         let flag = command.map(|command| format!(" {} |", flag(command, name).unwrap_or_default()));
         let flag = flag.unwrap_or_default();
-        writeln!(text, "| `{prefix}{name}` |{flag} {default} | {meaning} |").expect("a string");
+        writeln!(
+            text,
+            "| `{prefix}{name}` |{flag} {default} | {description} |"
+        )
+        .expect("write to a string");
     }
     text
 }
 
 fn source(path: &str) -> String {
-    std::fs::read_to_string(Path::new(ROOT).join(path)).expect("a source")
+    std::fs::read_to_string(Path::new(ROOT).join(path)).expect("read the source file")
 }
 
-fn role(name: &str) -> Command {
+fn role_command(name: &str) -> Command {
     let mut cli = Cli::command();
-    cli.find_subcommand_mut(name).expect("the role").clone()
+    cli.find_subcommand_mut(name)
+        .expect("role has a subcommand")
+        .clone()
 }
 
-/// Every generated part of the document, by its name.
-fn parts() -> Vec<(&'static str, String)> {
-    let placement = serde_json::to_value(holdfast_placement::Config::default()).expect("JSON");
-    let store = serde_json::to_value(holdfast_store::Config::default()).expect("JSON");
-    let settings = serde_json::to_value(Settings::default()).expect("JSON");
-    let least: holdfast_router::Config =
-        serde_json::from_value(json!({"http": "127.0.0.1:7400", "placement": []})).expect("a configuration");
-    let mut router = serde_json::to_value(least).expect("JSON");
+/// Returns every generated section of the document, with its marker name.
+fn sections() -> Vec<(&'static str, String)> {
+    let placement =
+        serde_json::to_value(holdfast_placement::Config::default()).expect("serialize to JSON");
+    let store = serde_json::to_value(holdfast_store::Config::default()).expect("serialize to JSON");
+    let settings = serde_json::to_value(Settings::default()).expect("serialize to JSON");
+    let minimal: holdfast_router::Config =
+        serde_json::from_value(json!({"http": "127.0.0.1:7400", "placement": []}))
+            .expect("parse the router config");
+    let mut router = serde_json::to_value(minimal).expect("serialize to JSON");
     router["http"] = Value::Null;
-    let of = |path: &str, name: &str| fields(&source(path), name);
-    let process: String = OF_EVERY_ROLE
+    let fields_of = |path: &str, name: &str| fields(&source(path), name);
+    let process: String = SHARED_SETTINGS
         .into_iter()
         .map(|name| {
-            let command = role("store");
-            let argument = command.get_arguments().find(|argument| argument.get_id() == name);
+            let command = role_command("store");
+            let argument = command
+                .get_arguments()
+                .find(|argument| argument.get_id() == name);
             let help = argument
                 .and_then(|argument| argument.get_help())
-                .expect("help")
+                .expect("flag has help text")
                 .to_string();
-            let flag = flag(&command, name).expect("a flag");
+            let flag = flag(&command, name).expect("setting has a flag");
             format!("| `{name}` | {flag} | {help} |\n")
         })
         .collect();
-    let routers = of("router/src/config.rs", "Config");
-    let limits = of("router/src/config.rs", "Limits");
-    let live = of("placement/src/fsm/settings.rs", "Settings");
-    let schedulers = of("placement/src/fsm/settings.rs", "Schedulers");
+    let routers = fields_of("router/src/config.rs", "Config");
+    let limits = fields_of("router/src/config.rs", "Limits");
+    let live = fields_of("placement/src/fsm/settings.rs", "Settings");
+    let schedulers = fields_of("placement/src/fsm/settings.rs", "Schedulers");
     vec![
         (
             "every role",
-            format!("| setting | flag | meaning |\n|---|---|---|\n{process}"),
+            format!("| setting | flag | description |\n|---|---|---|\n{process}"),
         ),
         (
             "placement",
             table(
-                Some(&role("placement")),
+                Some(&role_command("placement")),
                 "",
-                &of("placement/src/server/config.rs", "Config"),
+                &fields_of("placement/src/server/config.rs", "Config"),
                 &placement,
             ),
         ),
         (
             "store",
             table(
-                Some(&role("store")),
+                Some(&role_command("store")),
                 "",
-                &of("store/src/server/config.rs", "Config"),
+                &fields_of("store/src/server/config.rs", "Config"),
                 &store,
             ),
         ),
-        ("router", table(Some(&role("router")), "", &routers, &router)),
+        (
+            "router",
+            table(Some(&role_command("router")), "", &routers, &router),
+        ),
         (
             "router limits",
             table(None, "limits.", &limits, &router["limits"]),
@@ -183,47 +218,56 @@ fn parts() -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The document with its generated parts made anew.
-fn document(committed: &str) -> String {
+/// Returns the document with its generated sections regenerated.
+fn regenerate(committed: &str) -> String {
     let mut text = committed.to_owned();
-    for (name, part) in parts() {
+    for (name, section) in sections() {
         let (begin, end) = (
             format!("<!-- begin: {name} -->\n"),
             format!("<!-- end: {name} -->"),
         );
-        let (before, rest) = text.split_once(&begin).unwrap_or_else(|| panic!("no {begin}"));
-        let (_, after) = rest.split_once(&end).unwrap_or_else(|| panic!("no {end}"));
-        text = format!("{before}{begin}\n{part}\n{end}{after}");
+        let (before, rest) = text
+            .split_once(&begin)
+            .unwrap_or_else(|| panic!("missing marker {begin}"));
+        let (_, after) = rest
+            .split_once(&end)
+            .unwrap_or_else(|| panic!("missing marker {end}"));
+        text = format!("{before}{begin}\n{section}\n{end}{after}");
     }
     text
 }
 
 #[test]
-fn the_committed_document_is_the_present_one() {
+fn config_reference_is_up_to_date() {
     let committed = std::fs::read_to_string(DOCUMENT).expect("docs/reference/configuration.md");
-    let present = document(&committed);
+    let generated = regenerate(&committed);
     if std::env::var_os("HOLDFAST_BLESS").is_some() {
-        std::fs::write(DOCUMENT, &present).expect("a file");
+        std::fs::write(DOCUMENT, &generated).expect("write the file");
         return;
     }
     assert!(
-        committed == present,
-        "docs/reference/configuration.md is out of date: run `just openapi` and commit it"
+        committed == generated,
+        "docs/reference/configuration.md is out of date: run `just reference` and commit it"
     );
 }
 
 #[test]
-fn the_help_of_a_role_tells_its_default_addresses() {
-    let placement = serde_json::to_value(holdfast_placement::Config::default()).expect("JSON");
-    let store = serde_json::to_value(holdfast_store::Config::default()).expect("JSON");
+fn role_help_shows_default_addresses() {
+    let placement =
+        serde_json::to_value(holdfast_placement::Config::default()).expect("serialize to JSON");
+    let store = serde_json::to_value(holdfast_store::Config::default()).expect("serialize to JSON");
     for (name, defaults) in [("placement", placement), ("store", store)] {
-        let command = role(name);
+        let command = role_command(name);
         for setting in ["http", "rpc"] {
             let argument = command
                 .get_arguments()
                 .find(|argument| argument.get_id() == setting);
-            let help = argument.and_then(|argument| argument.get_help()).expect("help");
-            let default = defaults[setting].as_str().expect("an address");
+            let help = argument
+                .and_then(|argument| argument.get_help())
+                .expect("flag has help text");
+            let default = defaults[setting]
+                .as_str()
+                .expect("default address is a string");
             assert!(
                 help.to_string().ends_with(&format!("[default: {default}]")),
                 "{name}: {help}"
@@ -232,43 +276,46 @@ fn the_help_of_a_role_tells_its_default_addresses() {
     }
 }
 
-/// What a role makes of a file, and of what its environment adds.
-fn settings(role: &str, file: &str, environment: &[(&str, &str)]) -> Table {
+/// Loads a role's settings from a config file and environment variables.
+fn load_settings(role: &str, file: &str, environment: &[(&str, &str)]) -> Table {
     let environment = environment
         .iter()
         .map(|(name, value)| (OsString::from(name), OsString::from(value)));
     let file = Path::new(ROOT).join(file);
-    let mut settings = layered(role, Some(&file), environment, &Table::new()).expect("settings");
-    for name in OF_EVERY_ROLE {
-        take::<Value>(&mut settings, name).expect("a value");
+    let mut settings =
+        merge_layers(role, Some(&file), environment, &Table::new()).expect("load the settings");
+    for name in SHARED_SETTINGS {
+        take::<Value>(&mut settings, name).expect("parse the setting");
     }
     settings
 }
 
-fn placement_starts(file: &str, environment: &[(&str, &str)]) {
-    let config: holdfast_placement::Config = parse(settings("placement", file, environment)).expect(file);
+fn validate_placement(file: &str, environment: &[(&str, &str)]) {
+    let config: holdfast_placement::Config =
+        parse(load_settings("placement", file, environment)).expect(file);
     config.validate().expect(file);
 }
 
-fn store_starts(file: &str, environment: &[(&str, &str)]) {
-    let config: holdfast_store::Config = parse(settings("store", file, environment)).expect(file);
+fn validate_store(file: &str, environment: &[(&str, &str)]) {
+    let config: holdfast_store::Config =
+        parse(load_settings("store", file, environment)).expect(file);
     config.validate().expect(file);
 }
 
-fn router_starts(file: &str) {
-    let config: holdfast_router::Config = parse(settings("router", file, &[])).expect(file);
+fn validate_router(file: &str) {
+    let config: holdfast_router::Config = parse(load_settings("router", file, &[])).expect(file);
     config.validate().expect(file);
 }
 
 #[test]
-fn the_examples_for_systemd_are_accepted() {
-    placement_starts("deploy/systemd/placement.toml", &[]);
-    store_starts("deploy/systemd/store.toml", &[]);
-    router_starts("deploy/systemd/router.toml");
+fn systemd_example_configs_are_valid() {
+    validate_placement("deploy/systemd/placement.toml", &[]);
+    validate_store("deploy/systemd/store.toml", &[]);
+    validate_router("deploy/systemd/router.toml");
 }
 
 #[test]
-fn what_kubernetes_mounts_is_accepted_with_the_environment_of_a_pod() {
+fn kubernetes_configs_are_valid_with_pod_environment() {
     let placement = [
         ("HOLDFAST_PLACEMENT_NAME", "holdfast-placement-0"),
         (
@@ -285,7 +332,7 @@ fn what_kubernetes_mounts_is_accepted_with_the_environment_of_a_pod() {
             "/etc/holdfast/tls/holdfast-placement-0-key.pem",
         ),
     ];
-    placement_starts("deploy/kubernetes/base/placement.toml", &placement);
+    validate_placement("deploy/kubernetes/base/placement.toml", &placement);
     let store = [
         ("HOLDFAST_STORE_NAME", "holdfast-store-0"),
         (
@@ -300,9 +347,12 @@ fn what_kubernetes_mounts_is_accepted_with_the_environment_of_a_pod() {
             "HOLDFAST_STORE_TLS_KEY",
             "/etc/holdfast/tls/holdfast-store-0-key.pem",
         ),
-        ("HOLDFAST_STORE_ADVERTISE", "holdfast-store-0.holdfast-store:7460"),
+        (
+            "HOLDFAST_STORE_ADVERTISE",
+            "holdfast-store-0.holdfast-store:7460",
+        ),
         ("HOLDFAST_STORE_LABELS", "zone=a,node=n1"),
     ];
-    store_starts("deploy/kubernetes/base/store.toml", &store);
-    router_starts("deploy/kubernetes/base/router.toml");
+    validate_store("deploy/kubernetes/base/store.toml", &store);
+    validate_router("deploy/kubernetes/base/router.toml");
 }

@@ -1,27 +1,34 @@
-//! Whether the cluster of a directory has been founded. What its members recorded says so, not that they were started once: a first start
-//! may be cut short before any of them recorded anything, and then the next one has to found the cluster.
+//! Detects whether a data directory holds a bootstrapped cluster.
+//!
+//! The check uses the identities that members have persisted, not the fact that they were once
+//! started. A first start may be interrupted before any identity is written, in which case the next
+//! start must bootstrap.
 
 use holdfast_placement::membership::identity::DataDir as PlacementDir;
 use holdfast_store::server::identity::DataDir as StoreDir;
 
-use super::plan::{Role, Spec};
+use super::plan::{MemberRole, MemberSpec};
 
-/// Whether any of these members, none of which runs, belongs to a cluster. A directory that doesn't say counts as one that does: no second
-/// cluster is founded beside its data.
-pub(super) fn is_founded(members: &[Spec]) -> bool {
-    let placements = members.iter().filter(|member| member.role == Role::Placement);
+/// Returns true if any of these members belongs to a cluster. None of them may be running. A
+/// directory whose identity cannot be read counts as belonging to one, so that a second cluster is
+/// never bootstrapped next to its data.
+pub(super) fn is_bootstrapped(members: &[MemberSpec]) -> bool {
+    let placements = members
+        .iter()
+        .filter(|member| member.role == MemberRole::Placement);
     let placements: Vec<String> = placements.map(|member| member.name.clone()).collect();
     let mut with_data = members.iter().filter(|member| has_data(member));
-    with_data.any(|member| !is_newcomer(member, &placements))
+    with_data.any(|member| !has_no_identity(member, &placements))
 }
 
-/// Whether a store, which does not run, has no id yet. A first start that was cut short may have left it a directory.
-pub(super) fn is_unregistered(store: &Spec) -> bool {
-    is_newcomer(store, &[])
+/// Returns true if a stopped store has no store ID yet. It may still have a directory from an
+/// interrupted first start.
+pub(super) fn is_unregistered(store: &MemberSpec) -> bool {
+    has_no_identity(store, &[])
 }
 
-/// Whether there is anything in a member's directory.
-fn has_data(member: &Spec) -> bool {
+/// Returns true if the member's data directory is not empty.
+fn has_data(member: &MemberSpec) -> bool {
     let dir = member
         .data_dir
         .as_ref()
@@ -29,14 +36,15 @@ fn has_data(member: &Spec) -> bool {
     dir.is_some_and(|mut entries| entries.next().is_some())
 }
 
-fn is_newcomer(member: &Spec, placements: &[String]) -> bool {
+fn has_no_identity(member: &MemberSpec, placements: &[String]) -> bool {
     let Some(dir) = &member.data_dir else {
         return true;
     };
-    if member.role == Role::Placement {
-        PlacementDir::claim(dir, &member.name, placements).is_ok_and(|dir| dir.phase().known().is_none())
+    if member.role == MemberRole::Placement {
+        PlacementDir::claim(dir, &member.name, placements)
+            .is_ok_and(|dir| dir.phase().ids().is_none())
     } else {
-        StoreDir::claim(dir, &member.name).is_ok_and(|dir| dir.known().is_none())
+        StoreDir::acquire(dir, &member.name).is_ok_and(|dir| dir.ids().is_none())
     }
 }
 
@@ -45,22 +53,22 @@ mod tests {
     use std::path::Path;
 
     use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
-    use holdfast_placement::membership::identity::Phase;
+    use holdfast_placement::membership::identity::JoinPhase;
 
     use super::super::cluster_file::ClusterFile;
     use super::super::launcher::Launcher;
     use super::super::{UpArgs, plan};
     use super::*;
 
-    /// Whether a start in this directory would found a cluster.
-    fn founds(dir: &Path) -> bool {
+    /// Returns true if a launcher started in `dir` would bootstrap a cluster.
+    fn would_bootstrap(dir: &Path) -> bool {
         let args = UpArgs {
             data_dir: dir.to_owned(),
             ..UpArgs::default()
         };
         let launcher = Launcher::new(args, "holdfast".into()).unwrap();
         let first = launcher.members.spec("placement-1").unwrap();
-        first.command.contains(&plan::BOOTSTRAP.into())
+        first.command.contains(&plan::BOOTSTRAP_FLAG.into())
     }
 
     fn placement(dir: &Path) -> PlacementDir {
@@ -69,44 +77,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_is_founded_until_a_member_belongs_to_one() {
+    async fn bootstraps_until_a_member_has_an_identity() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path();
-        assert!(founds(dir));
+        assert!(would_bootstrap(dir));
 
-        // A first start that was stopped at once leaves this behind.
+        // State left by a first start that was interrupted immediately.
         ClusterFile::default().write(dir).unwrap();
-        assert!(founds(dir));
+        assert!(would_bootstrap(dir));
         drop(placement(dir));
-        drop(StoreDir::claim(&dir.join("store-1"), "store-1").unwrap());
-        assert!(founds(dir));
+        drop(StoreDir::acquire(&dir.join("store-1"), "store-1").unwrap());
+        assert!(would_bootstrap(dir));
 
         let mut first = placement(dir);
-        std::fs::create_dir(first.raft()).unwrap();
+        std::fs::create_dir(first.raft_dir()).unwrap();
         let (cluster, member) = (ClusterId(7), MemberId(1));
-        first.enter(Phase::Founding { cluster, member }).unwrap();
+        first
+            .set_phase(JoinPhase::Founding { cluster, member })
+            .unwrap();
         drop(first);
-        assert!(!founds(dir));
+        assert!(!would_bootstrap(dir));
     }
 
     #[test]
-    fn a_store_that_was_started_once_may_still_have_no_id() {
+    fn started_store_may_be_unregistered() {
         let root = tempfile::tempdir().unwrap();
         let spec = plan::store(&UpArgs::default(), root.path(), 1, "store-1");
-        let claim = || StoreDir::claim(&root.path().join("store-1"), "store-1").unwrap();
+        let claim = || StoreDir::acquire(&root.path().join("store-1"), "store-1").unwrap();
         assert!(is_unregistered(&spec));
         drop(claim());
         assert!(is_unregistered(&spec));
-        claim().registered(ClusterId(7), StoreId(1)).unwrap();
+        claim()
+            .record_registration(ClusterId(7), StoreId(1))
+            .unwrap();
         assert!(!is_unregistered(&spec));
     }
 
     #[tokio::test]
-    async fn none_is_founded_beside_the_stores_of_another() {
+    async fn no_bootstrap_next_to_registered_stores() {
         let root = tempfile::tempdir().unwrap();
-        let mut store = StoreDir::claim(&root.path().join("store-2"), "store-2").unwrap();
-        store.registered(ClusterId(7), StoreId(2)).unwrap();
+        let mut store = StoreDir::acquire(&root.path().join("store-2"), "store-2").unwrap();
+        store.record_registration(ClusterId(7), StoreId(2)).unwrap();
         drop(store);
-        assert!(!founds(root.path()));
+        assert!(!would_bootstrap(root.path()));
     }
 }

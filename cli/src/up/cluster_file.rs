@@ -1,4 +1,4 @@
-//! `cluster.json`: who runs, for programs outside.
+//! `cluster.json`: the list of members and their state, published for external tools.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,82 +8,91 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use super::plan::Role;
+use super::plan::MemberRole;
 
-/// The file's name in the data directory.
-pub(super) const NAME: &str = "cluster.json";
+/// Name of the file in the data directory.
+pub(super) const FILE_NAME: &str = "cluster.json";
 
-/// What a member's process does.
+/// State of a member's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum State {
-    /// It runs.
+pub(super) enum ProcessState {
+    /// The process is running.
     Running,
-    /// It was told to stop and did.
+    /// The launcher stopped the process on request.
     Stopped,
-    /// It ended by itself or was killed.
+    /// The process exited by itself or was killed.
     Exited,
 }
 
-/// One member.
+/// One member in `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub(super) role: Role,
+pub(super) struct MemberEntry {
+    pub(super) role: MemberRole,
     pub(super) name: String,
-    /// Its number among its kind, which decides its ports.
+    /// Ordinal within its role, which determines its ports.
     pub(super) number: u16,
-    /// A store's id in the cluster, once it has one; else its number among its kind.
+    /// For a store, its store ID once it has registered. For other roles, the same as `number`.
     pub(super) id: Option<u64>,
-    /// Its process, while it runs.
+    /// Process ID, while the member is running.
     pub(super) pid: Option<u32>,
     pub(super) http: String,
     pub(super) rpc: Option<String>,
     pub(super) data_dir: Option<PathBuf>,
-    pub(super) state: State,
+    pub(super) state: ProcessState,
 }
 
-/// All of them.
+/// Contents of `cluster.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClusterFile {
-    pub(super) members: Vec<Entry>,
-    /// Numbers of stores that were removed: the next start makes no new ones in their places.
+    pub(super) members: Vec<MemberEntry>,
+    /// Numbers of removed stores. The next start does not create new stores with these numbers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) removed_stores: BTreeSet<u16>,
 }
 
 impl ClusterFile {
-    /// Reads what an earlier run left in `dir`; none if there is nothing.
+    /// Reads the file that an earlier run left in `dir`, or returns `None` if there is none.
     pub(super) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
-        let path = dir.join(NAME);
-        let named = || path.display().to_string();
+        let path = dir.join(FILE_NAME);
+        let context = || path.display().to_string();
         match fs::read(&path) {
-            Ok(text) => Ok(Some(serde_json::from_slice(&text).with_context(named)?)),
+            Ok(text) => Ok(Some(serde_json::from_slice(&text).with_context(context)?)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error).with_context(named),
+            Err(error) => Err(error).with_context(context),
         }
     }
 
-    /// Writes it whole: a reader sees the old or the new one.
+    /// Replaces the file atomically, so readers see either the old or the new version.
     pub(super) fn write(&self, dir: &Path) -> anyhow::Result<()> {
-        let partial = dir.join(format!(".{NAME}.partial"));
+        let partial = dir.join(format!(".{FILE_NAME}.partial"));
         let mut file = fs::File::create(&partial)?;
         serde_json::to_writer_pretty(&mut file, self)?;
         file.write_all(b"\n")?;
-        fs::rename(partial, dir.join(NAME))?;
+        fs::rename(partial, dir.join(FILE_NAME))?;
         Ok(())
     }
 
-    /// The stores, by number and name.
+    /// Returns the number and name of each store.
     pub(super) fn stores(&self) -> Vec<(u16, String)> {
-        let stores = self.members.iter().filter(|member| member.role == Role::Store);
+        let stores = self
+            .members
+            .iter()
+            .filter(|member| member.role == MemberRole::Store);
         stores
             .map(|member| (member.number, member.name.clone()))
             .collect()
     }
 
-    /// How many members of a role it has.
-    pub(super) fn count(&self, role: Role) -> u16 {
-        u16::try_from(self.members.iter().filter(|member| member.role == role).count()).unwrap_or(u16::MAX)
+    /// Returns the number of members with this role.
+    pub(super) fn count(&self, role: MemberRole) -> u16 {
+        u16::try_from(
+            self.members
+                .iter()
+                .filter(|member| member.role == role)
+                .count(),
+        )
+        .unwrap_or(u16::MAX)
     }
 }
 
@@ -92,11 +101,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_nothing_is_not_an_error() {
+    fn file_round_trips_and_may_be_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterFile::read(dir.path()).unwrap(), None);
-        let entry = Entry {
-            role: Role::Store,
+        let entry = MemberEntry {
+            role: MemberRole::Store,
             name: "store-1".into(),
             number: 1,
             id: Some(1),
@@ -104,7 +113,7 @@ mod tests {
             http: "http://127.0.0.1:7420".into(),
             rpc: Some("127.0.0.1:7460".into()),
             data_dir: Some("store-1".into()),
-            state: State::Running,
+            state: ProcessState::Running,
         };
         let mut file = ClusterFile {
             members: vec![entry],
@@ -116,7 +125,7 @@ mod tests {
             assert_eq!(ClusterFile::read(dir.path()).unwrap().as_ref(), Some(&file));
         }
         assert!(
-            std::fs::read_to_string(dir.path().join(NAME))
+            std::fs::read_to_string(dir.path().join(FILE_NAME))
                 .unwrap()
                 .contains("\"role\": \"store\"")
         );

@@ -1,94 +1,107 @@
-//! What the control API was asked for, done by the launcher.
+//! Executes control API requests in the launcher.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 
-use super::cluster_file::Entry;
-use super::control::{self, Action, Refusal};
+use super::cluster_file::MemberEntry;
+use super::control::{self, ControlAction, ControlError};
 use super::launcher::Launcher;
-use super::plan::{self, Spec};
-use crate::exit::Failure;
+use super::plan::{self, MemberSpec};
+use crate::exit::CliError;
 
-/// How long whoever adds a store waits for the id that it is given.
-const REGISTER_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum time that an add request waits for the new store's ID.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Launcher {
-    /// Does it, and tells of the members it concerns.
-    pub(super) async fn act(&mut self, action: Action) -> Result<Vec<Entry>, Refusal> {
+    /// Executes an action and returns the affected members.
+    pub(super) async fn execute(
+        &mut self,
+        action: ControlAction,
+    ) -> Result<Vec<MemberEntry>, ControlError> {
         let name = match action {
-            Action::List => return Ok(self.members.file().members.clone()),
-            Action::Add(name) => self.add_store(name).await?,
-            Action::Stop(name) => self.stop_member(name).await?,
-            Action::Start(name) => self.start_member(name)?,
-            Action::Forget(name) => return self.forget_store(name).await,
+            ControlAction::List => return Ok(self.members.file().members.clone()),
+            ControlAction::Add(name) => self.add_store(name).await?,
+            ControlAction::Stop(name) => self.stop_member(name).await?,
+            ControlAction::Start(name) => self.start_member(name)?,
+            ControlAction::Remove(name) => return self.remove_store(name).await,
         };
         Ok(vec![self.entry(&name)?.clone()])
     }
 
-    async fn add_store(&mut self, name: String) -> Result<String, Refusal> {
+    async fn add_store(&mut self, name: String) -> Result<String, ControlError> {
         let spec = self.plan_store(&name)?;
         self.members.add(spec.clone());
-        self.members.start(&spec).map_err(failed)?;
-        self.learn_store_id(&spec).await;
+        self.members.start(&spec).map_err(internal_error)?;
+        self.wait_for_store_id(&spec).await;
         Ok(name)
     }
 
-    async fn stop_member(&mut self, name: String) -> Result<String, Refusal> {
-        let runs = self.entry(&name)?.pid.is_some();
-        if !runs && !self.members.has_exited(&name) {
-            return Err(Refusal::Conflict(format!("{name} does not run")));
+    async fn stop_member(&mut self, name: String) -> Result<String, ControlError> {
+        let is_running = self.entry(&name)?.pid.is_some();
+        if !is_running && !self.members.has_exited(&name) {
+            return Err(ControlError::Conflict(format!("{name} is not running")));
         }
         let stopped = self.members.stop(std::slice::from_ref(&name)).await;
-        stopped.map_err(failed)?;
-        // One that died stays down, whether it was about to be started again or its death is still to be told.
+        stopped.map_err(internal_error)?;
+        // Keep an exited member down, whether its restart is already scheduled or its exit has not
+        // been reported yet.
         self.restarts.cancel(&name);
-        self.members.leave_down(&name);
+        self.members.mark_stopped(&name);
         Ok(name)
     }
 
-    fn start_member(&mut self, name: String) -> Result<String, Refusal> {
+    fn start_member(&mut self, name: String) -> Result<String, ControlError> {
         if self.entry(&name)?.pid.is_some() {
-            return Err(Refusal::Conflict(format!("{name} runs already")));
+            return Err(ControlError::Conflict(format!("{name} is already running")));
         }
         let spec = self.members.spec(&name).cloned();
-        let spec = spec.ok_or_else(|| Refusal::Unknown(name.clone()))?;
-        self.members.start(&spec).map_err(failed)?;
+        let spec = spec.ok_or_else(|| ControlError::NotFound(name.clone()))?;
+        self.members.start(&spec).map_err(internal_error)?;
         Ok(name)
     }
 
-    /// Stops a store if it runs, and removes it and its directory; tells what it was.
-    async fn forget_store(&mut self, name: String) -> Result<Vec<Entry>, Refusal> {
+    /// Stops a store if it is running, then removes it and its data directory. Returns the removed
+    /// entry.
+    async fn remove_store(&mut self, name: String) -> Result<Vec<MemberEntry>, ControlError> {
         self.entry(&name)?;
         let stopped = self.members.stop(std::slice::from_ref(&name)).await;
-        stopped.map_err(failed)?;
-        let gone = self.members.remove_store(&name).map_err(failed)?;
-        Ok(gone.into_iter().collect())
+        stopped.map_err(internal_error)?;
+        let removed = self.members.remove_store(&name).map_err(internal_error)?;
+        Ok(removed.into_iter().collect())
     }
 
-    /// A store of this name with the first free number.
-    fn plan_store(&self, name: &str) -> Result<Spec, Refusal> {
+    /// Plans a store with this name and the lowest free number.
+    fn plan_store(&self, name: &str) -> Result<MemberSpec, ControlError> {
         control::check_name(name)?;
         if self.members.spec(name).is_some() {
-            return Err(Refusal::Conflict(format!("there is a {name} already")));
+            return Err(ControlError::Conflict(format!(
+                "member {name} already exists"
+            )));
         }
         let dir = self.members.dir().join(name);
         if dir.exists() {
-            return Err(Refusal::Conflict(format!(
-                "{} is there already: delete it, or choose another name",
+            return Err(ControlError::Conflict(format!(
+                "{} already exists: delete it or choose another name",
                 dir.display()
             )));
         }
-        let taken = self.members.file().stores();
-        let number = (1..=plan::MAX_STORES).find(|number| taken.iter().all(|(other, _)| other != number));
-        let number = number
-            .ok_or_else(|| Refusal::Conflict(format!("there are {} stores already", plan::MAX_STORES)))?;
+        let existing = self.members.file().stores();
+        let number =
+            (1..=plan::MAX_STORES).find(|number| existing.iter().all(|(other, _)| other != number));
+        let number = number.ok_or_else(|| {
+            ControlError::Conflict(format!(
+                "the limit of {} stores has been reached",
+                plan::MAX_STORES
+            ))
+        })?;
         Ok(plan::store(&self.args, self.members.dir(), number, name))
     }
 
-    /// Waits until a new store has registered, and notes the id it was given. One that takes long shows up without.
-    async fn learn_store_id(&mut self, spec: &Spec) {
-        if clock::timeout(REGISTER_WITHIN, self.probe.ready(&spec.http))
+    /// Waits for a new store to register and records its ID. On timeout, the store is listed
+    /// without an ID.
+    async fn wait_for_store_id(&mut self, spec: &MemberSpec) {
+        if clock::timeout(REGISTER_TIMEOUT, self.probe.wait_ready(&spec.http))
             .await
             .is_ok()
         {
@@ -96,13 +109,13 @@ impl Launcher {
         }
     }
 
-    fn entry(&self, name: &str) -> Result<&Entry, Refusal> {
+    fn entry(&self, name: &str) -> Result<&MemberEntry, ControlError> {
         self.members
             .entry(name)
-            .ok_or_else(|| Refusal::Unknown(name.to_owned()))
+            .ok_or_else(|| ControlError::NotFound(name.to_owned()))
     }
 }
 
-fn failed(failure: Failure) -> Refusal {
-    Refusal::Failed(failure.to_string())
+fn internal_error(error: CliError) -> ControlError {
+    ControlError::Failed(error.to_string())
 }

@@ -1,6 +1,8 @@
-//! The launcher's control API, on loopback only: the list of members, and to add, stop, start and delete them.
+//! The launcher's control API, served on loopback only: lists, adds, stops, starts and deletes
+//! members.
 //!
-//! A handler turns a request into a [`Request`] and waits for the launcher's answer; the launcher alone touches processes.
+//! Handlers send a [`ControlRequest`] to the launcher and wait for its reply. Only the launcher
+//! manages processes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -12,61 +14,61 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use holdfast_common::security::csrf;
-use holdfast_common::security::csrf::Names;
+use holdfast_common::security::csrf::AllowedHosts;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
-use super::cluster_file::{Entry, State as MemberState};
-use super::decommission::leave;
-use super::tell;
+use super::cluster_file::{MemberEntry, ProcessState as MemberState};
+use super::decommission::delete_store;
+use super::log;
 
-/// What the launcher is asked to do.
+/// An action for the launcher to execute.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    /// Tell who there is.
+pub(super) enum ControlAction {
+    /// List all members.
     List,
-    /// Add a store of this name.
+    /// Add a store with this name.
     Add(String),
-    /// Stop a member in order.
+    /// Stop a member gracefully.
     Stop(String),
-    /// Start a member that does not run.
+    /// Start a member that is not running.
     Start(String),
-    /// Stop a store that has left the cluster, and remove its directory.
-    Forget(String),
+    /// Stop a decommissioned store and delete its data directory.
+    Remove(String),
 }
 
-/// Why the launcher did not do it.
+/// Error from a control action.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("there is no member {0:?}")]
-    Unknown(String),
+pub(super) enum ControlError {
+    #[error("member {0:?} not found")]
+    NotFound(String),
     #[error("{0}")]
     Conflict(String),
-    #[error("{0:?} is not a name: 1 to 40 letters, digits, '-' and '_'")]
-    Name(String),
+    #[error("invalid name {0:?}: use 1 to 40 letters, digits, '-' or '_'")]
+    InvalidName(String),
     #[error("{0}")]
     Failed(String),
 }
 
-/// An action, and where its outcome goes: the members it concerns.
-pub(super) struct Request {
-    pub(super) action: Action,
-    pub(super) reply: oneshot::Sender<Result<Vec<Entry>, Refusal>>,
+/// An action and its reply channel. A successful reply lists the affected members.
+pub(super) struct ControlRequest {
+    pub(super) action: ControlAction,
+    pub(super) reply: oneshot::Sender<Result<Vec<MemberEntry>, ControlError>>,
 }
 
-/// A member, in the words of the control API.
+/// A member as the control API returns it.
 #[derive(Serialize)]
-struct Node {
+struct NodeJson {
     #[serde(flatten)]
-    entry: Entry,
+    entry: MemberEntry,
     node_id: String,
     status: &'static str,
 }
 
-impl From<Entry> for Node {
-    fn from(entry: Entry) -> Self {
+impl From<MemberEntry> for NodeJson {
+    fn from(entry: MemberEntry) -> Self {
         let status = if entry.state == MemberState::Running {
             "online"
         } else {
@@ -80,28 +82,34 @@ impl From<Entry> for Node {
     }
 }
 
-/// Body of `add`.
+/// Request body of `POST /api/control/add`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Add {
+struct AddRequest {
     node_id: String,
 }
 
-type Launcher = State<mpsc::Sender<Request>>;
+type LauncherHandle = State<mpsc::Sender<ControlRequest>>;
 
-/// Serves the API on the loopback address until the launcher ends.
-pub(super) async fn serve(port: u16, launcher: mpsc::Sender<Request>) -> std::io::Result<()> {
+/// Serves the API on the loopback address until the launcher exits.
+pub(super) async fn serve(
+    port: u16,
+    launcher: mpsc::Sender<ControlRequest>,
+) -> std::io::Result<()> {
     let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await?;
-    let routes = routes(Names::new(listener.local_addr()?, false, ""), launcher);
+    let routes = routes(
+        AllowedHosts::new(listener.local_addr()?, false, ""),
+        launcher,
+    );
     tokio::spawn(async move {
         if let Err(error) = axum::serve(listener, routes).await {
-            tell(format_args!("the control API ended: {error}"));
+            log(format_args!("control API failed: {error}"));
         }
     });
     Ok(())
 }
 
-fn routes(names: Names, launcher: mpsc::Sender<Request>) -> Router {
+fn routes(allowed_hosts: AllowedHosts, launcher: mpsc::Sender<ControlRequest>) -> Router {
     Router::new()
         .route("/api/control/nodes", get(nodes))
         .route("/api/control/add", post(add))
@@ -109,94 +117,116 @@ fn routes(names: Names, launcher: mpsc::Sender<Request>) -> Router {
         .route("/api/control/start/{id}", post(start))
         .route("/api/control/delete/{id}", post(delete))
         .with_state(launcher)
-        .layer(from_fn_with_state(names, own_pages))
+        .layer(from_fn_with_state(allowed_hosts, reject_cross_site))
 }
 
-/// Refuses what the page of some other site has a browser send, be it one whose name points here. Nobody needs a credential here.
-async fn own_pages(State(names): State<Names>, request: HttpRequest, next: Next) -> Response {
+/// Rejects cross-site browser requests (CSRF and DNS rebinding). The control API has no
+/// authentication.
+async fn reject_cross_site(
+    State(allowed_hosts): State<AllowedHosts>,
+    request: HttpRequest,
+    next: Next,
+) -> Response {
     let (headers, uri) = (request.headers(), request.uri());
-    if !names.cover(headers, uri) {
-        let why = "call the launcher by its IP address or localhost";
-        return (StatusCode::FORBIDDEN, Json(json!({"error": why}))).into_response();
+    if !allowed_hosts.allows(headers, uri) {
+        let reason = "Host header not allowed: use the launcher's IP address or localhost";
+        return (StatusCode::FORBIDDEN, Json(json!({"error": reason}))).into_response();
     }
-    if !request.method().is_safe() && csrf::is_foreign(headers, uri) {
+    if !request.method().is_safe() && csrf::is_cross_site(headers, uri) {
         return StatusCode::FORBIDDEN.into_response();
     }
     next.run(request).await
 }
 
-async fn nodes(State(launcher): Launcher) -> Response {
-    match ask(&launcher, Action::List).await {
+async fn nodes(State(launcher): LauncherHandle) -> Response {
+    match submit(&launcher, ControlAction::List).await {
         Ok(entries) => {
-            Json(json!({"nodes": entries.into_iter().map(Node::from).collect::<Vec<_>>()})).into_response()
+            Json(json!({"nodes": entries.into_iter().map(NodeJson::from).collect::<Vec<_>>()}))
+                .into_response()
         }
-        Err(refusal) => problem(&refusal),
+        Err(error) => error_response(&error),
     }
 }
 
-async fn add(State(launcher): Launcher, body: Result<Json<Add>, JsonRejection>) -> Response {
+async fn add(
+    State(launcher): LauncherHandle,
+    body: Result<Json<AddRequest>, JsonRejection>,
+) -> Response {
     match body {
-        Ok(Json(Add { node_id })) => change(&launcher, Action::Add(node_id)).await,
-        Err(rejection) => (rejection.status(), Json(json!({"error": rejection.body_text()}))).into_response(),
+        Ok(Json(AddRequest { node_id })) => {
+            submit_and_respond(&launcher, ControlAction::Add(node_id)).await
+        }
+        Err(rejection) => (
+            rejection.status(),
+            Json(json!({"error": rejection.body_text()})),
+        )
+            .into_response(),
     }
 }
 
-async fn stop(State(launcher): Launcher, Path(id): Path<String>) -> Response {
-    change(&launcher, Action::Stop(id)).await
+async fn stop(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
+    submit_and_respond(&launcher, ControlAction::Stop(id)).await
 }
 
-async fn start(State(launcher): Launcher, Path(id): Path<String>) -> Response {
-    change(&launcher, Action::Start(id)).await
+async fn start(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
+    submit_and_respond(&launcher, ControlAction::Start(id)).await
 }
 
-/// Goes on when whoever asked goes away: half a departure would leave a store that nobody stops.
-async fn delete(State(launcher): Launcher, Path(id): Path<String>) -> Response {
-    let left = tokio::spawn(async move { leave(&launcher, &id).await }).await;
-    answer(left.unwrap_or_else(|error| Err(Refusal::Failed(error.to_string()))))
+/// Runs in its own task so that it survives a client disconnect. Otherwise the store could be
+/// decommissioned but never stopped.
+async fn delete(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
+    let result = tokio::spawn(async move { delete_store(&launcher, &id).await }).await;
+    member_response(result.unwrap_or_else(|error| Err(ControlError::Failed(error.to_string()))))
 }
 
-async fn change(launcher: &mpsc::Sender<Request>, action: Action) -> Response {
-    answer(ask(launcher, action).await)
+async fn submit_and_respond(
+    launcher: &mpsc::Sender<ControlRequest>,
+    action: ControlAction,
+) -> Response {
+    member_response(submit(launcher, action).await)
 }
 
-fn answer(outcome: Result<Vec<Entry>, Refusal>) -> Response {
-    match outcome {
-        Ok(entries) => Json(entries.into_iter().map(Node::from).next()).into_response(),
-        Err(refusal) => problem(&refusal),
+fn member_response(result: Result<Vec<MemberEntry>, ControlError>) -> Response {
+    match result {
+        Ok(entries) => Json(entries.into_iter().map(NodeJson::from).next()).into_response(),
+        Err(error) => error_response(&error),
     }
 }
 
-/// Has the launcher do something.
-pub(super) async fn ask(launcher: &mpsc::Sender<Request>, action: Action) -> Result<Vec<Entry>, Refusal> {
-    let gone = || Refusal::Failed("the launcher is stopping".into());
-    let (reply, answer) = oneshot::channel();
+/// Sends an action to the launcher and waits for the result.
+pub(super) async fn submit(
+    launcher: &mpsc::Sender<ControlRequest>,
+    action: ControlAction,
+) -> Result<Vec<MemberEntry>, ControlError> {
+    let stopping = || ControlError::Failed("the launcher is stopping".into());
+    let (reply, receiver) = oneshot::channel();
     launcher
-        .send(Request { action, reply })
+        .send(ControlRequest { action, reply })
         .await
-        .map_err(|_| gone())?;
-    answer.await.map_err(|_| gone())?
+        .map_err(|_| stopping())?;
+    receiver.await.map_err(|_| stopping())?
 }
 
-fn problem(refusal: &Refusal) -> Response {
-    let status = match refusal {
-        Refusal::Unknown(_) => StatusCode::NOT_FOUND,
-        Refusal::Conflict(_) => StatusCode::CONFLICT,
-        Refusal::Name(_) => StatusCode::BAD_REQUEST,
-        Refusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+fn error_response(error: &ControlError) -> Response {
+    let status = match error {
+        ControlError::NotFound(_) => StatusCode::NOT_FOUND,
+        ControlError::Conflict(_) => StatusCode::CONFLICT,
+        ControlError::InvalidName(_) => StatusCode::BAD_REQUEST,
+        ControlError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    (status, Json(json!({"error": refusal.to_string()}))).into_response()
+    (status, Json(json!({"error": error.to_string()}))).into_response()
 }
 
-/// Checks a name for a new member: it becomes a directory.
-pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
-    let fits = (1..=40).contains(&name.len())
+/// Validates a new member's name, which is used as a directory name.
+pub(super) fn check_name(name: &str) -> Result<(), ControlError> {
+    let is_valid = (1..=40).contains(&name.len())
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if fits {
+    if is_valid {
         Ok(())
     } else {
-        Err(Refusal::Name(name.to_owned()))
+        Err(ControlError::InvalidName(name.to_owned()))
     }
 }
 
@@ -205,20 +235,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_safe_as_a_directory() {
+    fn names_are_safe_as_directory_names() {
         assert!(check_name("node5").is_ok() && check_name("store-1").is_ok());
         for bad in ["", "..", "a/b", "a b", &"x".repeat(41)] {
             assert!(check_name(bad).is_err(), "{bad}");
         }
     }
 
-    /// Its browser takes the launcher for the page's own server: only the name tells.
+    /// With DNS rebinding, the browser considers the request same-origin. Only the Host header
+    /// reveals it.
     #[tokio::test]
-    async fn a_page_whose_name_is_made_to_point_here_stops_nobody() {
+    async fn dns_rebinding_request_is_rejected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (launcher, _) = mpsc::channel(1);
-        let routes = routes(Names::new(address, false, ""), launcher);
+        let routes = routes(AllowedHosts::new(address, false, ""), launcher);
         tokio::spawn(async move { axum::serve(listener, routes).await });
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let stop = async |host: &str| {
@@ -226,7 +257,7 @@ mod tests {
             stop.header("host", host).send().await.unwrap().status()
         };
         assert_eq!(stop("example.com").await, StatusCode::FORBIDDEN);
-        let nobody_launches = StatusCode::INTERNAL_SERVER_ERROR;
-        assert_eq!(stop("localhost:7409").await, nobody_launches);
+        let no_launcher = StatusCode::INTERNAL_SERVER_ERROR;
+        assert_eq!(stop("localhost:7409").await, no_launcher);
     }
 }

@@ -1,6 +1,8 @@
-//! A store that leaves for good: the cluster takes everything off it, then the launcher forgets it.
+//! Deletes a store from the local cluster: decommissions it, then has the launcher remove its
+//! process and data.
 //!
-//! This may take long, so it happens beside the launcher, which meanwhile notices deaths and does what else it is asked.
+//! Decommissioning can be slow, so it runs outside the launcher's main loop, which keeps handling
+//! member exits and other requests.
 
 use std::time::Duration;
 
@@ -9,106 +11,128 @@ use reqwest::{Client, StatusCode};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::cluster_file::{Entry, State};
-use super::control::{Action, Refusal, Request, ask};
-use super::plan::Role;
-use super::ready::{Probe, credentials};
+use super::cluster_file::{MemberEntry, ProcessState};
+use super::control::{ControlAction, ControlError, ControlRequest, submit};
+use super::plan::MemberRole;
+use super::ready::{ReadinessProbe, auth_headers};
 
-/// Longest time that a store is given to hand over what it has.
-const LEAVE_WITHIN: Duration = Duration::from_secs(3_600);
+/// Maximum time to wait for a store to be decommissioned.
+const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Pause before a placement member is asked again.
-const PAUSE: Duration = Duration::from_millis(500);
+/// Delay between requests to the placement driver.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Has a store leave the cluster, ends its process and removes its directory; tells what it was.
-pub(super) async fn leave(launcher: &mpsc::Sender<Request>, name: &str) -> Result<Vec<Entry>, Refusal> {
-    let members = ask(launcher, Action::List).await?;
+/// Decommissions a store, stops its process and deletes its data directory. Returns the removed
+/// entry.
+pub(super) async fn delete_store(
+    launcher: &mpsc::Sender<ControlRequest>,
+    name: &str,
+) -> Result<Vec<MemberEntry>, ControlError> {
+    let members = submit(launcher, ControlAction::List).await?;
     let member = members.iter().find(|member| member.name == name);
-    let member = member.ok_or_else(|| Refusal::Unknown(name.to_owned()))?;
-    if member.role != Role::Store {
-        return Err(Refusal::Conflict(format!(
-            "{name} is not a store: it can be stopped, and nothing has to be taken off it"
+    let member = member.ok_or_else(|| ControlError::NotFound(name.to_owned()))?;
+    if member.role != MemberRole::Store {
+        return Err(ControlError::Conflict(format!(
+            "{name} is not a store: only stores can be deleted, other members can be stopped"
         )));
     }
-    let retired = clock::timeout(LEAVE_WITHIN, decommission(launcher, name)).await;
-    retired.map_err(|_| Refusal::Failed(format!("{name} still holds data after {LEAVE_WITHIN:?}")))??;
-    ask(launcher, Action::Forget(name.to_owned())).await
+    let result = clock::timeout(DECOMMISSION_TIMEOUT, wait_until_removed(launcher, name)).await;
+    result.map_err(|_| {
+        ControlError::Failed(format!(
+            "{name} still holds data after {DECOMMISSION_TIMEOUT:?}"
+        ))
+    })??;
+    submit(launcher, ControlAction::Remove(name.to_owned())).await
 }
 
-/// What a placement member said.
+/// Result of one decommission request.
 #[derive(Debug, PartialEq, Eq)]
-enum Said {
-    /// The store has left.
-    Left,
-    /// Ask again: it has not left yet, or nobody could tell.
-    Again,
-    /// It can't leave, because of this.
-    Refused(String),
+enum DecommissionStatus {
+    /// The store was removed from the cluster.
+    Removed,
+    /// The store is not removed yet, or its state is unknown.
+    Retry,
+    /// The store cannot be decommissioned, for this reason.
+    Rejected(String),
 }
 
-/// Returns once the cluster has no store of this name.
-async fn decommission(launcher: &mpsc::Sender<Request>, name: &str) -> Result<(), Refusal> {
-    let credentials = credentials().map_err(|error| Refusal::Failed(error.to_string()))?;
-    let client = Client::builder().default_headers(credentials).no_proxy().build();
-    let client = client.map_err(|error| Refusal::Failed(error.to_string()))?;
-    let probe = Probe::new().map_err(|error| Refusal::Failed(error.to_string()))?;
+/// Requests decommissioning until the cluster has no store with this name.
+async fn wait_until_removed(
+    launcher: &mpsc::Sender<ControlRequest>,
+    name: &str,
+) -> Result<(), ControlError> {
+    let credentials = auth_headers().map_err(|error| ControlError::Failed(error.to_string()))?;
+    let client = Client::builder()
+        .default_headers(credentials)
+        .no_proxy()
+        .build();
+    let client = client.map_err(|error| ControlError::Failed(error.to_string()))?;
+    let probe = ReadinessProbe::new().map_err(|error| ControlError::Failed(error.to_string()))?;
     loop {
-        for member in ask(launcher, Action::List).await? {
-            if member.role != Role::Placement || member.state != State::Running {
+        for member in submit(launcher, ControlAction::List).await? {
+            if member.role != MemberRole::Placement || member.state != ProcessState::Running {
                 continue;
             }
-            match retire(&client, &probe, &member.http, name).await {
-                Said::Left => return Ok(()),
-                Said::Refused(why) => return Err(Refusal::Conflict(why)),
-                Said::Again => {}
+            match request_decommission(&client, &probe, &member.http, name).await {
+                DecommissionStatus::Removed => return Ok(()),
+                DecommissionStatus::Rejected(reason) => return Err(ControlError::Conflict(reason)),
+                DecommissionStatus::Retry => {}
             }
         }
-        clock::sleep(PAUSE).await;
+        clock::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Has a placement member take everything off the store that has this name now: one that was rebuilt since the launcher last looked has
-/// another id, and its directory must not go while there is data in it.
-async fn retire(client: &Client, probe: &Probe, placement: &str, name: &str) -> Said {
+/// Requests decommissioning of the store that currently has this name. The ID is looked up each
+/// time: a rebuilt store has a new ID, and its directory must not be deleted while it holds data.
+async fn request_decommission(
+    client: &Client,
+    probe: &ReadinessProbe,
+    placement: &str,
+    name: &str,
+) -> DecommissionStatus {
     let ids = match probe.store_ids(placement).await {
         Ok(ids) => ids,
         Err(error) => {
-            return error
-                .status()
-                .map_or(Said::Again, |status| understood(status, &Value::Null));
+            return error.status().map_or(DecommissionStatus::Retry, |status| {
+                parse_status(status, &Value::Null)
+            });
         }
     };
     let Some((_, id)) = ids.iter().find(|(other, _)| other == name) else {
-        return Said::Left;
+        return DecommissionStatus::Removed;
     };
     let url = format!("{placement}/v1/stores/{id}/decommission?wait=true");
-    let Ok(answer) = client.post(url).send().await else {
-        return Said::Again;
+    let Ok(response) = client.post(url).send().await else {
+        return DecommissionStatus::Retry;
     };
-    let status = answer.status();
-    let body: Value = answer.json().await.unwrap_or_default();
-    understood(status, &body)
+    let status = response.status();
+    let body: Value = response.json().await.unwrap_or_default();
+    parse_status(status, &body)
 }
 
-fn understood(status: StatusCode, body: &Value) -> Said {
+fn parse_status(status: StatusCode, body: &Value) -> DecommissionStatus {
     match (status, body["state"].as_str()) {
-        (StatusCode::OK, Some("removed")) => Said::Left,
-        // It has left since its id was looked up, or another has its name: the next look tells.
-        (StatusCode::NOT_FOUND, _) => Said::Again,
+        (StatusCode::OK, Some("removed")) => DecommissionStatus::Removed,
+        // The store was removed, or its name was reused, after the ID lookup. The next lookup
+        // resolves this.
+        (StatusCode::NOT_FOUND, _) => DecommissionStatus::Retry,
         (StatusCode::OK | StatusCode::ACCEPTED, Some("up" | "suspect" | "draining")) => {
-            Said::Refused("it was put back into service meanwhile".to_owned())
+            DecommissionStatus::Rejected("decommissioning was cancelled: the store was returned to \
+                service".to_owned())
         }
-        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Said::Refused(
-            "the placement driver asks for an admin's token: start `holdfast up` with HOLDFAST_TOKEN"
+        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => DecommissionStatus::Rejected(
+            "the placement driver requires an admin token: start `holdfast up` with HOLDFAST_TOKEN \
+             set"
                 .to_owned(),
         ),
-        (status, _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => Said::Refused(
+        (status, _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => DecommissionStatus::Rejected(
             body["detail"]
                 .as_str()
-                .unwrap_or("the placement driver refuses")
+                .unwrap_or("the placement driver rejected the request")
                 .to_owned(),
         ),
-        _ => Said::Again,
+        _ => DecommissionStatus::Retry,
     }
 }
 
@@ -119,22 +143,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_store_that_has_left_is_forgotten() {
-        let said = |status: u16, body: Value| understood(StatusCode::from_u16(status).unwrap(), &body);
-        assert_eq!(said(200, json!({"state": "removed"})), Said::Left);
-        assert_eq!(said(404, json!({"detail": "there is no store 4"})), Said::Again);
-        assert!(matches!(said(401, Value::Null), Said::Refused(_)));
+    fn only_removed_state_completes_decommission() {
+        let parse =
+            |status: u16, body: Value| parse_status(StatusCode::from_u16(status).unwrap(), &body);
         assert_eq!(
-            said(202, json!({"state": "decommissioning"})),
-            Said::Again,
-            "the leadership moved"
+            parse(200, json!({"state": "removed"})),
+            DecommissionStatus::Removed
         );
-        assert_eq!(said(503, json!({"detail": "no leader"})), Said::Again);
-        assert!(matches!(said(202, json!({"state": "up"})), Said::Refused(_)));
-        let full = json!({"detail": "store 1 can't leave: 3 stores are needed"});
         assert_eq!(
-            said(409, full),
-            Said::Refused("store 1 can't leave: 3 stores are needed".into())
+            parse(404, json!({"detail": "there is no store 4"})),
+            DecommissionStatus::Retry
+        );
+        assert!(matches!(
+            parse(401, Value::Null),
+            DecommissionStatus::Rejected(_)
+        ));
+        assert_eq!(
+            parse(202, json!({"state": "decommissioning"})),
+            DecommissionStatus::Retry,
+            "placement leader changed"
+        );
+        assert_eq!(
+            parse(503, json!({"detail": "no leader"})),
+            DecommissionStatus::Retry
+        );
+        assert!(matches!(
+            parse(202, json!({"state": "up"})),
+            DecommissionStatus::Rejected(_)
+        ));
+        let conflict = json!({"detail": "store 1 can't leave: 3 stores are needed"});
+        assert_eq!(
+            parse(409, conflict),
+            DecommissionStatus::Rejected("store 1 can't leave: 3 stores are needed".into())
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One member's process.
+//! Spawns and signals a member's process.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -9,27 +9,34 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::sync::mpsc::Sender;
 
-use super::plan::{Role, Spec};
+use super::plan::{MemberRole, MemberSpec};
 
-/// Where a router is told how many threads to have.
-const ROUTER_THREADS: &str = "HOLDFAST_ROUTER_THREADS";
+/// Environment variable that sets a router's thread count.
+const ROUTER_THREADS_ENV: &str = "HOLDFAST_ROUTER_THREADS";
 
-/// Most of a log that is read for an error message, bytes: logs grow for as long as the cluster lives.
+/// Maximum number of log bytes to read for an error message. Logs grow for the lifetime of the
+/// cluster.
 const TAIL_BYTES: u64 = 16 << 10;
 
-/// Tells the launcher that a process has ended.
+/// Notification that a member's process has exited.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct MemberExit {
     pub(super) name: String,
     pub(super) pid: u32,
     pub(super) status: io::Result<ExitStatus>,
 }
 
-/// Starts a member's process, its log appended to `logs/NAME.log`, and returns its pid. Its end is told through `ended`.
+/// Spawns a member's process and returns its PID. Output is appended to `logs/NAME.log`, and the
+/// exit is reported on `exit_tx`.
 ///
 /// # Errors
-/// There is no such program, or the log can't be written.
-pub(super) fn start(program: &Path, spec: &Spec, dir: &Path, ended: &Sender<Ended>) -> io::Result<u32> {
+/// Fails if the program cannot be run or the log cannot be opened.
+pub(super) fn start(
+    program: &Path,
+    spec: &MemberSpec,
+    dir: &Path,
+    exit_tx: &Sender<MemberExit>,
+) -> io::Result<u32> {
     let logs = dir.join("logs");
     std::fs::create_dir_all(&logs)?;
     let log = OpenOptions::new()
@@ -39,54 +46,57 @@ pub(super) fn start(program: &Path, spec: &Spec, dir: &Path, ended: &Sender<Ende
     let mut child = Command::new(program)
         .args(&spec.command)
         .arg("--die-with-parent")
-        .envs(threads(spec.role))
+        .envs(threads_env(spec.role))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // A group of its own: Ctrl-C reaches the launcher alone, which stops members in order.
+        // Use a separate process group so that Ctrl-C reaches only the launcher, which stops the
+        // members in order.
         .process_group(0)
         .spawn()
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", program.display())))?;
     let pid = child
         .id()
-        .ok_or_else(|| io::Error::other("the process ended as it began"))?;
-    let (name, ended) = (spec.name.clone(), ended.clone());
+        .ok_or_else(|| io::Error::other("process exited immediately after starting"))?;
+    let (name, exit_tx) = (spec.name.clone(), exit_tx.clone());
     tokio::spawn(async move {
         let status = child.wait().await;
-        // Nobody listens any more only when the launcher itself ends.
-        let _ = ended.send(Ended { name, pid, status }).await;
+        // The receiver is dropped only when the launcher exits.
+        let _ = exit_tx.send(MemberExit { name, pid, status }).await;
     });
     Ok(pid)
 }
 
-/// What to add to a member's environment. By itself a router has a thread for each processor. Here the stores need half of those, and more threads
-/// would only send them smaller batches (docs/measurements.md). Whoever has said how many has the last word.
-fn threads(role: Role) -> Option<(&'static str, String)> {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let is_open = role == Role::Router && std::env::var_os(ROUTER_THREADS).is_none();
-    is_open.then(|| (ROUTER_THREADS, processors.div_ceil(2).to_string()))
+/// Returns the environment variable that limits a router to half the CPUs, unless the user has
+/// already set it. A router defaults to one thread per CPU, but here the stores need the other
+/// half, and more router threads would only send them smaller batches.
+fn threads_env(role: MemberRole) -> Option<(&'static str, String)> {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let needs_default =
+        role == MemberRole::Router && std::env::var_os(ROUTER_THREADS_ENV).is_none();
+    needs_default.then(|| (ROUTER_THREADS_ENV, cpus.div_ceil(2).to_string()))
 }
 
-/// Sends a signal to a process that may be gone already.
+/// Sends a signal to a process, ignoring the error if it has already exited.
 pub(super) fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// The end of a member's log, for an error message.
+/// Returns the last lines of a member's log, for an error message.
 pub(super) fn log_tail(dir: &Path, name: &str) -> String {
-    let end = end_of(&dir.join("logs").join(format!("{name}.log"))).unwrap_or_default();
-    let text = String::from_utf8_lossy(&end);
+    let tail = read_tail(&dir.join("logs").join(format!("{name}.log"))).unwrap_or_default();
+    let text = String::from_utf8_lossy(&tail);
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-fn end_of(path: &Path) -> io::Result<Vec<u8>> {
+fn read_tail(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-    let mut end = Vec::new();
-    file.take(TAIL_BYTES).read_to_end(&mut end)?;
-    Ok(end)
+    let mut tail = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(tail)
 }

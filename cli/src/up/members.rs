@@ -1,7 +1,7 @@
-//! The members of the cluster: what each is to be, what it is now, and the processes that make them.
+//! Tracks the members of a local cluster: their specs, current state and processes.
 //!
-//! Every change is written to `cluster.json` before anybody is told of it. A disk that is full ends no cluster: what can't be written is
-//! written with the next change.
+//! Every change is written to `cluster.json` before it is reported. A failed write, for example on
+//! a full disk, does not stop the cluster, and the next change rewrites the file.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -13,43 +13,46 @@ use holdfast_common::env::clock;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use super::cluster_file::{ClusterFile, Entry, State};
-use super::member::{self, Ended};
-use super::plan::{self, Role, Spec};
-use super::tell;
-use crate::exit::{Exit, Failure, Outcome};
+use super::cluster_file::{ClusterFile, MemberEntry, ProcessState};
+use super::log;
+use super::member::{self, MemberExit};
+use super::plan::{self, MemberRole, MemberSpec};
+use crate::exit::{CliError, CliResult, ExitKind};
 
-/// How long a member may take to stop in order before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
+/// Time that a member has to stop gracefully before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Deaths that may wait to be noticed.
-const MAX_DEATHS: usize = 64;
+/// Capacity of the exit notification channel.
+const MAX_PENDING_EXITS: usize = 64;
 
-pub(super) struct Members {
-    /// What every member runs. Where another has taken its place since, whoever is started runs that.
+pub(super) struct MemberSet {
+    /// Path of the binary that every member runs. If the file is replaced, members started later
+    /// run the new version.
     program: PathBuf,
     dir: PathBuf,
-    specs: Vec<Spec>,
+    specs: Vec<MemberSpec>,
     file: ClusterFile,
-    ended: mpsc::Receiver<Ended>,
-    on_end: mpsc::Sender<Ended>,
-    /// Ends that came while others were being stopped, and are still to be told. No member is in it twice.
-    untold: VecDeque<Ended>,
-    /// Those that were started once more because of damage.
+    exit_rx: mpsc::Receiver<MemberExit>,
+    exit_tx: mpsc::Sender<MemberExit>,
+    /// Exits received while other members were being stopped and not yet reported. At most one per
+    /// member.
+    pending_exits: VecDeque<MemberExit>,
+    /// Members that were already restarted once because of corruption.
     rebuilt: BTreeSet<String>,
 }
 
-impl Members {
-    /// Members that are planned, none of them started; `removed_stores` are the numbers of stores that have left before.
+impl MemberSet {
+    /// Creates the set without starting any member. `removed_stores` holds the numbers of
+    /// previously removed stores.
     pub(super) fn new(
         program: PathBuf,
         dir: PathBuf,
-        specs: Vec<Spec>,
+        specs: Vec<MemberSpec>,
         removed_stores: BTreeSet<u16>,
     ) -> Self {
-        let (on_end, ended) = mpsc::channel(MAX_DEATHS);
+        let (exit_tx, exit_rx) = mpsc::channel(MAX_PENDING_EXITS);
         let file = ClusterFile {
-            members: specs.iter().map(entry).collect(),
+            members: specs.iter().map(initial_entry).collect(),
             removed_stores,
         };
         Self {
@@ -57,72 +60,80 @@ impl Members {
             dir,
             specs,
             file,
-            ended,
-            on_end,
-            untold: VecDeque::new(),
+            exit_rx,
+            exit_tx,
+            pending_exits: VecDeque::new(),
             rebuilt: BTreeSet::new(),
         }
     }
 
-    /// Where the cluster keeps its data and logs.
+    /// Returns the directory that holds the cluster's data and logs.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What there is.
+    /// Returns the current contents of `cluster.json`.
     pub(super) fn file(&self) -> &ClusterFile {
         &self.file
     }
 
-    /// How a member is started.
-    pub(super) fn spec(&self, name: &str) -> Option<&Spec> {
+    /// Returns a member's launch spec.
+    pub(super) fn spec(&self, name: &str) -> Option<&MemberSpec> {
         self.specs.iter().find(|spec| spec.name == name)
     }
 
-    /// What a member is now.
-    pub(super) fn entry(&self, name: &str) -> Option<&Entry> {
+    /// Returns a member's current state.
+    pub(super) fn entry(&self, name: &str) -> Option<&MemberEntry> {
         self.file.members.iter().find(|entry| entry.name == name)
     }
 
-    /// Whether a member's process is there.
+    /// Returns true if the member has a process.
     pub(super) fn is_running(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.pid.is_some())
     }
 
-    /// Whether a member ended by itself or was killed, and was not started since.
+    /// Returns true if the member exited by itself or was killed, and has not been restarted.
     pub(super) fn has_exited(&self, name: &str) -> bool {
         let entry = self.entry(name);
-        entry.is_some_and(|entry| entry.state == State::Exited)
+        entry.is_some_and(|entry| entry.state == ProcessState::Exited)
     }
 
-    /// Those of one role, in the order of their numbers.
-    pub(super) fn of(&self, role: Role) -> Vec<Spec> {
+    /// Returns the members with this role, ordered by number.
+    pub(super) fn with_role(&self, role: MemberRole) -> Vec<MemberSpec> {
         let of_role = self.specs.iter().filter(|spec| spec.role == role);
         of_role.cloned().collect()
     }
 
-    /// Adds a member, which does not run yet.
-    pub(super) fn add(&mut self, spec: Spec) {
-        self.file.members.push(entry(&spec));
+    /// Adds a member without starting it.
+    pub(super) fn add(&mut self, spec: MemberSpec) {
+        self.file.members.push(initial_entry(&spec));
         self.specs.push(spec);
     }
 
-    /// Removes a store that does not run, and its directory; tells what it was.
-    pub(super) fn remove_store(&mut self, name: &str) -> Outcome<Option<Entry>> {
-        // First it is forgotten: a directory that is half removed must not be started on.
-        let entry = self.leave_out(name)?;
+    /// Removes a stopped store and deletes its data directory. Returns the removed entry.
+    pub(super) fn remove_store(&mut self, name: &str) -> CliResult<Option<MemberEntry>> {
+        // Update `cluster.json` first, so that a store is never started on a partially deleted
+        // directory.
+        let entry = self.drop_store(name)?;
         if let Some(dir) = entry.as_ref().and_then(|entry| entry.data_dir.as_ref()) {
             match std::fs::remove_dir_all(dir) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(error.into());
+                }
                 _ => {}
             }
         }
         Ok(entry)
     }
 
-    /// Forgets a store that does not run, now and at later starts; tells what it was. Its directory stays.
-    pub(super) fn leave_out(&mut self, name: &str) -> Outcome<Option<Entry>> {
-        let entry = self.file.members.iter().position(|entry| entry.name == name);
+    /// Excludes a stopped store from this and all later runs, but keeps its data directory. Returns
+    /// the removed entry.
+    pub(super) fn drop_store(&mut self, name: &str) -> CliResult<Option<MemberEntry>> {
+        let entry = self
+            .file
+            .members
+            .iter()
+            .position(|entry| entry.name == name);
         let Some(entry) = entry.map(|i| self.file.members.remove(i)) else {
             return Ok(None);
         };
@@ -132,151 +143,172 @@ impl Members {
         Ok(Some(entry))
     }
 
-    /// Notes which ids the placement driver gave to stores.
-    pub(super) fn note_store_ids(&mut self, ids: &[(String, u64)]) {
+    /// Records the store IDs that the placement driver assigned.
+    pub(super) fn record_store_ids(&mut self, ids: &[(String, u64)]) {
         let stores = self
             .file
             .members
             .iter_mut()
-            .filter(|entry| entry.role == Role::Store);
+            .filter(|entry| entry.role == MemberRole::Store);
         for entry in stores {
-            let given = ids.iter().find(|(name, _)| *name == entry.name);
-            entry.id = given.map(|(_, id)| *id).or(entry.id);
+            let assigned = ids.iter().find(|(name, _)| *name == entry.name);
+            entry.id = assigned.map(|(_, id)| *id).or(entry.id);
         }
         self.publish();
     }
 
-    /// The next member that ends, or has ended and was not told yet.
-    pub(super) async fn next_end(&mut self) -> Outcome<Ended> {
-        match self.untold.pop_front() {
-            Some(ended) => Ok(ended),
-            None => self.notice_end().await,
+    /// Returns the next unreported exit, waiting for one if necessary.
+    pub(super) async fn next_exit(&mut self) -> CliResult<MemberExit> {
+        match self.pending_exits.pop_front() {
+            Some(exit) => Ok(exit),
+            None => self.recv_exit().await,
         }
     }
 
-    /// Waits until a member ends, and notes it.
-    async fn notice_end(&mut self) -> Outcome<Ended> {
-        // The channel stays open: a sender of it is here.
-        let ended = self
-            .ended
-            .recv()
-            .await
-            .ok_or_else(|| Failure::new(Exit::Other, "nobody watches the members".to_owned()))?;
-        self.note_end(&ended);
-        Ok(ended)
+    /// Waits for a member to exit and records the exit.
+    async fn recv_exit(&mut self) -> CliResult<MemberExit> {
+        // The channel never closes, because `self` holds a sender.
+        let exit = self.exit_rx.recv().await.ok_or_else(|| {
+            CliError::new(ExitKind::Other, "member exit channel closed".to_owned())
+        })?;
+        self.record_exit(&exit);
+        Ok(exit)
     }
 
-    /// Waits for `what`, unless a member dies first: then the start has failed, and its log says why. A store that finds its data
-    /// damaged is started once more, to be rebuilt.
-    pub(super) async fn or_death<T>(&mut self, what: impl Future<Output = T>) -> Outcome<T> {
-        let mut what = pin!(what);
+    /// Awaits `future` during startup. If a member exits first, fails with the tail of its log. A
+    /// store that exits because of corruption is restarted once so that it can rebuild.
+    pub(super) async fn unless_member_exits<T>(
+        &mut self,
+        future: impl Future<Output = T>,
+    ) -> CliResult<T> {
+        let mut future = pin!(future);
         loop {
-            let ended = tokio::select! {
-                done = &mut what => return Ok(done),
-                ended = self.next_end() => ended?,
+            let exit = tokio::select! {
+                output = &mut future => return Ok(output),
+                exit = self.next_exit() => exit?,
             };
-            if self.is_to_be_rebuilt(&ended)
-                && let Some(spec) = self.spec(&ended.name).cloned()
+            if self.should_rebuild(&exit)
+                && let Some(spec) = self.spec(&exit.name).cloned()
             {
-                tell(format_args!(
-                    "the data of {} is damaged: it is rebuilt",
-                    ended.name
+                log(format_args!(
+                    "{} has corrupt data: rebuilding it",
+                    exit.name
                 ));
                 self.start(&spec)?;
                 continue;
             }
-            let name = ended.name;
+            let name = exit.name;
             let tail = member::log_tail(&self.dir, &name);
-            let why = format!("{name} ended while the cluster was starting:\n{tail}");
-            return Err(Failure::new(Exit::Other, why));
+            let reason = format!("{name} exited during startup:\n{tail}");
+            return Err(CliError::new(ExitKind::Other, reason));
         }
     }
 
-    /// Whether a member has ended because of damage, for the first time.
-    fn is_to_be_rebuilt(&mut self, ended: &Ended) -> bool {
-        let code = ended.status.as_ref().ok().and_then(ExitStatus::code);
-        code == Some(Exit::Damaged as i32) && self.rebuilt.insert(ended.name.clone())
+    /// Returns true the first time that a member exits because of corruption.
+    fn should_rebuild(&mut self, exit: &MemberExit) -> bool {
+        let code = exit.status.as_ref().ok().and_then(ExitStatus::code);
+        code == Some(ExitKind::Corrupt as i32) && self.rebuilt.insert(exit.name.clone())
     }
 
     /// Starts a member.
-    pub(super) fn start(&mut self, spec: &Spec) -> Outcome {
-        let pid = member::start(&self.program, spec, &self.dir, &self.on_end)?;
-        // A cluster is founded once; started again, the member must not be told to.
-        if let Some(spec) = self.specs.iter_mut().find(|known| known.name == spec.name) {
-            spec.command.retain(|argument| argument != plan::BOOTSTRAP);
+    pub(super) fn start(&mut self, spec: &MemberSpec) -> CliResult {
+        let pid = member::start(&self.program, spec, &self.dir, &self.exit_tx)?;
+        // Bootstrapping happens only once, so a restart must not pass the flag again.
+        if let Some(spec) = self
+            .specs
+            .iter_mut()
+            .find(|planned| planned.name == spec.name)
+        {
+            spec.command
+                .retain(|argument| argument != plan::BOOTSTRAP_FLAG);
         }
         self.update(&spec.name, |entry| {
             entry.pid = Some(pid);
-            entry.state = State::Running;
+            entry.state = ProcessState::Running;
         });
         Ok(())
     }
 
-    /// Has a member that ended by itself count as stopped: nobody starts it again.
-    pub(super) fn leave_down(&mut self, name: &str) {
+    /// Marks an exited member as stopped, so that it is not restarted automatically.
+    pub(super) fn mark_stopped(&mut self, name: &str) {
         self.update(name, |entry| {
-            if entry.state == State::Exited {
-                entry.state = State::Stopped;
+            if entry.state == ProcessState::Exited {
+                entry.state = ProcessState::Stopped;
             }
         });
     }
 
-    fn note_end(&mut self, ended: &Ended) {
-        let pid = Some(ended.pid);
-        self.update(&ended.name, |entry| {
+    fn record_exit(&mut self, exit: &MemberExit) {
+        let pid = Some(exit.pid);
+        self.update(&exit.name, |entry| {
             if entry.pid == pid {
                 entry.pid = None;
-                entry.state = State::Exited;
+                entry.state = ProcessState::Exited;
             }
         });
     }
 
-    /// Asks these members to stop, all at once, and kills those that do not.
-    pub(super) async fn stop(&mut self, names: &[String]) -> Outcome {
+    /// Sends SIGTERM to all of these members, then kills those that do not stop in time.
+    pub(super) async fn stop(&mut self, names: &[String]) -> CliResult {
         let running = |file: &ClusterFile| -> Vec<(String, u32)> {
-            let chosen = file.members.iter().filter(|entry| names.contains(&entry.name));
-            chosen
+            let selected = file
+                .members
+                .iter()
+                .filter(|entry| names.contains(&entry.name));
+            selected
                 .filter_map(|entry| Some((entry.name.clone(), entry.pid?)))
                 .collect()
         };
-        let asked = running(&self.file);
-        for (_, pid) in &asked {
+        let signalled = running(&self.file);
+        for (_, pid) in &signalled {
             member::signal(*pid, Signal::TERM);
         }
-        if clock::timeout(STOP_WITHIN, self.all_ended(names)).await.is_err() {
+        if clock::timeout(STOP_TIMEOUT, self.wait_for_exits(names))
+            .await
+            .is_err()
+        {
             for (name, pid) in running(&self.file) {
-                tell(format_args!(
-                    "{name} did not stop within {STOP_WITHIN:?}, killing it"
+                log(format_args!(
+                    "{name} did not stop within {STOP_TIMEOUT:?}, killing it"
                 ));
                 member::signal(pid, Signal::KILL);
             }
-            self.all_ended(names).await?;
+            self.wait_for_exits(names).await?;
         }
-        for (name, _) in asked {
-            self.update(&name, |entry| entry.state = State::Stopped);
+        for (name, _) in signalled {
+            self.update(&name, |entry| entry.state = ProcessState::Stopped);
         }
         Ok(())
     }
 
-    /// Waits until none of these members runs. That others end meanwhile is told afterwards.
-    async fn all_ended(&mut self, names: &[String]) -> Outcome {
+    /// Waits until none of these members is running. Exits of other members are queued for
+    /// [`Self::next_exit`].
+    async fn wait_for_exits(&mut self, names: &[String]) -> CliResult {
         while self
             .file
             .members
             .iter()
             .any(|entry| names.contains(&entry.name) && entry.pid.is_some())
         {
-            let ended = self.notice_end().await?;
-            let is_known = self.untold.iter().any(|untold| untold.name == ended.name);
-            if !is_known && !names.contains(&ended.name) {
-                self.untold.push_back(ended);
+            let exit = self.recv_exit().await?;
+            let is_queued = self
+                .pending_exits
+                .iter()
+                .any(|pending| pending.name == exit.name);
+            if !is_queued && !names.contains(&exit.name) {
+                self.pending_exits.push_back(exit);
             }
         }
         Ok(())
     }
 
-    fn update(&mut self, name: &str, change: impl FnOnce(&mut Entry)) {
-        if let Some(entry) = self.file.members.iter_mut().find(|entry| entry.name == name) {
+    fn update(&mut self, name: &str, change: impl FnOnce(&mut MemberEntry)) {
+        if let Some(entry) = self
+            .file
+            .members
+            .iter_mut()
+            .find(|entry| entry.name == name)
+        {
             change(entry);
         }
         self.publish();
@@ -284,22 +316,22 @@ impl Members {
 
     fn publish(&self) {
         if let Err(error) = self.file.write(&self.dir) {
-            tell(format_args!("cluster.json is out of date: {error:#}"));
+            log(format_args!("failed to update cluster.json: {error:#}"));
         }
     }
 }
 
-fn entry(spec: &Spec) -> Entry {
-    Entry {
+fn initial_entry(spec: &MemberSpec) -> MemberEntry {
+    MemberEntry {
         role: spec.role,
         name: spec.name.clone(),
         number: spec.number,
-        id: (spec.role != Role::Store).then_some(u64::from(spec.number)),
+        id: (spec.role != MemberRole::Store).then_some(u64::from(spec.number)),
         pid: None,
         http: spec.http.clone(),
         rpc: spec.rpc.clone(),
         data_dir: spec.data_dir.clone(),
-        state: State::Stopped,
+        state: ProcessState::Stopped,
     }
 }
 
@@ -310,13 +342,13 @@ mod tests {
     use super::super::UpArgs;
     use super::*;
 
-    fn members(dir: &Path) -> Members {
+    fn members(dir: &Path) -> MemberSet {
         let specs = plan::members(&UpArgs::default(), dir, false, &[], &BTreeSet::new());
-        Members::new("holdfast".into(), dir.to_owned(), specs, BTreeSet::new())
+        MemberSet::new("holdfast".into(), dir.to_owned(), specs, BTreeSet::new())
     }
 
-    fn ended(name: &str, pid: u32) -> Ended {
-        Ended {
+    fn member_exit(name: &str, pid: u32) -> MemberExit {
+        MemberExit {
             name: name.to_owned(),
             pid,
             status: Ok(ExitStatus::default()),
@@ -324,42 +356,54 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_death_while_another_member_is_stopped_is_told_afterwards() {
+    async fn exit_during_another_stop_is_reported_later() {
         let dir = tempfile::tempdir().unwrap();
         let mut members = members(dir.path());
-        // No process has such a pid: signals go nowhere.
+        // These PIDs do not exist, so no process is signalled.
         for (name, pid) in [("router-1", u32::MAX), ("store-1", u32::MAX - 1)] {
             members.update(name, |entry| entry.pid = Some(pid));
-            members.on_end.send(ended(name, pid)).await.unwrap();
+            members.exit_tx.send(member_exit(name, pid)).await.unwrap();
         }
 
         members.stop(&["store-1".to_owned()]).await.unwrap();
         let state = |name| members.entry(name).map(|entry| entry.state);
-        assert_eq!(state("store-1"), Some(State::Stopped));
-        assert_eq!(state("router-1"), Some(State::Exited));
-        let told = members.next_end().now_or_never().expect("it is not lost");
-        assert_eq!(told.unwrap().name, "router-1");
-        assert!(members.next_end().now_or_never().is_none(), "it is told once");
+        assert_eq!(state("store-1"), Some(ProcessState::Stopped));
+        assert_eq!(state("router-1"), Some(ProcessState::Exited));
+        let exit = members
+            .next_exit()
+            .now_or_never()
+            .expect("exit is still reported");
+        assert_eq!(exit.unwrap().name, "router-1");
+        assert!(
+            members.next_exit().now_or_never().is_none(),
+            "exit is reported only once"
+        );
     }
 
     #[tokio::test]
-    async fn a_death_that_cant_be_written_down_is_no_failure() {
+    async fn cluster_file_write_failure_is_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let mut members = members(&dir.path().join("on a full disk"));
-        members.on_end.send(ended("store-1", 1)).await.unwrap();
-        assert_eq!(members.next_end().await.unwrap().name, "store-1");
+        members
+            .exit_tx
+            .send(member_exit("store-1", 1))
+            .await
+            .unwrap();
+        assert_eq!(members.next_exit().await.unwrap().name, "store-1");
     }
 
     #[test]
-    fn a_store_that_is_left_out_is_remembered_and_keeps_its_directory() {
+    fn dropped_store_is_persisted_and_keeps_its_data() {
         let dir = tempfile::tempdir().unwrap();
         let mut members = members(dir.path());
         for name in ["store-2", "store-3"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        members.leave_out("store-2").unwrap();
+        members.drop_store("store-2").unwrap();
         members.remove_store("store-3").unwrap();
-        let file = ClusterFile::read(dir.path()).unwrap().expect("it was written");
+        let file = ClusterFile::read(dir.path())
+            .unwrap()
+            .expect("cluster.json exists");
         assert_eq!(file.stores(), [(1, "store-1".to_owned())]);
         assert_eq!(file.removed_stores, BTreeSet::from([2, 3]));
         assert!(dir.path().join("store-2").exists() && !dir.path().join("store-3").exists());

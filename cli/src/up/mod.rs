@@ -1,9 +1,13 @@
-//! `holdfast up`: a local cluster, every member its own process.
+//! `holdfast up`: launches and supervises a local cluster, with one process per member.
 //!
-//! [`plan`] decides who there is and on which ports (pure), [`member`] is one child process, [`members`] are all of them,
-//! [`cluster_file`] tells the outside who runs, [`bootstrap`] whether there is a cluster yet, [`control`] takes its [`commands`] ([`decommission`] is
-//! the one that takes long), [`restarts`] brings back who died, [`removed`] leaves out stores that are no longer the cluster's, [`ready`]
-//! waits for the first write to be possible and [`launcher`] holds it all together.
+//! * [`launcher`] runs the main loop, and [`ready`] waits until the cluster accepts writes.
+//! * [`plan`] assigns names and ports, and [`bootstrap`] decides whether to bootstrap.
+//! * [`member`] spawns one child process. [`members`] tracks all of them and publishes their state
+//!   in [`cluster_file`].
+//! * [`control`] serves the control API. [`commands`] executes its requests, except for the
+//!   long-running [`decommission`].
+//! * [`restarts`] restarts members that exited, and [`removed`] drops stores that no longer belong
+//!   to the cluster.
 
 mod bootstrap;
 mod cluster_file;
@@ -24,29 +28,30 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::exit::Outcome;
+use crate::exit::CliResult;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct UpArgs {
-    /// Where members keep their data and logs
+    /// Directory for the members' data and logs
     #[arg(long, value_name = "DIR", default_value = "holdfast-data")]
     data_dir: PathBuf,
-    /// How many stores
+    /// Number of stores
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=30))]
     stores: u16,
-    /// How many placement members: 1, 3 or 5
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = placements)]
+    /// Number of placement driver members (1, 3 or 5)
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = parse_placement_count)]
     placements: u16,
-    /// How many routers
+    /// Number of routers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     routers: u16,
-    /// First port: routers from here on, the launcher at +9, placement members from +10, stores from +20, RPC from +50
+    /// Base port: routers start at P, the launcher's control API is at P+9, placement members start
+    /// at P+10, stores at P+20 and RPC at P+50
     #[arg(long, value_name = "P", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: u16,
-    /// Use a temporary directory, removed at the end
+    /// Use a temporary data directory that is deleted on exit
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
-    /// Start members again that have died
+    /// Automatically restart members that exit
     #[arg(long)]
     restart: bool,
 }
@@ -65,19 +70,19 @@ impl Default for UpArgs {
     }
 }
 
-fn placements(text: &str) -> Result<u16, String> {
+fn parse_placement_count(text: &str) -> Result<u16, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
         "5" => Ok(5),
-        _ => Err("1, 3 or 5: a majority of an even number survives no more failures than of one less".into()),
+        _ => Err("must be 1, 3 or 5: an even number of members adds no fault tolerance".into()),
     }
 }
 
-/// Runs the cluster until it is told to stop.
-pub(crate) fn run(args: UpArgs) -> Outcome {
-    // The thread that starts a child must outlive it, or the child is told that its parent has died; so the launcher stays
-    // on this one.
+/// Runs the cluster until SIGINT or SIGTERM.
+pub(crate) fn run(args: UpArgs) -> CliResult {
+    // The parent-death signal fires when the thread that spawned a child exits, so the launcher
+    // must stay on this thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -85,8 +90,9 @@ pub(crate) fn run(args: UpArgs) -> Outcome {
     runtime.block_on(launcher::run(args))
 }
 
-/// Says something to whoever started the cluster. That nobody reads it any more must not end the cluster, as `eprintln!` would.
-fn tell(text: impl Display) {
+/// Prints a message to stderr. Unlike `eprintln!`, it does not panic if stderr is closed, which
+/// would stop the cluster.
+fn log(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "holdfast: {text}");
 }
 
@@ -97,15 +103,15 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         up: UpArgs,
     }
 
     #[test]
-    fn no_argument_means_the_documented_defaults() {
-        let parsed = Line::parse_from(["up"]).up;
+    fn default_args_match_parsed_defaults() {
+        let parsed = TestCli::parse_from(["up"]).up;
         assert_eq!(format!("{parsed:?}"), format!("{:?}", UpArgs::default()));
-        assert!(Line::try_parse_from(["up", "--placements", "2"]).is_err());
+        assert!(TestCli::try_parse_from(["up", "--placements", "2"]).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Who there is in a local cluster, and where: pure.
+//! Plans the members of a local cluster: names, ports and command lines. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -8,61 +8,64 @@ use serde::{Deserialize, Serialize};
 
 use super::UpArgs;
 
-/// What a member is.
+/// Role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Role {
-    /// Part of the placement driver.
+pub(super) enum MemberRole {
+    /// A placement driver member.
     Placement,
-    /// Holds data.
+    /// A store, which holds data.
     Store,
-    /// Takes HTTP.
+    /// A router, which serves client requests.
     Router,
 }
 
-/// A member and the command that runs it.
+/// A member and its command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Spec {
-    pub(super) role: Role,
+pub(super) struct MemberSpec {
+    pub(super) role: MemberRole,
     pub(super) name: String,
-    /// Its number among its kind, from one.
+    /// Ordinal within its role, starting at 1.
     pub(super) number: u16,
     pub(super) http: String,
     pub(super) rpc: Option<String>,
-    /// A router keeps no data.
+    /// Data directory, or `None` for a router.
     pub(super) data_dir: Option<std::path::PathBuf>,
-    /// The arguments after `holdfast`.
+    /// Arguments to `holdfast`.
     pub(super) command: Vec<OsString>,
 }
 
-/// Tells a placement member to found the cluster.
-pub(super) const BOOTSTRAP: &str = "--bootstrap";
+/// Flag that makes a placement member bootstrap the cluster.
+pub(super) const BOOTSTRAP_FLAG: &str = "--bootstrap";
 
-/// Where the launcher's control API listens, behind the base port.
-pub(super) const CONTROL_PORT: u16 = 9;
+/// Offset of the launcher's control API from the base port.
+pub(super) const CONTROL_PORT_OFFSET: u16 = 9;
 
-/// Most stores that the ports have room for.
+/// Maximum number of stores that the port layout allows.
 pub(super) const MAX_STORES: u16 = 30;
 
-/// The members, in the order in which they start. `founds` says that there is no cluster yet: only then is the first placement member told
-/// to bootstrap. `known` are the stores of an earlier run, by number and name: no other store gets either. Those whose numbers are in
-/// `removed` left it, and do not come back.
+/// Returns the members in start order.
+///
+/// If `bootstrap` is set, the first placement member gets `--bootstrap`. `existing` lists the
+/// stores of an earlier run by number and name, and no other store gets either. Stores whose
+/// numbers are in `removed` are not recreated.
 pub(super) fn members(
     args: &UpArgs,
     dir: &Path,
-    founds: bool,
-    known: &[(u16, String)],
+    bootstrap: bool,
+    existing: &[(u16, String)],
     removed: &BTreeSet<u16>,
-) -> Vec<Spec> {
+) -> Vec<MemberSpec> {
     let placement_rpc = placement_rpc(args);
-    let placements = (1..=args.placements).map(|n| placement(args, dir, n, &placement_rpc, founds));
-    let plain = (1..=args.stores).filter(|number| !removed.contains(number));
-    let plain = plain.map(|number| (number, format!("store-{number}")));
+    let placements =
+        (1..=args.placements).map(|n| placement(args, dir, n, &placement_rpc, bootstrap));
+    let defaults = (1..=args.stores).filter(|number| !removed.contains(number));
+    let defaults = defaults.map(|number| (number, format!("store-{number}")));
     let mut stores: Vec<(u16, String)> = Vec::new();
-    for (number, name) in known.iter().cloned().chain(plain) {
+    for (number, name) in existing.iter().cloned().chain(defaults) {
         if stores
             .iter()
-            .all(|(other, named)| *other != number && *named != name)
+            .all(|(other_number, other_name)| *other_number != number && *other_name != name)
         {
             stores.push((number, name));
         }
@@ -81,7 +84,13 @@ fn placement_rpc(args: &UpArgs) -> Vec<String> {
         .collect()
 }
 
-fn placement(args: &UpArgs, dir: &Path, number: u16, rpc: &[String], founds: bool) -> Spec {
+fn placement(
+    args: &UpArgs,
+    dir: &Path,
+    number: u16,
+    rpc: &[String],
+    bootstrap: bool,
+) -> MemberSpec {
     let name = format!("placement-{number}");
     let members: Vec<String> = rpc
         .iter()
@@ -95,12 +104,15 @@ fn placement(args: &UpArgs, dir: &Path, number: u16, rpc: &[String], founds: boo
     command.extend(["--members".into(), members.join(",").into()]);
     let routers: Vec<String> = (1..=args.routers).map(|n| router_http(args, n)).collect();
     command.extend(["--routers".into(), routers.join(",").into()]);
-    command.extend(["--control".into(), address(args.base_port + CONTROL_PORT).into()]);
-    if founds && number == 1 {
-        command.push(BOOTSTRAP.into());
+    command.extend([
+        "--control".into(),
+        address(args.base_port + CONTROL_PORT_OFFSET).into(),
+    ]);
+    if bootstrap && number == 1 {
+        command.push(BOOTSTRAP_FLAG.into());
     }
-    Spec {
-        role: Role::Placement,
+    MemberSpec {
+        role: MemberRole::Placement,
         name,
         number,
         http: url(&http),
@@ -110,16 +122,16 @@ fn placement(args: &UpArgs, dir: &Path, number: u16, rpc: &[String], founds: boo
     }
 }
 
-/// The store with this number, which decides its ports, and this name, which decides its directory.
-pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Spec {
+/// Returns the spec of a store. `number` determines its ports and `name` its directory.
+pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> MemberSpec {
     let http = address(args.base_port + 19 + number);
     let rpc = address(args.base_port + 59 + number);
     let data_dir = dir.join(name);
     let mut command = role_command("store", name, &data_dir, &http, &rpc);
     command.extend(["--placement".into(), placement_rpc(args).join(",").into()]);
-    command.push("--rebuild-damaged".into());
-    Spec {
-        role: Role::Store,
+    command.push("--rebuild-corrupt".into());
+    MemberSpec {
+        role: MemberRole::Store,
         name: name.to_owned(),
         number,
         http: url(&http),
@@ -129,12 +141,18 @@ pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Spec 
     }
 }
 
-fn router(args: &UpArgs, number: u16, placement: &[String]) -> Spec {
+fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
     let http = router_http(args, number);
-    let words = ["router", "--http", &http, "--placement", &placement.join(",")];
-    let command = words.iter().map(OsString::from).collect();
-    Spec {
-        role: Role::Router,
+    let argv = [
+        "router",
+        "--http",
+        &http,
+        "--placement",
+        &placement.join(","),
+    ];
+    let command = argv.iter().map(OsString::from).collect();
+    MemberSpec {
+        role: MemberRole::Router,
         name: format!("router-{number}"),
         number,
         http: url(&http),
@@ -169,27 +187,37 @@ fn url(address: &str) -> String {
 mod tests {
     use super::*;
 
-    fn plan(founds: bool) -> Vec<Spec> {
+    fn plan(bootstrap: bool) -> Vec<MemberSpec> {
         let args = UpArgs {
             stores: 30,
             placements: 5,
             routers: 9,
             ..UpArgs::default()
         };
-        members(&args, Path::new("data"), founds, &[], &BTreeSet::new())
+        members(&args, Path::new("data"), bootstrap, &[], &BTreeSet::new())
     }
 
     #[test]
-    fn addresses_are_where_the_documentation_says() {
-        let members = members(&UpArgs::default(), Path::new("data"), true, &[], &BTreeSet::new());
-        let shown: Vec<_> = members
+    fn addresses_match_the_documentation() {
+        let members = members(
+            &UpArgs::default(),
+            Path::new("data"),
+            true,
+            &[],
+            &BTreeSet::new(),
+        );
+        let addresses: Vec<_> = members
             .iter()
             .map(|m| (m.name.as_str(), m.http.as_str(), m.rpc.as_deref()))
             .collect();
         assert_eq!(
-            shown,
+            addresses,
             [
-                ("placement-1", "http://127.0.0.1:7410", Some("127.0.0.1:7450")),
+                (
+                    "placement-1",
+                    "http://127.0.0.1:7410",
+                    Some("127.0.0.1:7450")
+                ),
                 ("store-1", "http://127.0.0.1:7420", Some("127.0.0.1:7460")),
                 ("store-2", "http://127.0.0.1:7421", Some("127.0.0.1:7461")),
                 ("store-3", "http://127.0.0.1:7422", Some("127.0.0.1:7462")),
@@ -199,28 +227,36 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_cluster_has_no_address_twice_and_leaves_the_control_port_free() {
+    fn largest_cluster_has_no_port_conflicts() {
         let members = plan(true);
         let http = members
             .iter()
             .map(|m| m.http.trim_start_matches("http://").to_owned());
-        let all: Vec<String> = http.chain(members.iter().filter_map(|m| m.rpc.clone())).collect();
+        let all: Vec<String> = http
+            .chain(members.iter().filter_map(|m| m.rpc.clone()))
+            .collect();
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len());
         assert!(!all.contains(&"127.0.0.1:7409".to_owned()));
     }
 
-    fn stores(known: &[(u16, String)], removed: &[u16]) -> Vec<(u16, String)> {
+    fn stores(existing: &[(u16, String)], removed: &[u16]) -> Vec<(u16, String)> {
         let removed = removed.iter().copied().collect();
-        let members = members(&UpArgs::default(), Path::new("data"), false, known, &removed);
+        let members = members(
+            &UpArgs::default(),
+            Path::new("data"),
+            false,
+            existing,
+            &removed,
+        );
         members
             .into_iter()
-            .filter(|member| member.role == Role::Store)
+            .filter(|member| member.role == MemberRole::Store)
             .map(|store| (store.number, store.name))
             .collect()
     }
 
     #[test]
-    fn an_added_store_keeps_its_number_and_its_name() {
+    fn added_store_keeps_its_number_and_name() {
         let named = |number, name: &str| (number, name.to_owned());
         assert_eq!(
             stores(&[named(2, "two"), named(5, "node5")], &[]),
@@ -234,17 +270,17 @@ mod tests {
     }
 
     #[test]
-    fn no_two_stores_have_one_name() {
+    fn store_names_are_unique() {
         let named = |number, name: &str| (number, name.to_owned());
         let added = [named(1, "store-1"), named(2, "store-3")];
         assert_eq!(stores(&added, &[]), added);
-        let mut twice = added.to_vec();
-        twice.push(named(3, "store-3"));
-        assert_eq!(stores(&twice, &[]), added);
+        let mut duplicated = added.to_vec();
+        duplicated.push(named(3, "store-3"));
+        assert_eq!(stores(&duplicated, &[]), added);
     }
 
     #[test]
-    fn a_removed_store_stays_away_until_its_number_is_given_to_another() {
+    fn removed_store_is_not_recreated() {
         let named = |number, name: &str| (number, name.to_owned());
         assert_eq!(
             stores(&[named(1, "store-1")], &[2]),
@@ -257,11 +293,11 @@ mod tests {
     }
 
     #[test]
-    fn one_member_bootstraps_and_only_ever_once() {
-        let bootstrapping = |founds| {
-            plan(founds)
+    fn only_one_member_bootstraps_a_new_cluster() {
+        let bootstrapping = |bootstrap| {
+            plan(bootstrap)
                 .into_iter()
-                .filter(|m| m.command.contains(&BOOTSTRAP.into()))
+                .filter(|m| m.command.contains(&BOOTSTRAP_FLAG.into()))
                 .count()
         };
         assert_eq!(bootstrapping(true), 1);

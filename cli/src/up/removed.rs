@@ -1,5 +1,5 @@
-//! Stores that were removed from the cluster without the launcher: by `holdfast store decommission`, or in the console. Such a store
-//! refuses to start again.
+//! Handles stores that were decommissioned without the launcher, with `holdfast store decommission`
+//! or in the console. Such a store refuses to start again.
 
 use std::time::Duration;
 
@@ -7,35 +7,43 @@ use holdfast_common::env::clock;
 use holdfast_store::server::identity::DataDir;
 
 use super::launcher::Launcher;
-use super::plan::{Role, Spec};
-use super::tell;
-use crate::exit::Outcome;
+use super::log;
+use super::plan::{MemberRole, MemberSpec};
+use crate::exit::CliResult;
 
 impl Launcher {
-    /// Leaves out, from now on, the stores that have ended and were removed; false if there were none. For each the placement driver has
-    /// `within` to say so.
-    pub(super) async fn leave_out_removed(&mut self, within: Duration) -> Outcome<bool> {
-        let mut some = false;
-        for store in self.members.of(Role::Store) {
-            some |= self.leave_out_if_removed(&store, within).await?;
+    /// Permanently drops every exited store that was removed from the cluster. Returns true if
+    /// there was any. `timeout` applies to each placement driver lookup.
+    pub(super) async fn drop_removed_stores(&mut self, timeout: Duration) -> CliResult<bool> {
+        let mut any_removed = false;
+        for store in self.members.with_role(MemberRole::Store) {
+            any_removed |= self.drop_if_removed(&store, timeout).await?;
         }
-        Ok(some)
+        Ok(any_removed)
     }
 
-    /// The same for one store; whether it was removed.
-    pub(super) async fn leave_out_if_removed(&mut self, store: &Spec, within: Duration) -> Outcome<bool> {
-        let has_ended = self.members.has_exited(&store.name);
-        let Some(id) = has_ended.then(|| known_as(store)).flatten() else {
+    /// Drops one store if it has exited and was removed from the cluster. Returns true if it was
+    /// dropped.
+    pub(super) async fn drop_if_removed(
+        &mut self,
+        store: &MemberSpec,
+        timeout: Duration,
+    ) -> CliResult<bool> {
+        let has_exited = self.members.has_exited(&store.name);
+        let Some(id) = has_exited.then(|| persisted_store_id(store)).flatten() else {
             return Ok(false);
         };
-        let placement = self.members.of(Role::Placement)[0].http.clone();
-        let asked = clock::timeout(within, self.probe.is_removed(&placement, id)).await;
-        if !asked.unwrap_or(false) {
+        let placement = self.members.with_role(MemberRole::Placement)[0]
+            .http
+            .clone();
+        let is_removed = clock::timeout(timeout, self.probe.is_removed(&placement, id)).await;
+        if !is_removed.unwrap_or(false) {
             return Ok(false);
         }
-        self.members.leave_out(&store.name)?;
-        tell(format_args!(
-            "{0} was removed from the cluster and is left out from now on; its directory {1}/{0} can be deleted",
+        self.members.drop_store(&store.name)?;
+        log(format_args!(
+            "{0} was removed from the cluster and will not be started again; its data directory \
+             {1}/{0} can be deleted",
             store.name,
             self.members.dir().display()
         ));
@@ -43,38 +51,47 @@ impl Launcher {
     }
 }
 
-/// The id under which a store that does not run would start; none if it would join as a new one.
-fn known_as(spec: &Spec) -> Option<u64> {
-    let dir = DataDir::claim(spec.data_dir.as_ref()?, &spec.name).ok()?;
-    dir.known().map(|(_, store)| store.0)
+/// Returns the store ID in a stopped store's data directory, or `None` if it would join as a new
+/// store.
+fn persisted_store_id(spec: &MemberSpec) -> Option<u64> {
+    let dir = DataDir::acquire(spec.data_dir.as_ref()?, &spec.name).ok()?;
+    dir.ids().map(|(_, store)| store.0)
 }
 
 #[cfg(test)]
 mod tests {
     use holdfast_common::types::ids::{ClusterId, StoreId};
-    use holdfast_store::server::quarantine::Found;
+    use holdfast_store::server::quarantine::CorruptionReport;
 
     use super::super::{UpArgs, plan};
     use super::*;
 
     #[test]
-    fn a_store_is_known_by_its_directory_unless_that_is_damaged() {
+    fn store_id_is_read_unless_quarantined() {
         let root = tempfile::tempdir().unwrap();
         let spec = plan::store(&UpArgs::default(), root.path(), 4, "store-4");
-        assert_eq!(known_as(&spec), None, "it has not registered yet");
+        assert_eq!(
+            persisted_store_id(&spec),
+            None,
+            "store has not registered yet"
+        );
 
-        let mut dir = DataDir::claim(&root.path().join("store-4"), "store-4").unwrap();
-        dir.registered(ClusterId(7), StoreId(9)).unwrap();
+        let mut dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
+        dir.record_registration(ClusterId(7), StoreId(9)).unwrap();
         drop(dir);
-        assert_eq!(known_as(&spec), Some(9));
+        assert_eq!(persisted_store_id(&spec), Some(9));
 
-        let dir = DataDir::claim(&root.path().join("store-4"), "store-4").unwrap();
-        let found = Found {
+        let dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
+        let corruption = CorruptionReport {
             file: None,
             reason: "a flipped bit".to_owned(),
         };
-        dir.quarantine(found).unwrap();
+        dir.quarantine(corruption).unwrap();
         drop(dir);
-        assert_eq!(known_as(&spec), None, "it joins anew");
+        assert_eq!(
+            persisted_store_id(&spec),
+            None,
+            "a quarantined store joins as a new store"
+        );
     }
 }

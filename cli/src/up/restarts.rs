@@ -1,4 +1,4 @@
-//! `--restart`: members that died are started again after a pause, during which the launcher does what else there is to do.
+//! `--restart`: restarts exited members after a delay, without blocking the launcher's main loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,35 +7,35 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 
 use super::launcher::Launcher;
-use super::member::Ended;
-use super::plan::Role;
-use super::tell;
-use crate::exit::Outcome;
+use super::log;
+use super::member::MemberExit;
+use super::plan::MemberRole;
+use crate::exit::CliResult;
 
-/// How long a member that died stays down.
-const RESTART_AFTER: Duration = Duration::from_secs(1);
+/// Delay before an exited member is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// How long it stays down if it can't be started: its program may be about to be replaced.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Delay before a failed restart is retried. The binary may be in the middle of being replaced.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How long the placement driver may take to tell whether a store that died was removed.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+/// Timeout for checking whether an exited store was removed.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Members that are to be started again, and when.
+/// Members that are due for a restart, with their deadlines.
 #[derive(Default)]
-pub(super) struct Restarts(BTreeMap<String, Instant>);
+pub(super) struct RestartQueue(BTreeMap<String, Instant>);
 
-impl Restarts {
-    fn plan(&mut self, name: String, after: Duration) {
-        self.0.insert(name, clock::now() + after);
+impl RestartQueue {
+    fn schedule(&mut self, name: String, delay: Duration) {
+        self.0.insert(name, clock::now() + delay);
     }
 
-    /// Has a member stay down; false if it was not to be started.
+    /// Cancels a member's restart. Returns false if none was scheduled.
     pub(super) fn cancel(&mut self, name: &str) -> bool {
         self.0.remove(name).is_some()
     }
 
-    /// The next member to start, once its time has come.
+    /// Waits until the next restart is due and returns the member's name.
     pub(super) async fn next(&mut self) -> String {
         let first = self.0.iter().min_by_key(|(_, due)| **due);
         let Some((name, due)) = first.map(|(name, due)| (name.clone(), *due)) else {
@@ -48,41 +48,44 @@ impl Restarts {
 }
 
 impl Launcher {
-    /// Tells of a death, and plans the member's next start where that was asked for.
-    pub(super) fn member_died(&mut self, ended: Ended) {
-        let status = match &ended.status {
+    /// Logs a member's exit and, with `--restart`, schedules its restart.
+    pub(super) fn on_member_exit(&mut self, exit: MemberExit) {
+        let status = match &exit.status {
             Ok(status) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        tell(format_args!("{} ended ({status})", ended.name));
-        // A wish may have started or stopped it since.
-        if self.args.restart && self.members.has_exited(&ended.name) {
-            self.restarts.plan(ended.name, RESTART_AFTER);
+        log(format_args!("{} exited ({status})", exit.name));
+        // A control request may have started or stopped the member since it exited.
+        if self.args.restart && self.members.has_exited(&exit.name) {
+            self.restarts.schedule(exit.name, RESTART_DELAY);
         }
     }
 
-    /// Starts a member that died. If that fails the others go on, and it is tried again later.
+    /// Restarts an exited member. On failure, schedules a retry and leaves the other members
+    /// running.
     pub(super) async fn restart(&mut self, name: String) {
-        if let Err(failure) = self.start_again(&name).await {
-            tell(format_args!(
-                "{name} can't be started again, and stays down for {RETRY_AFTER:?}: {failure}"
+        if let Err(error) = self.try_restart(&name).await {
+            log(format_args!(
+                "failed to restart {name}, retrying in {RETRY_DELAY:?}: {error}"
             ));
-            self.restarts.plan(name, RETRY_AFTER);
+            self.restarts.schedule(name, RETRY_DELAY);
         }
     }
 
-    async fn start_again(&mut self, name: &str) -> Outcome {
-        // A wish may have started, stopped or removed it since.
+    async fn try_restart(&mut self, name: &str) -> CliResult {
+        // A control request may have started, stopped or removed the member since it exited.
         let is_down = self.members.has_exited(name);
         let Some(spec) = self.members.spec(name).filter(|_| is_down).cloned() else {
             return Ok(());
         };
-        // A store that was removed would refuse to start.
-        if spec.role == Role::Store && self.leave_out_if_removed(&spec, TOLD_WITHIN).await? {
+        // A removed store would refuse to start.
+        if spec.role == MemberRole::Store
+            && self.drop_if_removed(&spec, REMOVAL_CHECK_TIMEOUT).await?
+        {
             return Ok(());
         }
         self.members.start(&spec)?;
-        tell(format_args!("{name} started again"));
+        log(format_args!("restarted {name}"));
         Ok(())
     }
 }
@@ -93,7 +96,7 @@ mod tests {
     use std::path::Path;
 
     use super::super::UpArgs;
-    use super::super::control::Action;
+    use super::super::control::ControlAction;
     use super::*;
 
     const ROUTER: &str = "router-1";
@@ -107,33 +110,34 @@ mod tests {
         Launcher::new(args, program.to_owned()).unwrap()
     }
 
-    /// Starts the router and has it die, of which nobody was told yet: its program ends at once, whatever it is asked.
-    async fn with_a_dying_router(program: &Path) -> (Launcher, Ended) {
+    /// Starts a router whose binary exits immediately, and returns the exit without reporting it to
+    /// the launcher.
+    async fn with_unreported_router_exit(program: &Path) -> (Launcher, MemberExit) {
         symlink("/bin/true", program).unwrap();
         let mut launcher = launcher(program);
         let router = launcher.members.spec(ROUTER).cloned().unwrap();
         launcher.members.start(&router).unwrap();
-        let ended = launcher.members.next_end().await.unwrap();
-        (launcher, ended)
+        let exit = launcher.members.next_exit().await.unwrap();
+        (launcher, exit)
     }
 
-    async fn with_a_dead_router(program: &Path) -> Launcher {
-        let (mut launcher, ended) = with_a_dying_router(program).await;
-        launcher.member_died(ended);
+    async fn with_exited_router(program: &Path) -> Launcher {
+        let (mut launcher, exit) = with_unreported_router_exit(program).await;
+        launcher.on_member_exit(exit);
         launcher
     }
 
     #[tokio::test]
-    async fn a_member_whose_program_is_being_replaced_stays_down_until_there_is_another() {
+    async fn restart_is_retried_while_binary_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("holdfast");
-        let mut launcher = with_a_dead_router(&program).await;
-        assert!(launcher.restarts.cancel(ROUTER), "it is to be started again");
+        let mut launcher = with_exited_router(&program).await;
+        assert!(launcher.restarts.cancel(ROUTER), "restart is scheduled");
 
         std::fs::remove_file(&program).unwrap();
         launcher.restart(ROUTER.to_owned()).await;
         assert!(!launcher.members.is_running(ROUTER));
-        assert!(launcher.restarts.cancel(ROUTER), "it is tried again");
+        assert!(launcher.restarts.cancel(ROUTER), "retry is scheduled");
 
         symlink("/bin/true", &program).unwrap();
         launcher.restart(ROUTER.to_owned()).await;
@@ -141,21 +145,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_that_is_stopped_while_it_is_down_stays_down() {
+    async fn stop_cancels_pending_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut launcher = with_a_dead_router(&dir.path().join("holdfast")).await;
-        let stop = || Action::Stop(ROUTER.to_owned());
-        assert!(launcher.act(stop()).await.is_ok());
+        let mut launcher = with_exited_router(&dir.path().join("holdfast")).await;
+        let stop = || ControlAction::Stop(ROUTER.to_owned());
+        assert!(launcher.execute(stop()).await.is_ok());
         assert!(!launcher.restarts.cancel(ROUTER));
-        assert!(launcher.act(stop()).await.is_err(), "it does not run");
+        assert!(
+            launcher.execute(stop()).await.is_err(),
+            "member is already stopped"
+        );
     }
 
     #[tokio::test]
-    async fn a_member_that_is_stopped_before_its_death_is_told_stays_down() {
+    async fn stop_before_exit_is_reported_prevents_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut launcher, ended) = with_a_dying_router(&dir.path().join("holdfast")).await;
-        assert!(launcher.act(Action::Stop(ROUTER.to_owned())).await.is_ok());
-        launcher.member_died(ended);
+        let (mut launcher, exit) = with_unreported_router_exit(&dir.path().join("holdfast")).await;
+        assert!(
+            launcher
+                .execute(ControlAction::Stop(ROUTER.to_owned()))
+                .await
+                .is_ok()
+        );
+        launcher.on_member_exit(exit);
         assert!(!launcher.restarts.cancel(ROUTER));
     }
 }

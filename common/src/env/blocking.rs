@@ -1,10 +1,10 @@
-//! Work that blocks: away from the threads that tasks run on.
+//! Runs blocking work off the async runtime's worker threads.
 
 use std::io;
 
-/// The runtime ended, or the work panicked, before there was a result.
+/// The runtime shut down, or the work panicked, before it produced a result.
 #[derive(Debug, thiserror::Error)]
-#[error("the work was interrupted: the process is stopping, or the work panicked")]
+#[error("blocking task was interrupted: the process is stopping or the task panicked")]
 pub struct Interrupted;
 
 impl From<Interrupted> for io::Error {
@@ -13,22 +13,27 @@ impl From<Interrupted> for io::Error {
     }
 }
 
-/// Does the work where blocking is allowed, and waits for it.
+/// Runs `work` on the blocking thread pool and waits for its result. The work runs to completion
+/// even if the returned future is dropped.
 ///
 /// # Errors
-/// [`Interrupted`]. When the caller goes away meanwhile, the work is done all the same.
-pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Interrupted> {
+/// Returns [`Interrupted`] if the runtime shuts down or the work panics.
+pub async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Interrupted> {
     #[cfg(feature = "simulation")]
-    if crate::testing::simulation::is_on() {
+    if crate::testing::simulation::is_active() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(|_| Interrupted)
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| Interrupted)
 }
 
-/// Does two pieces of work that block, the first on a thread of its own, and waits for both.
-pub fn side_by_side<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
+/// Runs two blocking closures concurrently, the first on a new thread, and waits for both.
+pub fn join<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
     #[cfg(feature = "simulation")]
-    if crate::testing::simulation::is_on() {
+    if crate::testing::simulation::is_active() {
         return (first(), second());
     }
     std::thread::scope(|threads| {
@@ -42,10 +47,10 @@ pub fn side_by_side<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl F
     })
 }
 
-/// Has the work done where blocking is allowed, and does not wait.
-pub fn start(work: impl FnOnce() + Send + 'static) {
+/// Runs `work` on the blocking thread pool without waiting for it.
+pub fn spawn(work: impl FnOnce() + Send + 'static) {
     #[cfg(feature = "simulation")]
-    if crate::testing::simulation::is_on() {
+    if crate::testing::simulation::is_active() {
         return work();
     }
     drop(tokio::task::spawn_blocking(work));

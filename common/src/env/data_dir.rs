@@ -1,4 +1,5 @@
-//! Data directories: what they take on disk, and whose they are. Each is one process's at a time: whoever holds the lock on its file `LOCK`.
+//! Data directory locking and disk usage. A directory belongs to one process at a time: the one
+//! that holds the lock on its `LOCK` file.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::Path;
@@ -6,22 +7,23 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
-/// The file in the directory.
+/// Name of the lock file in a data directory.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// How long a process that was killed may hold on: it has gigabytes to give back before it is gone.
-const GRACE: Duration = Duration::from_secs(3);
+/// Time to wait for the lock. A killed process can hold it for a while, because it must release
+/// gigabytes of memory before it exits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Takes the directory for this process, until the value is dropped. None if another process has it, and keeps it for three
-/// seconds. Blocks.
+/// Locks the directory until the returned file is dropped. Returns `None` if another process still
+/// holds the lock after three seconds. Blocks the calling thread.
 ///
 /// # Errors
-/// The file can't be opened or locked.
-pub fn hold(dir: &Path) -> io::Result<Option<File>> {
-    hold_within(dir, GRACE)
+/// Fails if the lock file cannot be opened or locked.
+pub fn lock(dir: &Path) -> io::Result<Option<File>> {
+    lock_with_timeout(dir, LOCK_TIMEOUT)
 }
 
-fn hold_within(dir: &Path, patience: Duration) -> io::Result<Option<File>> {
+fn lock_with_timeout(dir: &Path, timeout: Duration) -> io::Result<Option<File>> {
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -32,19 +34,21 @@ fn hold_within(dir: &Path, patience: Duration) -> io::Result<Option<File>> {
         Err(TryLockError::WouldBlock) => {}
         Err(TryLockError::Error(error)) => return Err(error),
     }
-    let (sender, taken) = mpsc::channel();
-    // Should nobody wait any more when it has the lock, it lets go at once.
+    let (sender, receiver) = mpsc::channel();
+    // If the caller has timed out by the time this thread gets the lock, the lock is released
+    // immediately.
     thread::spawn(move || sender.send(file.lock().map(|()| file)));
-    taken.recv_timeout(patience).ok().transpose()
+    receiver.recv_timeout(timeout).ok().transpose()
 }
 
-/// What a file system has where it is mounted, and may let nobody but root look into.
-const FILE_SYSTEMS_OWN: &str = "lost+found";
+/// Directory that a file system creates at its mount point. It may be readable only by root.
+const LOST_AND_FOUND: &str = "lost+found";
 
-/// Bytes of all files below `dir`; one that vanishes meanwhile counts as nothing. Blocks.
+/// Returns the total size in bytes of all files under `dir`. Files deleted during the scan count as
+/// zero. Blocks the calling thread.
 ///
 /// # Errors
-/// The file system does not answer.
+/// Fails if a directory or a file's metadata cannot be read.
 pub fn size(dir: &Path) -> io::Result<u64> {
     let mut total = 0;
     let mut pending = vec![dir.to_owned()];
@@ -55,7 +59,7 @@ pub fn size(dir: &Path) -> io::Result<u64> {
         };
         for entry in entries {
             let entry = entry?;
-            if entry.file_name() == FILE_SYSTEMS_OWN {
+            if entry.file_name() == LOST_AND_FOUND {
                 continue;
             }
             match entry.metadata() {
@@ -86,23 +90,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_held_once() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let held = hold(dir.path()).expect("a file").expect("nobody has it");
-        assert!(hold_within(dir.path(), Duration::ZERO).expect("a file").is_none());
-        drop(held);
-        assert!(hold(dir.path()).expect("a file").is_some());
+    fn lock_is_exclusive() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let guard = lock(dir.path())
+            .expect("open the lock file")
+            .expect("directory is unlocked");
+        assert!(
+            lock_with_timeout(dir.path(), Duration::ZERO)
+                .expect("open the lock file")
+                .is_none()
+        );
+        drop(guard);
+        assert!(lock(dir.path()).expect("open the lock file").is_some());
     }
 
     #[test]
-    fn one_that_is_about_to_be_free_is_waited_for() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let held = hold(dir.path()).expect("a file").expect("nobody has it");
+    fn lock_waits_for_release() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let guard = lock(dir.path())
+            .expect("open the lock file")
+            .expect("directory is unlocked");
         thread::scope(|threads| {
-            let next = threads.spawn(|| hold_within(dir.path(), Duration::from_secs(600)));
-            drop(held);
-            let next = next.join().expect("no panic");
-            assert!(next.expect("a file").is_some());
+            let next = threads.spawn(|| lock_with_timeout(dir.path(), Duration::from_secs(600)));
+            drop(guard);
+            let next = next.join().expect("join the thread");
+            assert!(next.expect("open the lock file").is_some());
         });
     }
 }

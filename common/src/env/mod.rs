@@ -1,4 +1,5 @@
-//! Access to the clock, blocking threads and data directories. The simulation replaces the first two.
+//! Access to the clock, blocking threads and data directories. The simulation replaces the first
+//! two.
 
 pub mod blocking;
 pub mod clock;

@@ -1,96 +1,112 @@
-//! Following who may do what, for routers.
+//! Watches the placement driver's access rules on behalf of routers.
 
 use futures::stream::{self, BoxStream, StreamExt};
 
-use super::{ATTEMPT, Next, Pace, PlacementClient};
+use super::{ATTEMPT_TIMEOUT, PlacementClient, PlacementRetryAction, RetryPacer};
 use crate::env::clock;
-use crate::proto::access::{Told, WatchAccess};
-use crate::proto::placement::Error as Refusal;
+use crate::proto::access::{AccessUpdate, WatchAccessRequest};
+use crate::proto::placement::Error as PlacementError;
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::Lane;
 
-/// How long the driver may be silent before another member is asked: it says something every second.
-const SILENCE: std::time::Duration = std::time::Duration::from_secs(3);
+/// Time without a message after which another member is tried. The placement driver sends one every
+/// second.
+const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// A watcher of the rules.
-struct Watch {
+/// State of an access rules watch.
+struct AccessWatcher {
     client: PlacementClient,
-    /// The member that was asked last.
-    asked: String,
+    /// The member contacted last.
+    member: String,
     items: Option<rpc::ResponseStream>,
-    pace: Pace,
+    pacer: RetryPacer,
 }
 
 impl PlacementClient {
-    /// What the driver says of who may do what: all of it whenever it changed, and signs of life in between. The stream never
-    /// ends: it opens the driver's anew whenever that breaks or falls silent.
-    pub fn watch_access(&self) -> BoxStream<'static, Told> {
-        let watch = Watch {
+    /// Returns a stream that yields the full access rules on every change, with heartbeats in
+    /// between. The stream never ends: it reconnects if the underlying RPC stream breaks or goes
+    /// idle.
+    pub fn watch_access(&self) -> BoxStream<'static, AccessUpdate> {
+        let watcher = AccessWatcher {
             client: self.clone(),
-            asked: String::new(),
+            member: String::new(),
             items: None,
-            pace: Pace::default(),
+            pacer: RetryPacer::default(),
         };
-        stream::unfold(
-            watch,
-            |mut watch| async move { Some((watch.next().await, watch)) },
-        )
+        stream::unfold(watcher, |mut watcher| async move {
+            Some((watcher.next().await, watcher))
+        })
         .boxed()
     }
 }
 
-impl Watch {
-    async fn next(&mut self) -> Told {
+impl AccessWatcher {
+    async fn next(&mut self) -> AccessUpdate {
         loop {
-            let trouble = match &mut self.items {
+            let retry = match &mut self.items {
                 None => self.open().await,
-                Some(items) => match clock::timeout(SILENCE, items.next()).await {
-                    Ok(Some(Ok(body))) => match proto::decode::<Result<Told, Refusal>>(&body) {
-                        Ok(Ok(told)) => {
-                            self.pace = Pace::default();
-                            return told;
+                Some(items) => match clock::timeout(IDLE_TIMEOUT, items.next()).await {
+                    Ok(Some(Ok(body))) => {
+                        match proto::decode::<Result<AccessUpdate, PlacementError>>(&body) {
+                            Ok(Ok(update)) => {
+                                self.pacer = RetryPacer::default();
+                                return update;
+                            }
+                            Ok(Err(rejection)) => {
+                                Some(self.client.on_rejection(&self.member, rejection))
+                            }
+                            Err(malformed) => {
+                                Some(self.client.on_failure(&self.member, malformed.to_string()))
+                            }
                         }
-                        Ok(Err(refusal)) => Some(self.client.refused(&self.asked, refusal)),
-                        Err(malformed) => Some(self.client.failed(&self.asked, malformed.to_string())),
-                    },
-                    Ok(Some(Err(error))) => Some(self.client.failed(&self.asked, error.to_string())),
-                    Ok(None) => Some(self.client.failed(&self.asked, "the stream ended".to_owned())),
-                    Err(_) => Some(self.client.failed(&self.asked, "it fell silent".to_owned())),
+                    }
+                    Ok(Some(Err(error))) => {
+                        Some(self.client.on_failure(&self.member, error.to_string()))
+                    }
+                    Ok(None) => Some(
+                        self.client
+                            .on_failure(&self.member, "the stream ended".to_owned()),
+                    ),
+                    Err(_) => Some(
+                        self.client
+                            .on_failure(&self.member, "the stream timed out".to_owned()),
+                    ),
                 },
             };
-            if let Some(next) = trouble {
+            if let Some(action) = retry {
                 self.items = None;
-                self.pause(next).await;
+                self.back_off(action).await;
             }
         }
     }
 
-    /// Opens the stream; tells what went wrong if it does not open.
-    async fn open(&mut self) -> Option<Next> {
-        self.asked = self.client.target();
+    /// Opens the stream. Returns the retry action if that fails.
+    async fn open(&mut self) -> Option<PlacementRetryAction> {
+        self.member = self.client.target();
         let opened = self.client.0.client.stream(
-            &self.asked,
+            &self.member,
             Lane::Fast,
             method::PLACEMENT_WATCH_ACCESS,
-            proto::encode(&WatchAccess),
-            clock::now() + ATTEMPT,
+            proto::encode(&WatchAccessRequest),
+            clock::now() + ATTEMPT_TIMEOUT,
         );
         match opened.await {
             Ok(items) => {
                 self.items = Some(items);
                 None
             }
-            Err(error) => Some(self.client.not_answered(&self.asked, error)),
+            Err(error) => Some(self.client.on_rpc_error(&self.member, error)),
         }
     }
 
-    /// As for the map: there is nobody to give up to.
-    async fn pause(&mut self, next: Next) {
-        let far = clock::now() + std::time::Duration::from_secs(3600);
-        if let Err(error) = self.pace.wait(next, far).await {
-            tracing::error!(%error, "the placement driver does not tell who may do what");
-            clock::sleep(clock::jittered(super::MAX_PAUSE)).await;
+    /// Backs off but never gives up, like the range map watch.
+    async fn back_off(&mut self, action: PlacementRetryAction) {
+        let far_deadline = clock::now() + std::time::Duration::from_secs(3600);
+        if let Err(error) = self.pacer.wait(action, far_deadline).await {
+            tracing::error!(%error, "failed to watch access rules on the placement driver, \
+                retrying");
+            clock::sleep(clock::jittered(super::MAX_BACKOFF)).await;
         }
     }
 }

@@ -1,10 +1,12 @@
-//! Asking the placement driver, whichever member leads it.
+//! Client for the placement driver that finds and follows its leader (like TiKV's PD client).
 //!
-//! A client knows the members' addresses and stays with one that helps. It follows a member that names the leader, goes on to
-//! the next where one is silent or can't help, and pauses, longer each time, when nobody could. Every request to the driver is
-//! idempotent, so one whose answer was lost is simply asked again.
+//! The client knows the members' addresses and sticks to one that works. It follows leader
+//! redirects, moves to the next member after a timeout or a retryable error, and backs off
+//! exponentially between failures. Every request to the placement driver is idempotent, so a
+//! request whose response was lost is simply retried.
 //!
-//! Members that came later it learns of while it watches the map: those that it was told of first may all be gone one day.
+//! While it watches the range map, the client also discovers members that were added later, because
+//! all of the initially configured members may eventually be replaced.
 
 mod access;
 
@@ -18,338 +20,382 @@ use serde::de::DeserializeOwned;
 
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::placement::{Error as Refusal, MapEvent, MapVersion, WatchMap};
+use crate::proto::placement::{Error as PlacementError, MapEvent, MapVersion, WatchMapRequest};
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
 
-/// How long one member is given to answer before the next is asked.
-const ATTEMPT: Duration = Duration::from_secs(3);
+/// Timeout for one attempt, after which the next member is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause after a first round in vain; it doubles up to [`MAX_PAUSE`], and is jittered.
-const MIN_PAUSE: Duration = Duration::from_millis(25);
+/// Backoff after the first failure. It doubles up to [`MAX_BACKOFF`], and jitter is added.
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
 
-/// The longest pause, before jitter.
-const MAX_PAUSE: Duration = Duration::from_millis(800);
+/// Maximum backoff, before jitter.
+const MAX_BACKOFF: Duration = Duration::from_millis(800);
 
-/// How often whoever watches the map asks who the members are.
-const MEET_EVERY: Duration = Duration::from_secs(5);
+/// Interval at which a map watcher refreshes the member list.
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Most members that are known beside those that a client was told of.
-const MAX_MET: usize = 16;
+/// Maximum number of discovered members, in addition to the configured ones.
+const MAX_DISCOVERED_MEMBERS: usize = 16;
 
-/// Members followed by name without a pause: longer chains are members that do not agree yet.
-const MAX_HOPS: u32 = 3;
+/// Maximum number of redirects followed without backoff. A longer chain means that the members do
+/// not yet agree on a leader.
+const MAX_REDIRECTS: u32 = 3;
 
-/// Why the driver did not do as asked.
+/// A failed request to the placement driver.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It said no, and will again.
+    /// The placement driver rejected the request with a non-retryable error.
     #[error("{0}")]
-    Refused(Refusal),
-    /// The process that answers belongs to another cluster.
+    Rejected(PlacementError),
+    /// The process at the member's address belongs to another cluster.
     #[error("{0}")]
     WrongCluster(rpc::Error),
-    /// Nobody could help before the deadline.
-    #[error("no placement member could help in time, the last reason was: {last}")]
-    GaveUp {
-        /// What went wrong last.
-        last: String,
+    /// No attempt succeeded before the deadline.
+    #[error("placement driver request timed out, last error: {last_error}")]
+    DeadlineExceeded {
+        /// The error from the last attempt.
+        last_error: String,
     },
 }
 
-/// A client of the placement driver. Cheap to clone; clones share what they learn about who leads.
+/// A client of the placement driver. Cheap to clone; clones share the leader hint and the member
+/// list.
 #[derive(Clone)]
-pub struct PlacementClient(Arc<Inner>);
+pub struct PlacementClient(Arc<PlacementClientInner>);
 
-struct Inner {
+struct PlacementClientInner {
     client: Client,
-    /// As it was told of them.
-    given: Vec<String>,
-    /// Those, and then the others there are.
+    /// The configured member addresses.
+    seeds: Vec<String>,
+    /// The configured addresses, followed by the discovered ones.
     members: RwLock<Vec<String>>,
-    route: Mutex<Route>,
+    selector: Mutex<MemberSelector>,
 }
 
-/// Whom to ask: pure.
+/// Selects the member to contact. Performs no I/O.
 #[derive(Debug, Default)]
-struct Route {
-    /// Named by another member as the leader.
-    named: Option<String>,
-    /// Which of the members to ask while none is named.
-    turn: usize,
+struct MemberSelector {
+    /// The leader's address, as reported by another member.
+    leader_hint: Option<String>,
+    /// Round-robin position in the member list, used when there is no leader hint.
+    next_index: usize,
 }
 
-impl Route {
+impl MemberSelector {
     fn target(&self, members: &[String]) -> String {
-        let listed = || members.get(self.turn % members.len().max(1)).cloned();
-        self.named.clone().or_else(listed).unwrap_or_default()
+        let round_robin = || members.get(self.next_index % members.len().max(1)).cloned();
+        self.leader_hint
+            .clone()
+            .or_else(round_robin)
+            .unwrap_or_default()
     }
 
-    /// Whoever was asked could not help: it is another's turn, even if a member had named this one. One that is cut off from the
-    /// others would name it again and again.
+    /// Moves on to the next member after a request to `member` failed. This advances the
+    /// round-robin position even if `member` came from a redirect, because a partitioned member
+    /// would keep redirecting to it.
     ///
-    /// Of several who ask at the same time, the first to find out decides: each by himself, they would pass members over.
-    fn failed(&mut self, asked: &str, members: &[String]) {
-        if self.target(members) != asked {
+    /// Among concurrent callers, only the first to report the failure advances the position.
+    /// Otherwise they would skip members.
+    fn on_failure(&mut self, member: &str, members: &[String]) {
+        if self.target(members) != member {
             return;
         }
-        self.named = None;
-        self.turn = self.turn.wrapping_add(1);
-        if self.target(members) == asked {
-            self.turn = self.turn.wrapping_add(1);
+        self.leader_hint = None;
+        self.next_index = self.next_index.wrapping_add(1);
+        if self.target(members) == member {
+            self.next_index = self.next_index.wrapping_add(1);
         }
     }
 }
 
-/// What follows an attempt that brought no result.
-enum Next {
-    /// Ask the member that was named, at once.
-    Follow,
-    /// Ask the next one after a pause.
-    Pause(String),
-    /// Give up.
+/// The action to take after a failed attempt.
+enum PlacementRetryAction {
+    /// Retry immediately on the hinted leader.
+    FollowRedirect,
+    /// Retry on the next member after a backoff. Contains the error message.
+    Backoff(String),
+    /// Fail without retrying.
     Fatal(Error),
 }
 
 impl PlacementClient {
-    /// A client of the members at these RPC addresses.
+    /// Creates a client for the members at these RPC addresses.
     pub fn new(members: Vec<String>, client: Client) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(PlacementClientInner {
             client,
-            given: members.clone(),
+            seeds: members.clone(),
             members: RwLock::new(members),
-            route: Mutex::default(),
+            selector: Mutex::default(),
         }))
     }
 
-    /// Asks until a leader answers or `deadline` has come.
+    /// Sends a request, retrying until the leader responds or `deadline` is reached.
     ///
     /// # Errors
-    /// [`Error::Refused`] and [`Error::WrongCluster`] at once, [`Error::GaveUp`] at the deadline.
-    pub async fn call<Request, Answer>(
+    /// Returns [`Error::Rejected`] and [`Error::WrongCluster`] immediately, and
+    /// [`Error::DeadlineExceeded`] at the deadline.
+    pub async fn call<Request, Response>(
         &self,
         method: u16,
         request: &Request,
         deadline: Instant,
-    ) -> Result<Answer, Error>
+    ) -> Result<Response, Error>
     where
         Request: Serialize,
-        Answer: DeserializeOwned,
+        Response: DeserializeOwned,
     {
         let body = proto::encode(request);
-        let mut pace = Pace::default();
+        let mut pacer = RetryPacer::default();
         loop {
             let target = self.target();
-            let until = deadline.min(clock::now() + ATTEMPT);
-            let answer = self
+            let attempt_deadline = deadline.min(clock::now() + ATTEMPT_TIMEOUT);
+            let response = self
                 .0
                 .client
-                .call(&target, Lane::Fast, method, body.clone(), until)
+                .call(&target, Lane::Fast, method, body.clone(), attempt_deadline)
                 .await;
-            let decoded = answer.map(|body| proto::decode::<Result<Answer, Refusal>>(&body));
-            let next = match decoded {
-                Ok(Ok(Ok(answer))) => return Ok(answer),
-                Ok(Ok(Err(refusal))) => self.refused(&target, refusal),
-                Ok(Err(malformed)) => self.failed(&target, format!("{target}: {malformed}")),
-                Err(error) => self.not_answered(&target, error),
+            let decoded =
+                response.map(|body| proto::decode::<Result<Response, PlacementError>>(&body));
+            let action = match decoded {
+                Ok(Ok(Ok(response))) => return Ok(response),
+                Ok(Ok(Err(rejection))) => self.on_rejection(&target, rejection),
+                Ok(Err(malformed)) => self.on_failure(&target, format!("{target}: {malformed}")),
+                Err(error) => self.on_rpc_error(&target, error),
             };
-            pace.wait(next, deadline).await?;
+            pacer.wait(action, deadline).await?;
         }
     }
 
-    /// The changes of the map, beginning with all of it. The stream never ends: it opens the driver's anew whenever that breaks,
-    /// from where it was.
+    /// Returns a stream of range map updates, starting with the full map. The stream never ends: if
+    /// the underlying RPC stream breaks, it reconnects and resumes from the last version.
     pub fn watch_map(&self) -> BoxStream<'static, MapEvent> {
-        let watch = Watch {
+        let watcher = MapWatcher {
             client: self.clone(),
             from: None,
-            asked: String::new(),
+            member: String::new(),
             events: None,
-            meets_at: clock::now() + MEET_EVERY,
-            pace: Pace::default(),
+            refresh_at: clock::now() + MEMBER_REFRESH_INTERVAL,
+            pacer: RetryPacer::default(),
         };
-        stream::unfold(
-            watch,
-            |mut watch| async move { Some((watch.next().await, watch)) },
-        )
+        stream::unfold(watcher, |mut watcher| async move {
+            Some((watcher.next().await, watcher))
+        })
         .boxed()
     }
 
-    /// Asks a member who the others are. One that does not answer changes nothing.
-    async fn meet(&self, asked: &str) {
-        let (question, deadline) = (proto::encode(&()), clock::now() + ATTEMPT);
+    /// Refreshes the member list from `member`. Leaves the list unchanged on failure.
+    async fn refresh_members(&self, member: &str) {
+        let (request, deadline) = (proto::encode(&()), clock::now() + ATTEMPT_TIMEOUT);
         let client = &self.0.client;
-        let answer = client.call(asked, Lane::Fast, method::PLACEMENT_MEMBERS, question, deadline);
-        let answer = answer
+        let response = client.call(
+            member,
+            Lane::Fast,
+            method::PLACEMENT_MEMBERS,
+            request,
+            deadline,
+        );
+        let response = response
             .await
-            .map(|body| proto::decode::<Result<Vec<String>, Refusal>>(&body));
-        if let Ok(Ok(Ok(theirs))) = answer {
-            let all = known(&self.0.given, theirs);
+            .map(|body| proto::decode::<Result<Vec<String>, PlacementError>>(&body));
+        if let Ok(Ok(Ok(reported))) = response {
+            let merged = merge_members(&self.0.seeds, reported);
             let mut members = self.0.members.write();
-            if *members != all {
-                tracing::info!(members = ?all, "there are other placement members than were known");
-                *members = all;
+            if *members != merged {
+                tracing::info!(members = ?merged, "discovered other placement members, updated the \
+                    member list");
+                *members = merged;
             }
         }
     }
 
     fn target(&self) -> String {
-        self.0.route.lock().target(&self.0.members.read())
+        self.0.selector.lock().target(&self.0.members.read())
     }
 
-    fn failed(&self, asked: &str, why: String) -> Next {
-        self.0.route.lock().failed(asked, &self.0.members.read());
-        Next::Pause(why)
+    fn on_failure(&self, member: &str, reason: String) -> PlacementRetryAction {
+        self.0
+            .selector
+            .lock()
+            .on_failure(member, &self.0.members.read());
+        PlacementRetryAction::Backoff(reason)
     }
 
-    fn refused(&self, asked: &str, refusal: Refusal) -> Next {
-        match refusal {
-            Refusal::NotLeader { leader: Some(leader) } => {
-                self.0.route.lock().named = Some(leader);
-                Next::Follow
+    fn on_rejection(&self, member: &str, rejection: PlacementError) -> PlacementRetryAction {
+        match rejection {
+            PlacementError::NotLeader {
+                leader: Some(leader),
+            } => {
+                self.0.selector.lock().leader_hint = Some(leader);
+                PlacementRetryAction::FollowRedirect
             }
-            Refusal::NotLeader { leader: None } | Refusal::NotBootstrapped | Refusal::Unavailable(_) => {
-                self.failed(asked, refusal.to_string())
+            PlacementError::NotLeader { leader: None }
+            | PlacementError::NotBootstrapped
+            | PlacementError::Unavailable(_) => self.on_failure(member, rejection.to_string()),
+            PlacementError::StateLost(_) => {
+                // Another member may still know the store.
+                self.0
+                    .selector
+                    .lock()
+                    .on_failure(member, &self.0.members.read());
+                PlacementRetryAction::Fatal(Error::Rejected(rejection))
             }
-            Refusal::Stranger(_) => {
-                // Another member may remember.
-                self.0.route.lock().failed(asked, &self.0.members.read());
-                Next::Fatal(Error::Refused(refusal))
-            }
-            Refusal::WrongCluster { .. }
-            | Refusal::NameTaken { .. }
-            | Refusal::UnknownStore(_)
-            | Refusal::MemberReplaced { .. }
-            | Refusal::StillNeeded { .. }
-            | Refusal::Invalid(_) => Next::Fatal(Error::Refused(refusal)),
+            PlacementError::WrongCluster { .. }
+            | PlacementError::NameTaken { .. }
+            | PlacementError::UnknownStore(_)
+            | PlacementError::MemberReplaced { .. }
+            | PlacementError::WouldLoseQuorum { .. }
+            | PlacementError::Invalid(_) => PlacementRetryAction::Fatal(Error::Rejected(rejection)),
         }
     }
 
-    fn not_answered(&self, asked: &str, error: rpc::Error) -> Next {
-        let next = self.failed(asked, format!("{asked}: {error}"));
+    fn on_rpc_error(&self, member: &str, error: rpc::Error) -> PlacementRetryAction {
+        let action = self.on_failure(member, format!("{member}: {error}"));
         match error {
-            // Whoever asks again asks another member: this one's address may have gone to another cluster.
-            rpc::Error::WrongCluster { .. } => Next::Fatal(Error::WrongCluster(error)),
-            _ => next,
+            // Later calls use another member, because this address may have been reassigned to
+            // another cluster.
+            rpc::Error::WrongCluster { .. } => {
+                PlacementRetryAction::Fatal(Error::WrongCluster(error))
+            }
+            _ => action,
         }
     }
 }
 
-/// Whom to ask: who was given, and then those that a member names.
-fn known(given: &[String], theirs: Vec<String>) -> Vec<String> {
-    let met = theirs.into_iter().filter(|address| !given.contains(address));
-    given.iter().cloned().chain(met.take(MAX_MET)).collect()
+/// Returns the configured addresses followed by the additional ones that a member reported.
+fn merge_members(seeds: &[String], reported: Vec<String>) -> Vec<String> {
+    let discovered = reported
+        .into_iter()
+        .filter(|address| !seeds.contains(address));
+    seeds
+        .iter()
+        .cloned()
+        .chain(discovered.take(MAX_DISCOVERED_MEMBERS))
+        .collect()
 }
 
-/// Spaces attempts.
+/// Applies the redirect limit and exponential backoff between attempts.
 #[derive(Default)]
-struct Pace {
-    hops: u32,
-    pauses: u32,
+struct RetryPacer {
+    redirects: u32,
+    backoffs: u32,
 }
 
-impl Pace {
-    async fn wait(&mut self, next: Next, deadline: Instant) -> Result<(), Error> {
-        let last = match next {
-            Next::Fatal(error) => return Err(error),
-            Next::Follow if self.hops < MAX_HOPS => {
-                self.hops += 1;
+impl RetryPacer {
+    async fn wait(&mut self, action: PlacementRetryAction, deadline: Instant) -> Result<(), Error> {
+        let last_error = match action {
+            PlacementRetryAction::Fatal(error) => return Err(error),
+            PlacementRetryAction::FollowRedirect if self.redirects < MAX_REDIRECTS => {
+                self.redirects += 1;
                 return Ok(());
             }
-            Next::Follow => "the members do not agree on who leads".to_owned(),
-            Next::Pause(why) => why,
+            PlacementRetryAction::FollowRedirect => {
+                "the members do not agree on a leader".to_owned()
+            }
+            PlacementRetryAction::Backoff(reason) => reason,
         };
-        self.hops = 0;
-        let pause = MIN_PAUSE.saturating_mul(1 << self.pauses.min(5)).min(MAX_PAUSE);
-        self.pauses += 1;
-        let until = clock::now() + clock::jittered(pause);
-        if until >= deadline {
-            return Err(Error::GaveUp { last });
+        self.redirects = 0;
+        let delay = MIN_BACKOFF
+            .saturating_mul(1 << self.backoffs.min(5))
+            .min(MAX_BACKOFF);
+        self.backoffs += 1;
+        let retry_at = clock::now() + clock::jittered(delay);
+        if retry_at >= deadline {
+            return Err(Error::DeadlineExceeded { last_error });
         }
-        clock::sleep_until(until).await;
+        clock::sleep_until(retry_at).await;
         Ok(())
     }
 }
 
-/// A watcher of the map.
-struct Watch {
+/// State of a range map watch.
+struct MapWatcher {
     client: PlacementClient,
     from: Option<MapVersion>,
-    /// The member that was asked last.
-    asked: String,
+    /// The member contacted last.
+    member: String,
     events: Option<rpc::ResponseStream>,
-    /// When it asks who the members are.
-    meets_at: Instant,
-    pace: Pace,
+    /// Time of the next member list refresh.
+    refresh_at: Instant,
+    pacer: RetryPacer,
 }
 
-impl Watch {
+impl MapWatcher {
     async fn next(&mut self) -> MapEvent {
         loop {
-            let trouble = match &mut self.events {
+            let retry = match &mut self.events {
                 None => self.open().await,
                 Some(events) => {
                     let event = tokio::select! {
                         biased;
                         event = events.next() => event,
-                        () = clock::sleep_until(self.meets_at) => {
-                            self.client.meet(&self.asked).await;
-                            self.meets_at = clock::now() + MEET_EVERY;
+                        () = clock::sleep_until(self.refresh_at) => {
+                            self.client.refresh_members(&self.member).await;
+                            self.refresh_at = clock::now() + MEMBER_REFRESH_INTERVAL;
                             continue;
                         }
                     };
                     match event.map(|item| item.map(|body| proto::decode(&body))) {
                         Some(Ok(Ok(Ok(event)))) => return self.advance(event),
-                        Some(Ok(Ok(Err(refusal)))) => Some(self.client.refused(&self.asked, refusal)),
-                        Some(Ok(Err(malformed))) => {
-                            Some(self.client.failed(&self.asked, malformed.to_string()))
+                        Some(Ok(Ok(Err(rejection)))) => {
+                            Some(self.client.on_rejection(&self.member, rejection))
                         }
-                        Some(Err(error)) => Some(self.client.failed(&self.asked, error.to_string())),
-                        None => Some(self.client.failed(&self.asked, "the stream ended".to_owned())),
+                        Some(Ok(Err(malformed))) => {
+                            Some(self.client.on_failure(&self.member, malformed.to_string()))
+                        }
+                        Some(Err(error)) => {
+                            Some(self.client.on_failure(&self.member, error.to_string()))
+                        }
+                        None => Some(
+                            self.client
+                                .on_failure(&self.member, "the stream ended".to_owned()),
+                        ),
                     }
                 }
             };
-            if let Some(next) = trouble {
+            if let Some(action) = retry {
                 self.events = None;
-                self.pause(next).await;
+                self.back_off(action).await;
             }
         }
     }
 
     fn advance(&mut self, event: MapEvent) -> MapEvent {
-        self.pace = Pace::default();
+        self.pacer = RetryPacer::default();
         self.from = Some(event.version);
         event
     }
 
-    /// Opens the stream; tells what went wrong if it does not open.
-    async fn open(&mut self) -> Option<Next> {
-        self.asked = self.client.target();
-        let body = proto::encode(&WatchMap { from: self.from });
+    /// Opens the stream. Returns the retry action if that fails.
+    async fn open(&mut self) -> Option<PlacementRetryAction> {
+        self.member = self.client.target();
+        let body = proto::encode(&WatchMapRequest { from: self.from });
         let opened = self.client.0.client.stream(
-            &self.asked,
+            &self.member,
             Lane::Fast,
             method::PLACEMENT_WATCH_MAP,
             body,
-            clock::now() + ATTEMPT,
+            clock::now() + ATTEMPT_TIMEOUT,
         );
         match opened.await {
             Ok(events) => {
                 self.events = Some(events);
                 None
             }
-            Err(error) => Some(self.client.not_answered(&self.asked, error)),
+            Err(error) => Some(self.client.on_rpc_error(&self.member, error)),
         }
     }
 
-    /// As for calls, but there is no deadline to give up at, and nobody to give up to: a driver that refuses is told of in the
-    /// log and asked again, since it may be put right.
-    async fn pause(&mut self, next: Next) {
-        let far = clock::now() + Duration::from_secs(3600);
-        if let Err(error) = self.pace.wait(next, far).await {
-            tracing::error!(%error, "the placement driver does not tell the map");
-            clock::sleep(clock::jittered(MAX_PAUSE)).await;
+    /// Backs off as for a call, but never gives up, because a watch has no deadline and no caller
+    /// to fail. A rejection is logged and retried, since its cause may be fixed.
+    async fn back_off(&mut self, action: PlacementRetryAction) {
+        let far_deadline = clock::now() + Duration::from_secs(3600);
+        if let Err(error) = self.pacer.wait(action, far_deadline).await {
+            tracing::error!(%error, "failed to watch the range map on the placement driver, \
+                retrying");
+            clock::sleep(clock::jittered(MAX_BACKOFF)).await;
         }
     }
 }
@@ -365,60 +411,84 @@ mod tests {
     }
 
     #[test]
-    fn members_are_asked_in_turn_whoever_they_name() {
-        let (mut route, members) = (Route::default(), members());
-        assert_eq!(route.target(&members), "a");
-        route.failed("a", &members);
-        assert_eq!(route.target(&members), "b");
-        route.named = Some("leader".into());
-        assert_eq!(route.target(&members), "leader");
-        route.failed("leader", &members);
-        assert_eq!(route.target(&members), "c", "b would name it again");
-        route.failed("leader", &members);
-        assert_eq!(route.target(&members), "c", "somebody else found out before");
-        route.failed("c", &members);
-        assert_eq!(route.target(&members), "a");
-        route.named = Some("b".into());
-        route.failed("b", &members);
-        assert_eq!(route.target(&members), "c", "not the same once more");
+    fn failures_rotate_members_despite_leader_hints() {
+        let (mut selector, members) = (MemberSelector::default(), members());
+        assert_eq!(selector.target(&members), "a");
+        selector.on_failure("a", &members);
+        assert_eq!(selector.target(&members), "b");
+        selector.leader_hint = Some("leader".into());
+        assert_eq!(selector.target(&members), "leader");
+        selector.on_failure("leader", &members);
+        assert_eq!(
+            selector.target(&members),
+            "c",
+            "b would return the same hint again"
+        );
+        selector.on_failure("leader", &members);
+        assert_eq!(
+            selector.target(&members),
+            "c",
+            "another caller already reported the failure"
+        );
+        selector.on_failure("c", &members);
+        assert_eq!(selector.target(&members), "a");
+        selector.leader_hint = Some("b".into());
+        selector.on_failure("b", &members);
+        assert_eq!(
+            selector.target(&members),
+            "c",
+            "the failed member must be skipped"
+        );
     }
 
     #[test]
-    fn who_was_given_comes_before_those_who_are_met() {
-        let others = known(&members(), vec!["d".into(), "b".into(), "e".into()]);
+    fn seeds_precede_discovered_members() {
+        let others = merge_members(&members(), vec!["d".into(), "b".into(), "e".into()]);
         assert_eq!(others, ["a", "b", "c", "d", "e"]);
         let many = (0..100).map(|i| i.to_string()).collect();
-        assert_eq!(known(&members(), many).len(), 3 + MAX_MET);
+        assert_eq!(
+            merge_members(&members(), many).len(),
+            3 + MAX_DISCOVERED_MEMBERS
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_are_spaced_and_end_at_the_deadline() {
-        let mut pace = Pace::default();
+    async fn retries_back_off_and_stop_at_the_deadline() {
+        let mut pacer = RetryPacer::default();
         let deadline = clock::now() + Duration::from_secs(5);
         let mut attempts = 0;
-        let last = loop {
+        let last_error = loop {
             attempts += 1;
-            match pace.wait(Next::Pause("silence".into()), deadline).await {
-                Ok(()) => assert!(attempts < 100, "it never gives up"),
-                Err(Error::GaveUp { last }) => break last,
+            match pacer
+                .wait(PlacementRetryAction::Backoff("silence".into()), deadline)
+                .await
+            {
+                Ok(()) => assert!(attempts < 100, "retries must stop at the deadline"),
+                Err(Error::DeadlineExceeded { last_error }) => break last_error,
                 Err(other) => panic!("{other}"),
             }
         };
-        assert_eq!(last, "silence");
+        assert_eq!(last_error, "silence");
         assert!(attempts > 5, "{attempts}");
         assert!(clock::now() <= deadline);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_named_leader_is_followed_at_once_but_not_in_circles() {
-        let mut pace = Pace::default();
+    async fn redirects_are_immediate_but_limited() {
+        let mut pacer = RetryPacer::default();
         let started = clock::now();
-        let far = started + Duration::from_secs(60);
-        for _ in 0..MAX_HOPS {
-            pace.wait(Next::Follow, far).await.unwrap();
+        let far_deadline = started + Duration::from_secs(60);
+        for _ in 0..MAX_REDIRECTS {
+            pacer
+                .wait(PlacementRetryAction::FollowRedirect, far_deadline)
+                .await
+                .unwrap();
         }
         assert_eq!(clock::now(), started);
-        pace.wait(Next::Follow, far).await.unwrap();
+        pacer
+            .wait(PlacementRetryAction::FollowRedirect, far_deadline)
+            .await
+            .unwrap();
         assert!(clock::now() > started);
     }
 }

@@ -1,102 +1,106 @@
-//! Who may do what, as the placement driver tells it to routers.
+//! Access rules (credentials, permissions and rate limits) that the placement driver streams to
+//! routers.
 //!
-//! A secret is never here: a token is known by the SHA-256 of its 256 random bits, which can't be guessed back.
+//! The rules contain no secrets. A token is identified by the SHA-256 of its 256 random bits, which
+//! is infeasible to reverse.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Asks for the rules, whole, at once and after each change; the stream also says them again, or [`Told::Same`], at least every
-/// second.
+/// Subscribes to the access rules. The stream sends the full rules immediately and after each
+/// change. At least once a second it repeats them or sends [`AccessUpdate::Unchanged`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WatchAccess;
+pub struct WatchAccessRequest;
 
-/// One item of the stream.
+/// An item of the access rule stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
-    /// The rules, in place of all before.
-    Rules(Rules),
-    /// They are as they were.
-    Same,
+pub enum AccessUpdate {
+    /// The full rules, replacing all earlier ones.
+    Rules(AccessRules),
+    /// Keepalive: the rules have not changed.
+    Unchanged,
 }
 
-/// Who may do what.
+/// The cluster's authentication and authorization rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rules {
-    /// Raised with every change.
+pub struct AccessRules {
+    /// Incremented on every change.
     pub version: u64,
-    /// Whether a request without a credential is refused. Set with the first credential; never unset by itself.
-    pub required: bool,
-    /// All credentials, in the order of their ids.
+    /// True if requests without a credential are rejected. Set when the first credential is
+    /// created, and never cleared automatically.
+    pub auth_required: bool,
+    /// All credentials, sorted by ID.
     pub credentials: Vec<Credential>,
 }
 
-/// What somebody shows to be let in, and what it is good for.
+/// A client credential and the access it grants.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// Minted by the placement driver, never used again.
+    /// Assigned by the placement driver and never reused.
     pub id: u64,
-    /// For people, and for the audit log.
+    /// Human-readable name, also used in the audit log.
     pub name: String,
-    /// How its owner is recognised.
-    pub proof: Proof,
-    /// What it allows.
-    pub right: Right,
-    /// The keys for which it allows that: those that begin with one of these. None stands for every key.
+    /// The token hash or certificate name that identifies the client.
+    pub authenticator: Authenticator,
+    /// The operations it allows.
+    pub permission: Permission,
+    /// The key prefixes to which the permission applies. Empty means all keys.
     pub prefixes: Vec<Vec<u8>>,
-    /// Wall time, milliseconds since 1970, from which on it is worth nothing.
+    /// Expiry time, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
-    /// Wall time at which it was made.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// What it may cost.
-    pub limits: Limits,
+    /// Rate and concurrency limits.
+    pub limits: RateLimits,
 }
 
-/// How the owner of a credential is recognised.
+/// The means by which a credential's owner is authenticated.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Proof {
-    /// By a bearer token with this SHA-256.
+pub enum Authenticator {
+    /// A bearer token with this SHA-256 hash.
     Token([u8; 32]),
-    /// By a client certificate of this name.
+    /// A client certificate with this name.
     Certificate(String),
 }
 
-/// What a credential allows. Each right includes those below it.
+/// The access level of a credential. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Right {
-    /// Reading keys.
+pub enum Permission {
+    /// Read keys.
     ReadOnly,
-    /// Reading and writing keys.
+    /// Read and write keys.
     ReadWrite,
-    /// Everything, administration and tokens too; never for prefixes alone.
+    /// Full access, including administration and token management. Cannot be restricted to
+    /// prefixes.
     Admin,
 }
 
-/// Bounds on what one principal may make one process do; 0 stands for none.
+/// Limits for one principal, enforced per process. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Limits {
-    /// Requests a second.
+pub struct RateLimits {
+    /// Maximum requests per second.
     pub requests_per_second: u32,
-    /// Bytes of bodies a second, both ways.
+    /// Maximum bytes per second, counting request and response bodies.
     pub bytes_per_second: u64,
-    /// Requests at a time.
+    /// Maximum concurrent requests.
     pub concurrent_requests: u32,
 }
 
-// A hash can't be turned back; it is of no use in a log all the same.
+// Omits the token hash. It cannot be reversed, but it is of no use in a log.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credential")
             .field("id", &self.id)
             .field("name", &self.name)
-            .field("right", &self.right)
+            .field("permission", &self.permission)
             .finish_non_exhaustive()
     }
 }
 
-impl fmt::Debug for Proof {
+impl fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Token(_) => f.write_str("Token"),

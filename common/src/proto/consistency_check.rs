@@ -1,5 +1,6 @@
-//! The comparison of a range's replicas (`docs/internals/testing.md`): from the driver that asks for one, between the stores that
-//! make it, and to the driver about what it found.
+//! Messages for the consistency check, which compares the checksums of a range's replicas
+//! (`docs/internals/testing.md`). The placement driver requests a check, the stores run it, and
+//! they report any divergence back.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,110 +8,112 @@ use super::raft::LogId;
 use crate::types::ids::{RangeId, ReplicaId, StoreId};
 use crate::types::range::Epoch;
 
-/// Most ranges in [`Findings`].
-pub const MAX_FINDINGS: usize = 64;
+/// Maximum number of ranges in a [`DivergenceReport`].
+pub const MAX_DIVERGED_RANGES: usize = 64;
 
-/// To the store that leads a range: compare its replicas. The answer comes when that is done.
+/// Asks the store that leads a range to compare its replicas. The response is sent when the check
+/// has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Check {
+pub struct ConsistencyCheckRequest {
     /// The range.
     pub range: RangeId,
 }
 
-/// To a store: what do the contents of its replica come to at the entry of this check?
+/// Asks a store for its replica's checksum as of the check's log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct ChecksumRequest {
     /// The range.
     pub range: RangeId,
-    /// The replica that is meant.
+    /// The replica to checksum.
     pub replica: ReplicaId,
-    /// The check.
-    pub check: u64,
-    /// The entry of the log that carries it.
+    /// The ID of the check.
+    pub check_id: u64,
+    /// Index of the log entry that carries the check.
     pub index: u64,
 }
 
-/// The answer to a [`Question`].
+/// The response to a [`ChecksumRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
-    /// What it comes to.
-    pub told: Told,
-    /// Whether the store still believes that replicas of the range differ.
-    pub is_noted: bool,
+pub struct ChecksumResponse {
+    /// The checksum, if available.
+    pub status: ChecksumStatus,
+    /// True if the store still has the range recorded as diverged.
+    pub has_divergence: bool,
 }
 
-/// What a replica's contents come to, as far as its store can tell.
+/// The state of a replica's checksum computation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
-    /// This.
-    Sum(Sum),
-    /// Not yet: the entry is not applied there, or the rows are being read.
-    Underway,
-    /// Not at all, and why. That proves nothing.
-    Nothing(String),
+pub enum ChecksumStatus {
+    /// The checksum has been computed.
+    Ready(ReplicaChecksum),
+    /// The replica has not applied the entry yet, or is still scanning its rows.
+    Pending,
+    /// No checksum will be produced, for the given reason. This is no evidence of divergence.
+    Unavailable(String),
 }
 
-/// What a replica holds, all of it, when it has applied one entry and nothing behind it. The same on every replica.
+/// A summary of a replica's entire contents at exactly one applied entry. It must be equal on all
+/// replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sum {
-    /// The entry.
+pub struct ReplicaChecksum {
+    /// The last applied entry.
     pub applied: LogId,
     /// The range's epoch.
     pub epoch: Epoch,
-    /// Rows.
+    /// Number of rows.
     pub rows: u64,
-    /// Bytes of their keys and values.
+    /// Total size of the keys and values in bytes.
     pub bytes: u64,
-    /// XXH3-128 of them.
+    /// XXH3-128 of the keys and values.
     pub checksum: u128,
 }
 
-/// One replica in a [`Report`].
+/// The result for one replica in a [`CheckReport`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct ReplicaCheckResult {
     /// The replica.
     pub replica: ReplicaId,
     /// Its store.
     pub store: StoreId,
-    /// What it holds, or why that is not known.
-    pub found: Result<Sum, String>,
+    /// Its checksum, or the reason why it is unavailable.
+    pub checksum: Result<ReplicaChecksum, String>,
 }
 
-/// What came of a check.
+/// The result of a consistency check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct CheckReport {
     /// The range.
     pub range: RangeId,
-    /// The check.
-    pub check: u64,
-    /// The entry at which the replicas were compared.
+    /// The ID of the check.
+    pub check_id: u64,
+    /// Log index at which the replicas were compared.
     pub index: u64,
-    /// Every replica of the range.
-    pub replicas: Vec<Member>,
-    /// What that says.
-    pub verdict: Verdict,
+    /// One result for each replica of the range.
+    pub replicas: Vec<ReplicaCheckResult>,
+    /// The conclusion drawn from those results.
+    pub outcome: CheckOutcome,
 }
 
-/// What a check says.
+/// The conclusion of a consistency check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// All replicas hold the same.
-    Agree,
-    /// Those whose contents are known hold the same; of the others nothing is known.
-    Open,
-    /// They differ. Named are those that are not of the majority; none, when there is no majority.
-    Differ {
-        /// Who holds something else than the majority.
+pub enum CheckOutcome {
+    /// All replicas have the same checksum.
+    Consistent,
+    /// The available checksums are equal, but some replicas did not provide one.
+    Inconclusive,
+    /// At least two checksums differ.
+    Diverged {
+        /// The replicas that disagree with the majority. Empty if there is no majority.
         suspects: Vec<ReplicaId>,
     },
 }
 
-/// To the leading placement member: the ranges whose replicas differ, by all that this store knows. Replaces what it said
-/// before.
+/// All diverged ranges that a store knows of, sent to the placement leader. Replaces the store's
+/// previous report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Findings {
+pub struct DivergenceReport {
     /// The store.
     pub store: StoreId,
-    /// At most [`MAX_FINDINGS`].
-    pub differ: Vec<Report>,
+    /// At most [`MAX_DIVERGED_RANGES`] reports.
+    pub diverged: Vec<CheckReport>,
 }

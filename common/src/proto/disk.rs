@@ -1,14 +1,15 @@
-//! What a store tells the placement driver of its disk, beside its heartbeats.
+//! Slow-disk reports, which a store sends to the placement driver separately from its heartbeats.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::ids::StoreId;
 
-/// Whether a store's disk keeps up with its log. Told when that changes, and every ten seconds while it doesn't.
+/// Reports whether a store's disk keeps up with its Raft log. Sent when the status changes, and
+/// every ten seconds while the disk is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskPace {
+pub struct SlowDiskReport {
     /// The store.
     pub store: StoreId,
-    /// It doesn't: the store is to be given no leaderships.
+    /// True if the disk is slow, in which case no leaders should be moved to the store.
     pub is_slow: bool,
 }

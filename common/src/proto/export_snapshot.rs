@@ -1,8 +1,11 @@
-//! Cuts: the whole key space at one moment, for exports (`docs/operations/backup.md`). From a router to every store.
+//! Messages for export snapshots: point-in-time views of the whole key space
+//! (`docs/operations/backup.md`). A router sends them to every store.
 //!
-//! First each store [holds](Hold) the ranges that it leads: reads go on, writes wait. Once the answers of all stores leave no gap in the key
-//! space, there is a moment at which every range was held. Then each store [takes](Take) a view of its data, if nobody has written since, and lets
-//! writes go on. What the views have is what that moment had, and is [read](CutScan) at leisure.
+//! First, each store [pauses writes](PauseWritesRequest) on the ranges it leads, while reads
+//! continue. If the paused spans cover the key space, there is an instant at which every range was
+//! paused. Each store then [takes an engine snapshot](TakeSnapshotRequest), provided that nothing
+//! was written since, and resumes writes. Together the snapshots hold the state at that instant,
+//! and the router can [scan](ExportScanRequest) them later.
 
 use std::time::Duration;
 
@@ -10,97 +13,104 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::kv::Row;
-use super::txn::{Holder, TxnId};
+use super::txn::{LockInfo, TxnId};
 use crate::types::key::{Key, Span};
 
-/// Longest time that a store holds writes back, whatever it hears, or does not.
-pub const LONGEST_HOLD: Duration = Duration::from_secs(1);
+/// Maximum time for which a store pauses writes, regardless of which messages arrive.
+pub const MAX_WRITE_PAUSE: Duration = Duration::from_secs(1);
 
-/// A cut that nobody has read from for so long is given up.
-pub const IDLE_CUT: Duration = Duration::from_secs(60);
+/// A snapshot that has not been read for this long is released.
+pub const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Names a cut: a number that its router drew at random.
+/// Identifies an export snapshot. Chosen at random by the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct CutId(pub u64);
+pub struct ExportSnapshotId(pub u64);
 
-/// Holds back the writes of every range that the store leads, until [`Take`] or [`LetGo`], and for [`LONGEST_HOLD`] at most. Answered with
-/// `Result<Held, Refused>` once what was under way is applied.
+/// Pauses writes on every range that the store leads, until a [`TakeSnapshotRequest`] or
+/// [`ReleaseSnapshotRequest`] arrives or [`MAX_WRITE_PAUSE`] elapses. The store responds once its
+/// in-flight writes are applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// The cut.
-    pub cut: CutId,
+pub struct PauseWritesRequest {
+    /// The export snapshot.
+    pub snapshot_id: ExportSnapshotId,
 }
 
-/// The answer to [`Hold`].
+/// The response to a [`PauseWritesRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
-    /// What the store holds, in order; neighbours are joined. No two stores hold the same key at one moment.
+pub struct PauseWritesResponse {
+    /// The paused spans, sorted, with adjacent spans joined. No two stores have the same key paused
+    /// at the same time.
     pub spans: Vec<Span>,
 }
 
-/// Takes the view, and lets writes go on. Answered with `Result<(), Refused>`: [`Refused::Broken`] if any range that was held might have been
-/// written to since.
+/// Takes the engine snapshot and resumes writes. Fails with [`ExportSnapshotError::Interrupted`] if
+/// any paused range may have been written to in the meantime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Take {
-    /// The cut.
-    pub cut: CutId,
+pub struct TakeSnapshotRequest {
+    /// The export snapshot.
+    pub snapshot_id: ExportSnapshotId,
 }
 
-/// Lets writes go on, and gives the view up. Answered with `()`, also if there is no such cut.
+/// Resumes writes and releases the snapshot. Succeeds even if the snapshot does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LetGo {
-    /// The cut.
-    pub cut: CutId,
+pub struct ReleaseSnapshotRequest {
+    /// The export snapshot.
+    pub snapshot_id: ExportSnapshotId,
 }
 
-/// Reads a page of a cut that was taken, in order. Answered with `Result<CutPage, Refused>`.
+/// Reads one page of a snapshot, in key order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutScan {
-    /// The cut.
-    pub cut: CutId,
-    /// What is wanted; it has to lie within one of [`Held::spans`].
+pub struct ExportScanRequest {
+    /// The export snapshot.
+    pub snapshot_id: ExportSnapshotId,
+    /// The keys to read. Must lie within one of [`PauseWritesResponse::spans`].
     pub span: Span,
     /// As in [`super::kv::ScanRequest`].
     pub max_bytes: u32,
 }
 
-/// The answer to [`CutScan`].
+/// The response to an [`ExportScanRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutPage {
-    /// The rows. Those that had expired when the view was taken are not among them.
+pub struct ExportPage {
+    /// The rows, excluding those that had expired when the snapshot was taken.
     pub rows: Vec<Row>,
-    /// Keys of the page that a transaction had locked to change them, in order. Where it [had committed](CutDecision), the key has what is
-    /// left to do there; else what `rows` say.
-    pub locked: Vec<Holder>,
-    /// Where the next page begins, if this is not the last.
-    pub resume: Option<Bytes>,
+    /// Write locks on keys of this page, in key order. If the owning transaction [had
+    /// committed](ExportTxnStatusRequest), its pending action determines the key's value. Otherwise
+    /// `rows` does.
+    pub locks: Vec<LockInfo>,
+    /// Start key of the next page, or `None` if this is the last page.
+    pub resume_key: Option<Bytes>,
 }
 
-/// Asks the store that held the anchor's range what had become of a transaction at the moment of the cut. Answered with
-/// `Result<Option<txn::Left>, Refused>`: what it had left to do if it had committed, none if it had not.
+/// Asks the store that paused the anchor's range for a transaction's status as of the snapshot. The
+/// response holds its pending actions if it had committed, and `None` otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutDecision {
-    /// The cut.
-    pub cut: CutId,
+pub struct ExportTxnStatusRequest {
+    /// The export snapshot.
+    pub snapshot_id: ExportSnapshotId,
     /// The transaction's anchor.
     pub anchor: Key,
     /// The transaction.
     pub txn: TxnId,
 }
 
-/// Why there is no cut.
+/// An error from taking or reading an export snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refused {
-    /// Some range has changed its leader or its bounds meanwhile, or writes were held back for too long: try again.
-    #[error("the ranges did not stand still: {0}")]
-    Broken(String),
-    /// The store has as many cuts as it may have, or is making one, or its disk runs short.
-    #[error("no cut can be taken now: {0}")]
+pub enum ExportSnapshotError {
+    /// A range changed its leader or bounds, or the write pause timed out. The router should retry.
+    #[error("export snapshot was interrupted: {0}")]
+    Interrupted(String),
+    /// The store is at its snapshot limit, is already taking a snapshot, or its disk is almost
+    /// full.
+    #[error("cannot take an export snapshot now: {0}")]
     Busy(String),
-    /// The store does not know the cut, or does not any more.
-    #[error("the cut is gone: the store began anew or runs short of room, or nobody read it for a minute")]
-    Gone,
-    /// The request makes no sense to this store; a bug in the sender.
+    /// The store does not have the snapshot, or has released it.
+    #[error(
+        "export snapshot not found: the store restarted or is low on disk space, or the snapshot \
+         was idle for a minute"
+    )]
+    NotFound,
+    /// The request is invalid, which indicates a bug in the sender.
     #[error("invalid request: {0}")]
     Invalid(String),
 }

@@ -1,101 +1,108 @@
-//! What changes in a range, told as it changes (`docs/internals/watches.md`): from the range's leader to a router; and what its stores agree on so
-//! that another leader can go on.
+//! Change feed messages (`docs/internals/watches.md`). A range's leader streams changes to a
+//! router. Followers retain changes too, so that a new leader can resume the feed.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::kv::{self, Target};
-use super::txn::Holder;
+use super::kv::{self, TargetRange};
+use super::txn::LockInfo;
 use crate::types::ids::RangeId;
 use crate::types::key::{Key, Span};
 use crate::types::revision::Revision;
 
-/// Most ranges in a [`Keep`].
-pub const MAX_KEPT: usize = 4_096;
+/// Maximum number of ranges in a [`FeedRetainRequest`].
+pub const MAX_RETAIN_RANGES: usize = 4_096;
 
-/// Most transactions in [`Told::held`].
-pub const MAX_HELD: usize = 16;
+/// Maximum number of transactions in [`FeedBatch::locks`].
+pub const MAX_FEED_LOCKS: usize = 16;
 
-/// Longest time between two items of a feed, about: one without changes is a sign of life, and of leadership.
-pub const SIGN_OF_LIFE: std::time::Duration = std::time::Duration::from_secs(5);
+/// Approximate maximum interval between two batches of a feed. A batch without changes is a
+/// keepalive, and shows that the sender is still the leader.
+pub const KEEPALIVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Asks a range's leader for a feed: a stream of `Result<Told, Refused>` that begins at once, lasts as long as the replica leads and
-/// holds the whole span, and ends with an error.
+/// Opens a change feed on a range's leader. The stream of `Result<FeedBatch, FeedError>` starts
+/// immediately, lasts while the replica is the leader and owns the whole span, and ends with an
+/// error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedRequest {
-    /// The range that should hold the span.
-    pub target: Target,
-    /// The keys; they must lie within the range.
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// The keys to watch. Must lie within the range.
     pub span: Span,
-    /// Every change up to this revision is known to whoever asks. None: tell what comes from now on.
+    /// The subscriber already has every change up to and including this revision. `None` starts the
+    /// feed at the current position.
     pub after: Option<Revision>,
-    /// Leave the values out.
+    /// If true, values are omitted.
     pub keys_only: bool,
 }
 
-/// An item of a feed.
+/// One item of a change feed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
-    /// What has changed, in the order of the range's log: revisions never fall. Changes that share a revision are one transaction's, and
-    /// always come in one item.
+pub struct FeedBatch {
+    /// The changes in log order, so revisions never decrease. Changes with the same revision belong
+    /// to one transaction and are always in the same batch.
     pub changes: Vec<Change>,
-    /// Of the span, every change up to this revision has been told. Never falls from item to item.
+    /// Every change in the span up to and including this revision has been sent. Never decreases
+    /// from one batch to the next.
     pub through: Revision,
-    /// In a sign of life: transactions that hide keys of the span, and did so by `through`, each once; those that began first, at most
-    /// [`MAX_HELD`]. What they have yet to change is told when they are done.
-    pub held: Vec<Holder>,
+    /// In a keepalive, the transactions that block keys of the span and already did so at
+    /// `through`. Lists each transaction once, and only the oldest [`MAX_FEED_LOCKS`]. Their
+    /// pending changes are sent when they finish.
+    pub locks: Vec<LockInfo>,
 }
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The key.
     pub key: Key,
-    /// When it changed: larger than at every earlier change of the key.
+    /// The revision of the change, greater than that of every earlier change to the key.
     pub revision: Revision,
-    /// What it came to.
-    pub news: News,
+    /// The kind of change, with the new value for a put.
+    pub kind: ChangeKind,
 }
 
-/// See [`Change`].
+/// The kind of a [`Change`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
+pub enum ChangeKind {
     /// The record was created or replaced.
     Put {
-        /// The value; empty when only keys were asked for.
+        /// The value, or empty for a keys-only feed.
         value: Bytes,
         /// As in [`kv::Record`].
         expires_ms: u64,
     },
-    /// The record was removed.
+    /// The record was deleted.
     Deleted,
-    /// The record had expired, and was removed for that.
+    /// The record was removed because its TTL had expired.
     Expired,
 }
 
-/// Why a feed does not begin, or ends.
+/// The reason why a feed failed to start or has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refused {
-    /// Like any other request.
+pub enum FeedError {
+    /// An error that any request to a range can return.
     #[error(transparent)]
     Range(#[from] kv::Error),
-    /// What changed after [`FeedRequest::after`] is not remembered, or no longer all of it.
-    #[error("what changed since then is not remembered any more")]
-    Forgotten,
+    /// Some changes after [`FeedRequest::after`] are not retained.
+    #[error("changes after the requested revision are no longer retained")]
+    Compacted,
 }
 
-/// From the store that leads a range to one that follows: tell what you remember, and I do not. Answered with an item of a feed.
+/// Sent by a range's leader to fetch changes that a follower has retained and the leader has not.
+/// The response is one [`FeedBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recall {
-    /// Of which keys, and behind which revision: [`FeedRequest::after`] is there.
+pub struct FeedCatchUpRequest {
+    /// The span and start revision. [`FeedRequest::after`] must be set.
     pub request: FeedRequest,
-    /// The last entry of the range's log that the leader has applied. Whoever answers waits a moment until it has applied it, too.
+    /// The leader's applied index. The follower waits briefly until it has applied this entry too.
     pub applied: u64,
 }
 
-/// From the store that leads these ranges to one that follows: remember their changes, too.
+/// Sent by the store that leads these ranges to make a follower's store retain their changes too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keep {
-    /// The ranges, at most [`MAX_KEPT`], each with for how long, milliseconds from now.
+pub struct FeedRetainRequest {
+    /// At most [`MAX_RETAIN_RANGES`] ranges, each with how long to retain changes, in milliseconds
+    /// from now.
     pub ranges: Vec<(RangeId, u32)>,
 }

@@ -1,81 +1,86 @@
-//! Between stores whose replicas sleep: their timers are stopped (`docs/internals/hibernation.md`).
+//! Store-to-store messages for hibernation, which stops the Raft timers of idle replicas
+//! (`docs/internals/hibernation.md`).
 //!
-//! None of these messages moves a range's state. [`Sleep`] and [`Wake`] only stop and start the timers of replicas, so one
-//! that is lost, repeated or late costs time and nothing else.
+//! None of these messages changes a range's state. [`HibernateRequest`] and [`WakeRequest`] only
+//! stop and start timers, so a lost, duplicated or late message only causes delay.
 
 use serde::{Deserialize, Serialize};
 
 use crate::proto::raft::Route;
 use crate::types::ids::StoreId;
 
-/// Most replicas in one [`Sleep`].
+/// Maximum number of replicas in one [`HibernateRequest`].
 pub const MAX_REPLICAS: usize = 1024;
 
-/// Asks replicas to sleep, from the store of their leaders.
+/// Asks followers to hibernate. Sent by the store that hosts their leaders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sleep {
-    /// Of the sender: drawn at each start of a process.
+pub struct HibernateRequest {
+    /// The sender's incarnation, chosen at random at each process start.
     pub incarnation: u64,
-    /// At most [`MAX_REPLICAS`].
-    pub replicas: Vec<Bedtime>,
+    /// The followers, at most [`MAX_REPLICAS`].
+    pub replicas: Vec<ExpectedLeader>,
 }
 
-/// Whom a follower must follow to sleep.
+/// A follower and the leader that it must currently follow in order to hibernate or to fortify that
+/// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bedtime {
+pub struct ExpectedLeader {
     /// From the leader to the follower.
     pub route: Route,
-    /// The term that the leader leads.
+    /// The leader's term.
     pub term: u64,
 }
 
-/// The answer to a [`Sleep`].
+/// The response to a [`HibernateRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SleepAnswer {
-    /// Of the store that answers.
+pub struct HibernateResponse {
+    /// The responding store's incarnation.
     pub incarnation: u64,
-    /// Whether each replica sleeps now, in the order of the request.
-    pub asleep: Vec<bool>,
+    /// For each replica, in request order, true if it is now hibernated.
+    pub hibernated: Vec<bool>,
 }
 
-/// A follower has woken, or is read from: its leader shall wake, and let its followers hear from it.
+/// Asks a leader to wake and contact its followers. Sent when a follower has woken or receives a
+/// read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wake {
+pub struct WakeRequest {
     /// From the follower to its leader.
     pub route: Route,
 }
 
-/// Asks a store for its word that none of its replicas votes against the sleeping leaders of the one that asks: see
-/// [`pledge`](crate::raft::fortification).
+/// Asks a store to promise that its replicas will not vote against the sender's hibernated leaders.
+/// See [leader fortification](crate::raft::fortification).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskSupport {
-    /// Who asks.
+pub struct SupportRequest {
+    /// The requesting store.
     pub store: StoreId,
-    /// Replicas that are to stand by it from now on, at most [`MAX_REPLICAS`]. Those that do already need not be named.
-    pub replicas: Vec<Bedtime>,
+    /// Followers that should start fortifying their leaders, at most [`MAX_REPLICAS`]. Those that
+    /// already do so can be omitted.
+    pub replicas: Vec<ExpectedLeader>,
 }
 
-/// The answer to an [`AskSupport`]: for a lease, nobody who stands by the asker in this epoch votes against it.
+/// The response to a [`SupportRequest`]. For one lease duration, no replica that fortifies a leader
+/// on the requesting store in this epoch votes against that leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Supported {
-    /// Who answers: an address may have passed to another.
+pub struct SupportResponse {
+    /// The responding store. Its address may have been reassigned, so the sender must check this.
     pub store: StoreId,
-    /// Who stood by the asker in another epoch, does so no more.
+    /// The support epoch. Fortifications from other epochs are no longer renewed.
     pub epoch: u64,
-    /// Whether each replica does in this one, in the order of the request.
-    pub replicas: Vec<bool>,
+    /// For each replica, in request order, true if it fortifies its leader in this epoch.
+    pub fortified: Vec<bool>,
 }
 
-/// Asks whether a store lives, for all the replicas that sleep on the word of it.
+/// Checks that a store is alive, on behalf of all hibernated replicas that depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AreYouThere {}
+pub struct PingRequest {}
 
-/// The answer to [`AreYouThere`].
+/// The response to a [`PingRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HereIAm {
-    /// Who answers: an address may have passed to another.
+pub struct PingResponse {
+    /// The responding store. Its address may have been reassigned, so the sender must check this.
     pub store: StoreId,
-    /// Drawn at each start of its process.
+    /// Chosen at random at each process start.
     pub incarnation: u64,
 }
 
@@ -89,38 +94,38 @@ mod tests {
     use crate::proto::{decode, encode};
     use crate::types::ids::{RangeId, ReplicaId};
 
-    fn comes_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: &T) {
+    fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: &T) {
         assert_eq!(decode::<T>(&encode(message)).as_ref(), Ok(message));
     }
 
     #[test]
-    fn every_message_comes_back() {
+    fn messages_round_trip() {
         let route = Route {
             range: RangeId(1),
             from: ReplicaId(u64::MAX),
             to: ReplicaId(3),
         };
-        let bedtime = Bedtime { route, term: 5 };
-        comes_back(&Sleep {
+        let leader = ExpectedLeader { route, term: 5 };
+        assert_round_trip(&HibernateRequest {
             incarnation: u64::MAX,
-            replicas: vec![bedtime; MAX_REPLICAS],
+            replicas: vec![leader; MAX_REPLICAS],
         });
-        comes_back(&SleepAnswer {
+        assert_round_trip(&HibernateResponse {
             incarnation: 7,
-            asleep: vec![true, false],
+            hibernated: vec![true, false],
         });
-        comes_back(&Wake { route });
-        comes_back(&AskSupport {
+        assert_round_trip(&WakeRequest { route });
+        assert_round_trip(&SupportRequest {
             store: StoreId(u64::MAX),
-            replicas: vec![bedtime; MAX_REPLICAS],
+            replicas: vec![leader; MAX_REPLICAS],
         });
-        comes_back(&Supported {
+        assert_round_trip(&SupportResponse {
             store: StoreId(2),
             epoch: u64::MAX,
-            replicas: vec![false, true],
+            fortified: vec![false, true],
         });
-        comes_back(&AreYouThere {});
-        comes_back(&HereIAm {
+        assert_round_trip(&PingRequest {});
+        assert_round_trip(&PingResponse {
             store: StoreId(2),
             incarnation: 9,
         });

@@ -1,39 +1,40 @@
-//! Data operations, from a router to the leader of a range.
+//! Key-value requests and responses between a router and a range's leader.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::txn::{Holder, Left, LockedKeys, Prepared, TxnId, TxnStep};
+use super::txn::{LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep};
 use crate::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
 use crate::types::range::Descriptor;
 use crate::types::revision::Revision;
 
-/// Which range the router believes to be right, and how new its belief is. A store whose range has other bounds answers
-/// [`Error::StaleEpoch`], so that a request is never served by a range that no longer, or not yet, owns its keys.
+/// The range that the router expects to own the keys, and the version of its cached bounds. A store
+/// whose range has different bounds returns [`Error::StaleEpoch`], so a range never serves keys
+/// that it does not own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct TargetRange {
     /// The range.
     pub range: RangeId,
     /// Its bounds version: [`crate::types::range::Epoch::bounds`].
     pub bounds: u64,
 }
 
-/// What a read must see.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// Everything that was acknowledged before the read began.
+    /// The read observes every write acknowledged before it started.
     Linearizable,
-    /// What the replica that is asked has applied; any replica answers.
+    /// The read observes whatever the replica has applied. Any replica can serve it.
     Stale,
 }
 
 /// Reads one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetRequest {
-    /// The range that should hold it.
-    pub target: Target,
-    /// What the read must see.
+    /// The range expected to own the key.
+    pub target: TargetRange,
+    /// The consistency level.
     pub consistency: Consistency,
     /// The key.
     pub key: Key,
@@ -42,27 +43,28 @@ pub struct GetRequest {
 /// A stored value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// When it was written.
+    /// The revision of the write that stored it.
     pub revision: Revision,
-    /// Milliseconds since the Unix epoch at which it ceases to exist; 0 for never.
+    /// Expiry time in milliseconds since the Unix epoch, or 0 if it never expires.
     pub expires_ms: u64,
     /// The value.
     pub value: Bytes,
 }
 
-/// The answer to a [`GetRequest`].
+/// The response to a [`GetRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GetAnswer {
-    /// The record, unless there is none or it has expired.
+pub struct GetResponse {
+    /// The record, or `None` if it is absent or expired.
     pub record: Option<Record>,
-    /// How long ago, at most, the replica was known to be up to date, in milliseconds; 0 for a linearizable read.
+    /// Upper bound, in milliseconds, on the time since the replica was last known to be up to date.
+    /// 0 for a linearizable read.
     pub staleness_ms: u64,
 }
 
-/// What must hold for a write to be applied.
+/// The precondition of a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// Nothing.
+    /// The write is unconditional.
     None,
     /// The key does not exist.
     Absent,
@@ -72,75 +74,83 @@ pub enum Condition {
     Revision(Revision),
     /// The key's record has this value.
     Value(Bytes),
-    /// The key is locked by this transaction. Whatever the write does, it unlocks the key.
+    /// The key is locked by this transaction. The write releases the lock, whatever its mutation
+    /// is.
     Locked(TxnId),
-    /// Of a [`Mutation::Txn`]: it has not been given up, and its keys in other ranges are locked. What is to become of those is remembered
-    /// until it is done.
-    Prepared(Box<Prepared>),
+    /// Only for [`Mutation::Txn`], as the 2PC commit point: the transaction has not been aborted,
+    /// and its keys in other ranges are locked. The range stores the actions for those keys until
+    /// they have been applied.
+    Prepared(Box<PreparedTxn>),
 }
 
-/// What a write does.
+/// The change that a write makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mutation {
     /// Creates or replaces the record.
     Put {
         /// The value.
         value: Bytes,
-        /// Milliseconds from the moment of the write after which the record ceases to exist; 0 for never.
+        /// Time to live in milliseconds from the write, or 0 for no expiry.
         ttl_ms: u64,
     },
     /// Removes the record.
     Delete,
-    /// Changes several keys at once; [`WriteRequest::key`] is one of them. All lie in one range, unless [`WriteRequest::condition`],
-    /// which is none otherwise, is [`Condition::Prepared`].
+    /// Changes several keys atomically. [`WriteRequest::key`] is one of them. With
+    /// [`Condition::None`] all keys are in one range, and with [`Condition::Prepared`] they may
+    /// span ranges. No other [`WriteRequest::condition`] is allowed.
     Txn(Box<Txn>),
-    /// A step of a transaction over several ranges.
+    /// A 2PC step of a cross-range transaction.
     Step(TxnStep),
 }
 
-/// Several keys, read and written at one moment: `then` if every condition holds, else `otherwise`.
+/// An atomic multi-key transaction, like etcd's `Txn`. It runs `then` if all conditions hold, and
+/// `otherwise` if not.
 ///
-/// A key occurs at most once among the actions of a branch, so their order means nothing.
+/// A key occurs at most once in a branch, so the order of its actions does not matter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// What must hold for `then`.
+    /// The conditions that select the branch.
     pub conditions: Vec<(Key, Condition)>,
-    /// What is done if it does.
+    /// The actions to run if all conditions hold.
     pub then: Vec<Action>,
-    /// What is done if it does not.
+    /// The actions to run if any condition fails.
     pub otherwise: Vec<Action>,
 }
 
 impl Txn {
-    /// Every key that it names, as often as it does.
+    /// Returns the keys of all conditions and actions, including duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let conditions = self.conditions.iter().map(|(key, _)| key);
         conditions.chain(self.actions().map(|action| &action.key))
     }
 
-    /// The actions of both branches.
+    /// Returns the actions of both branches.
     pub fn actions(&self) -> impl Iterator<Item = &Action> {
         self.then.iter().chain(&self.otherwise)
     }
 
-    /// One of the branches.
-    pub fn branch(&self, held: bool) -> &[Action] {
-        if held { &self.then } else { &self.otherwise }
+    /// Returns the branch selected by the result of the conditions.
+    pub fn branch(&self, conditions_met: bool) -> &[Action] {
+        if conditions_met {
+            &self.then
+        } else {
+            &self.otherwise
+        }
     }
 }
 
-/// What a transaction does with one key.
+/// An operation on one key within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Action {
     /// The key.
     pub key: Key,
-    /// What is done.
-    pub act: Act,
+    /// The operation.
+    pub kind: ActionKind,
 }
 
-/// See [`Action`].
+/// The operation of an [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Act {
+pub enum ActionKind {
     /// Creates or replaces the record.
     Put {
         /// The value.
@@ -154,159 +164,169 @@ pub enum Act {
     Get,
 }
 
-impl Act {
-    /// Whether it may change something.
-    pub fn writes(&self) -> bool {
+impl ActionKind {
+    /// Returns true if the action can modify the key.
+    pub fn is_write(&self) -> bool {
         !matches!(self, Self::Get)
     }
 }
 
-/// A client's name for a write, under which the range applies it at most once for a while, whoever sends it.
+/// A client-supplied idempotency key. Within its window, the range applies the write at most once,
+/// whichever router sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Once {
-    /// The name: 1 to [`crate::types::limits::MAX_TOKEN_BYTES`] bytes. It belongs to the write's key: for another key it is another name.
-    pub token: Bytes,
-    /// How long it is remembered, milliseconds, by the range's revisions; at least 1.
+pub struct IdempotencyKey {
+    /// The idempotency key, 1 to [`crate::types::limits::MAX_TOKEN_BYTES`] bytes. It is scoped to
+    /// the write's key: the same bytes on another key identify a different write.
+    pub bytes: Bytes,
+    /// Deduplication window in milliseconds, measured by the range's revisions. At least 1.
     pub window_ms: u64,
-    /// Of a name that is a prefix, a slash and a number: no write under that prefix and a number below this one is sent again, so
-    /// the range may forget those, and refuses late copies. At most the number of this name; 0 when nothing is said.
-    pub done: u64,
+    /// For an idempotency key of the form `prefix/number`, the client's promise not to resend any
+    /// write with that prefix and a number below this value. The range may discard those entries,
+    /// and rejects late duplicates. At most this key's own number, and 0 if unset.
+    pub done_below: u64,
 }
 
-/// A [`WriteRequest`] with a client's name: the range answers a repetition with the first outcome, and refuses another write
-/// under the same name ([`Error::TokenReused`]).
+/// A [`WriteRequest`] with an idempotency key. The range returns the original outcome for a retry,
+/// and rejects a different write under the same idempotency key with
+/// [`Error::IdempotencyKeyReused`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OnceRequest {
+pub struct IdempotentWriteRequest {
     /// The write.
     pub write: WriteRequest,
-    /// Its name.
-    pub once: Once,
+    /// Its idempotency key.
+    pub idempotency_key: IdempotencyKey,
 }
 
-/// The answer to a read that is to be explained: a [`GetRequest`] under another method.
+/// The response to a [`GetRequest`] sent with the explain method: the result, its read path and
+/// timings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainedGet {
-    /// The answer.
-    pub answer: GetAnswer,
-    /// How the replica made sure that it may answer.
+pub struct ExplainGetResponse {
+    /// The result of the read.
+    pub response: GetResponse,
+    /// The mechanism that ensured the read's consistency.
     pub path: ReadPath,
-    /// The replica that answered.
+    /// The replica that served the read.
     pub replica: ReplicaId,
-    /// The index of the last entry that it had applied.
+    /// That replica's applied index.
     pub applied: u64,
-    /// From the arrival of the request until it might be answered, microseconds.
+    /// Time from the request's arrival until the replica was allowed to serve it, in microseconds.
     pub wait_us: u64,
-    /// For reading the record, microseconds.
+    /// Time spent reading the record, in microseconds.
     pub read_us: u64,
 }
 
-/// How a replica makes sure that a read sees what it must.
+/// The mechanism by which a replica ensures a read's consistency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadPath {
-    /// By the leader's lease.
+    /// The leader lease.
     Lease,
-    /// By asking a quorum.
+    /// A ReadIndex round trip to a quorum.
     ReadIndex,
-    /// Not at all: a stale read.
+    /// None, for a stale read.
     Stale,
 }
 
-/// A write that is to be explained.
+/// A write whose response includes timings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplainWriteRequest {
     /// The write.
     pub write: WriteRequest,
-    /// The client's name for it.
-    pub once: Option<Once>,
+    /// Its idempotency key, if any.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
-/// The answer to an [`ExplainWriteRequest`].
+/// The response to an [`ExplainWriteRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainedWrite {
-    /// What became of it.
+pub struct ExplainWriteResponse {
+    /// The result of the write.
     pub outcome: WriteOutcome,
     /// The replica that proposed it.
     pub replica: ReplicaId,
-    /// How many writes shared its log entry.
+    /// Number of writes batched into its log entry.
     pub writes_in_entry: u32,
-    /// From its arrival to the proposal of its entry, microseconds.
+    /// Time from its arrival until its entry was proposed, in microseconds.
     pub queue_us: u64,
-    /// From there until the entry was in the log of a majority and applied at the leader, microseconds.
+    /// Time from the proposal until the entry was committed by a quorum and applied on the leader,
+    /// in microseconds.
     pub commit_us: u64,
 }
 
-/// One write of a session. `(session, sequence)` names it: however often it is sent, it is applied at most once.
+/// A write within a session. It is identified by `(session, sequence)` and applied at most once,
+/// however often it is sent.
 ///
-/// A range keeps a write's outcome until the session says that it needs it no more, as RIFL does (Lee et al.,
-/// "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015).
+/// A range keeps each write's outcome until the session declares it finished, as in RIFL (Lee et
+/// al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRequest {
-    /// The range that should hold the key.
-    pub target: Target,
-    /// The process that sends it.
+    /// The range expected to own the key.
+    pub target: TargetRange,
+    /// The session of the sending process.
     pub session: SessionId,
-    /// Its number; a session never uses one for two writes.
+    /// The sequence number, unique within the session.
     pub sequence: u64,
-    /// Every write of the session with a smaller number is finished: its outcome may be forgotten, and a late copy of it
-    /// must be refused.
+    /// All writes of the session with a lower sequence number are finished. The range may discard
+    /// their outcomes, and must reject late duplicates.
     pub finished_below: u64,
     /// The key.
     pub key: Key,
-    /// What must hold.
+    /// The precondition.
     pub condition: Condition,
-    /// What to do.
+    /// The change to apply.
     pub mutation: Mutation,
 }
 
-/// What became of a write that was decided.
+/// The result of a write that the range has evaluated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
-    /// The record did not exist and does now.
+    /// A new record was created.
     Created(Revision),
-    /// The record existed and was replaced.
+    /// An existing record was replaced.
     Replaced(Revision),
-    /// The record existed and is gone; the revision of the removal.
+    /// An existing record was deleted at this revision.
     Deleted(Revision),
     /// There was nothing to delete.
     WasAbsent,
-    /// The condition did not hold and nothing changed; the revision of the record that is there, if one is.
+    /// The condition failed and nothing changed. Carries the revision of the current record, if
+    /// any.
     ConditionFailed(Option<Revision>),
-    /// The transaction was carried out.
-    Committed(Box<Committed>),
-    /// The keys are locked.
-    Locked(Box<LockedKeys>),
-    /// What is left to do of a transaction that has committed; none if it is done, wrote nothing elsewhere, or never will commit.
-    Decided(Option<Box<Left>>),
+    /// The transaction committed.
+    Committed(Box<CommittedTxn>),
+    /// The locks were acquired.
+    Locked(Box<LockKeysResponse>),
+    /// The pending actions of a committed transaction. `None` if it has finished, wrote nothing in
+    /// other ranges, or will never commit.
+    Decided(Option<Box<SecondaryActions>>),
 }
 
-/// What became of a transaction.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Committed {
-    /// Whether the conditions held, and so which branch was taken.
-    pub held: bool,
-    /// The revision of everything that it wrote. If it wrote nothing: one that no record that it saw exceeds.
+pub struct CommittedTxn {
+    /// True if all conditions held and the `then` branch ran.
+    pub conditions_met: bool,
+    /// The revision of all its writes. If it wrote nothing, an upper bound on the revisions of the
+    /// records it saw.
     pub revision: Revision,
-    /// What the branch's [`Act::Get`]s found, in their order.
+    /// The results of the branch's [`ActionKind::Get`] actions, in order.
     pub reads: Vec<Option<Record>>,
 }
 
-/// Reads a page of rows in order.
+/// Reads one page of rows in key order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanRequest {
-    /// The range that should hold the span.
-    pub target: Target,
-    /// What the read must see.
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// The consistency level.
     pub consistency: Consistency,
-    /// The rows wanted; it must lie within the range.
+    /// The keys to read. Must lie within the range.
     pub span: Span,
-    /// From the end to the start.
+    /// If true, scans in descending key order.
     pub reverse: bool,
-    /// Leave the values out.
+    /// If true, values are omitted.
     pub keys_only: bool,
-    /// Most rows; the store caps it at [`crate::types::limits::MAX_SCAN_PAGE_ROWS`].
+    /// Maximum number of rows. The store caps it at [`crate::types::limits::MAX_SCAN_PAGE_ROWS`].
     pub limit: u32,
-    /// Most bytes of keys and values, exceeded by at most one row; the store caps it at
-    /// [`crate::types::limits::MAX_SCAN_PAGE_BYTES`].
+    /// Maximum bytes of keys and values, which the page exceeds by at most one row. The store caps
+    /// it at [`crate::types::limits::MAX_SCAN_PAGE_BYTES`].
     pub max_bytes: u32,
 }
 
@@ -315,95 +335,99 @@ pub struct ScanRequest {
 pub struct Row {
     /// The key.
     pub key: Key,
-    /// Its record; the value is empty when only keys were asked for.
+    /// Its record. The value is empty in a keys-only scan.
     pub record: Record,
 }
 
-/// The answer to a [`ScanRequest`].
+/// The response to a [`ScanRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScanAnswer {
-    /// The rows, in the order asked for.
+pub struct ScanResponse {
+    /// The rows, in the requested order.
     pub rows: Vec<Row>,
-    /// Where a next page of this span has to go on, if a bound cut this page: as its start, or for a reverse scan as
-    /// its (exclusive) end.
-    pub resume: Option<Bytes>,
-    /// As in [`GetAnswer`].
+    /// Set if a limit truncated this page: the start key of the next page, or its exclusive end key
+    /// for a reverse scan.
+    pub resume_key: Option<Bytes>,
+    /// As in [`GetResponse`].
     pub staleness_ms: u64,
 }
 
-/// Where a leader is believed to be.
+/// The last known location of a range's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderHint {
-    /// The leading replica.
+    /// The leader replica.
     pub replica: ReplicaId,
     /// Its store.
     pub store: StoreId,
-    /// What to dial, when the answering store knows it.
+    /// The store's RPC address, if the responding store knows it.
     pub address: Option<String>,
 }
 
-/// Why a store did not do as asked. Except for [`Error::OutcomeUnknown`], nothing was applied and nothing will be.
+/// An error from a store. Except for [`Error::OutcomeUnknown`] and [`Error::ReadsLost`], the
+/// request was not applied and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
     /// The store's replica is not the leader.
     #[error("not the leader of the range")]
     NotLeader {
-        /// Who is, if known.
+        /// The current leader, if known.
         leader: Option<LeaderHint>,
-        /// The range, as this replica has it.
+        /// This replica's range descriptor.
         descriptor: Box<Descriptor>,
     },
-    /// The range has other bounds than the sender believes.
-    #[error("the range has changed its bounds")]
+    /// The range's bounds differ from those the sender has cached.
+    #[error("stale epoch: the range bounds have changed")]
     StaleEpoch {
-        /// What this store knows about the part of the key space that the sender meant.
+        /// The store's descriptors for the part of the key space that the sender addressed.
         current: Vec<Descriptor>,
     },
-    /// This store has no such range.
+    /// This store has no replica of the range.
     #[error("no such range on this store")]
     NoSuchRange,
-    /// Too much is waiting already.
+    /// Backpressure: too many requests are pending.
     #[error("overloaded, retry in {retry_after_ms} ms")]
     Busy {
-        /// When it may be worth another try, milliseconds.
+        /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u32,
     },
-    /// The disk guard refuses what takes space.
+    /// The disk guard rejects writes that need space.
     #[error("the store's disk is nearly full")]
     DiskFull,
-    /// The range can't serve at this moment (electing, recovering, shutting down).
+    /// The range is temporarily unable to serve: it is electing a leader, recovering or shutting
+    /// down.
     #[error("not ready: {0}")]
     NotReady(String),
-    /// The write was proposed and its fate is not known.
-    #[error("the outcome of the write is not known")]
+    /// The write was proposed, and may or may not have been applied.
+    #[error("write outcome is unknown")]
     OutcomeUnknown,
-    /// The write's number lies below what its session declared finished: it was not applied under this number since, and
-    /// never will be. A sender that still wants it sends it under a new number.
+    /// The sequence number is below the session's `finished_below`. The write has not been applied
+    /// under this number since, and never will be. To retry it, the sender must use a new number.
     #[error("the write's sequence number has been retired")]
-    Retired,
-    /// The request makes no sense to this store; a bug in the sender.
+    SequenceRetired,
+    /// The request is invalid, which indicates a bug in the sender.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// The client's name for this write ([`Once`]) belongs to another write of the same key.
-    #[error("the idempotency key was used for another write")]
-    TokenReused,
-    /// The keys of the transaction do not lie in one range.
-    #[error("the keys of the transaction lie in several ranges")]
+    /// The [`IdempotencyKey`] was already used for a different write to the same key.
+    #[error("idempotency key was already used for a different write")]
+    IdempotencyKeyReused,
+    /// The transaction's keys are not all in one range.
+    #[error("transaction keys span multiple ranges")]
     CrossRange,
-    /// What the transaction reads is larger than an answer may be.
-    #[error("what the transaction reads is larger than an answer may be")]
-    AnswerTooLarge,
-    /// The transaction was carried out before, and what it read then has changed since or can't be told to be the same. The one
-    /// error here beside [`Error::OutcomeUnknown`] after which something may have been applied.
-    #[error("the transaction was carried out, but what it read can't be told any more")]
+    /// The transaction's read results exceed the maximum response size.
+    #[error("transaction reads exceed the maximum response size")]
+    ResponseTooLarge,
+    /// An earlier attempt committed the transaction, but the records it read have changed since or
+    /// cannot be verified as unchanged. Besides [`Error::OutcomeUnknown`], this is the only error
+    /// after which writes may have been applied.
+    #[error("transaction committed, but its read results are no longer available")]
     ReadsLost,
-    /// The key is held by a transaction that is not done.
-    #[error("the key is held by a transaction that is not done")]
-    Locked(Box<Holder>),
-    /// The transaction took too long for others, and was given up. It can begin anew, later than the floor.
-    #[error("the transaction was given up for others")]
-    GivenUp {
-        /// None that began by then commits any more.
+    /// The key is locked by an unfinished transaction.
+    #[error("key is locked by an unfinished transaction")]
+    Locked(Box<LockInfo>),
+    /// The transaction was aborted because it blocked other requests for too long. It can restart
+    /// with a start time above `floor`.
+    #[error("transaction aborted: it held locks for too long")]
+    TxnAborted {
+        /// No transaction that started at or before this revision can commit any more.
         floor: Revision,
     },
 }

@@ -1,24 +1,28 @@
-//! Between the leaders of two neighbouring ranges that become one (`docs/internals/split-merge.md`).
+//! Range merge messages between the leaders of the source range and its left neighbour, the target
+//! (`docs/internals/split-merge.md`).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::types::ids::{RangeId, StoreId};
 
-/// Asks whoever leads the range left of `start` to take over the range that begins there.
+/// Asks the leader of the range to the left of `start` to merge in the source range, which begins
+/// at `start`. Corresponds to TiKV's `CommitMerge`.
 ///
-/// Idempotent: a range that holds `start` already has taken it over, and says so.
+/// Idempotent: a target that already contains `start` has committed the merge and reports success.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Absorb {
-    /// The range that ends.
+pub struct CommitMergeRequest {
+    /// The source range, which ceases to exist.
     pub source: RangeId,
-    /// Its bounds version, that of the freeze: whoever holds `start` under a larger one has taken it over.
+    /// The source's bounds version as of the freeze. A range that contains `start` with a higher
+    /// version has completed the merge.
     pub bounds: u64,
-    /// Its first key; never empty.
+    /// The source's start key. Never empty.
     pub start: Bytes,
-    /// The stores that hold its replicas, ascending; the target must lie on just these.
+    /// The stores that host the source's replicas, in ascending order. The target must be on
+    /// exactly these stores.
     pub stores: Vec<StoreId>,
-    /// The entry of the source's log that froze it. None only asks whether it could be done: the answer is that of a
-    /// leader whose majority answers.
-    pub frozen: Option<u64>,
+    /// Index of the log entry that froze the source. `None` only checks whether the merge is
+    /// possible, and only a leader that can reach a quorum confirms that.
+    pub freeze_index: Option<u64>,
 }

@@ -1,91 +1,102 @@
-//! Between the placement driver and the processes it places.
+//! Messages between the placement driver and stores, routers and other placement members.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::proto::recovery::Recover;
+use crate::proto::recovery::RecoverRequest;
 use crate::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Key;
 use crate::types::load::Load;
 use crate::types::range::{Descriptor, Replica};
 
-/// Why the driver did not do as asked.
+/// An error from the placement driver.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
-    /// This member does not lead; ask the one at `leader`, if it is known.
-    #[error("not the leading placement member")]
+    /// This member is not the leader. The caller should retry at `leader`, if it is set.
+    #[error("not the placement leader")]
     NotLeader {
         /// The leader's RPC address.
         leader: Option<String>,
     },
-    /// No member was ever told to bootstrap.
+    /// No member has ever been started with `--bootstrap`.
     #[error(
-        "the cluster has not been bootstrapped: start one placement member with --bootstrap. If it was, put the members' data directories back"
+        "the cluster has not been bootstrapped: start one placement member with --bootstrap, or, \
+         for an existing cluster, restore the members' data directories"
     )]
     NotBootstrapped,
-    /// The sender's directory belongs to another cluster.
+    /// The sender's data directory belongs to another cluster.
     #[error(
-        "this is cluster {ours}, the data directory belongs to cluster {theirs}: point it at its own cluster, or start with an empty directory"
+        "the data directory belongs to cluster {remote}, but this is cluster {local}: connect to \
+         the original cluster, or start with an empty directory"
     )]
     WrongCluster {
-        /// The driver's cluster.
-        ours: ClusterId,
-        /// The sender's.
-        theirs: ClusterId,
+        /// The placement driver's cluster.
+        local: ClusterId,
+        /// The sender's cluster.
+        remote: ClusterId,
     },
-    /// A store with this name is registered, and the sender is not it.
+    /// A different store is registered under this name.
     #[error(
-        "the name {name} belongs to store {store}, whose data directory this is not: start under another name; once store {store} is decommissioned, this one is free"
+        "the name {name} belongs to store {store}, which has a different data directory: use \
+         another name, or decommission store {store} to free this one"
     )]
     NameTaken {
         /// The name.
         name: String,
-        /// Who has it.
+        /// The store that has the name.
         store: StoreId,
     },
-    /// The store id is not (or no longer) a member's.
+    /// The store ID is not, or is no longer, a member of the cluster.
     #[error(
-        "store {0} is not a member of the cluster: start with an empty data directory to join as a new store"
+        "store {0} is not a member of the cluster: start with an empty data directory to join as a \
+         new store"
     )]
     UnknownStore(StoreId),
-    /// The driver can't answer now; nothing was changed, or it may have been changed: every request is idempotent, ask again.
-    #[error("the placement driver is not available: {0}")]
+    /// The placement driver cannot serve the request now, and may or may not have applied it. All
+    /// requests are idempotent, so the caller should retry.
+    #[error("placement driver unavailable: {0}")]
     Unavailable(String),
     /// The request is not valid.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// A placement member of this name is known by another data directory; with that one it lost its vote.
+    /// A placement member of this name is registered with a different data directory. Its Raft vote
+    /// was lost with that directory.
     #[error(
-        "placement member {name} is known by another data directory: restore that directory, or remove the member \
-         (POST /v1/placement/remove {{\"name\":\"{name}\"}}) and start it again with an empty one"
+        "placement member {name} is registered with a different data directory: restore that \
+         directory, or remove the member (POST /v1/placement/remove {{\"name\":\"{name}\"}}) and \
+         restart it with an empty one"
     )]
     MemberReplaced {
         /// The member's name.
         name: String,
     },
-    /// The store is not given up: without it ranges would have no majority.
+    /// The store was not marked as lost, because some ranges would have no quorum without it.
     #[error(
-        "store {store} can't be given up: without it {ranges} of its ranges have no majority of their replicas ({example} is one). Bring the \
-         other stores back and try again, or see docs/operations/unsafe-recovery.md"
+        "store {store} cannot be marked as lost: {ranges} of its ranges would have no quorum (for \
+         example range {example}); bring the other stores back and retry, or see \
+         docs/operations/unsafe-recovery.md"
     )]
-    StillNeeded {
+    WouldLoseQuorum {
         /// The store.
         store: StoreId,
-        /// How many ranges.
+        /// Number of affected ranges.
         ranges: u64,
-        /// One of them.
+        /// One of the affected ranges.
         example: RangeId,
     },
-    /// The store belongs to the cluster, and the driver has never heard of it: the driver's state was lost.
+    /// The store belongs to this cluster but the placement driver has no record of it, which means
+    /// that the placement driver's state was lost.
     #[error(
-        "the placement driver has lost its state and does not know store {0}: see docs/operations/runbook.md"
+        "the placement driver has lost its state and does not know store {0}: see \
+         docs/operations/runbook.md"
     )]
-    Stranger(StoreId),
+    StateLost(StoreId),
 }
 
 impl Error {
-    /// Whether asking again, later or elsewhere, may be answered otherwise. What is not transient needs a person.
+    /// Returns true if a retry, later or on another member, may succeed. Other errors need an
+    /// administrator.
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
@@ -94,143 +105,149 @@ impl Error {
     }
 }
 
-/// A placement member announces itself, at every start. Without an answer a member that was never admitted takes no part
-/// in the group: it has no vote before the leader has recorded its directory.
+/// Sent by a placement member at every start. A new member does not take part in the Raft group
+/// until it gets a response: it must not vote before the leader has recorded its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
-    /// Its name.
+pub struct JoinRequest {
+    /// The member's name.
     pub name: String,
-    /// The names of all members in the order of its configuration, which must be the same everywhere.
+    /// The names of all members in configured order, which must be the same on every member.
     pub members: Vec<String>,
-    /// What its data directory says: the cluster and the number it was admitted under; none for a new directory.
-    pub known: Option<(ClusterId, MemberId)>,
-    /// Random, minted with the data directory.
-    pub directory: u64,
-    /// What others dial for RPC.
+    /// The cluster and member IDs stored in its data directory, or `None` for a new directory.
+    pub identity: Option<(ClusterId, MemberId)>,
+    /// Random ID generated when the data directory was created.
+    pub directory_id: u64,
+    /// Advertised RPC address.
     pub rpc_address: String,
-    /// Where it serves the admin API.
+    /// Address of its admin API.
     pub http_address: String,
 }
 
-/// The answer to [`Join`].
+/// The response to a [`JoinRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinResponse {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The member's number: its replica id in the placement driver's group.
+    /// The member ID, which is also its replica ID in the placement driver's Raft group.
     pub member: MemberId,
 }
 
-/// Asks a placement member who it is. Every member answers, whatever its state.
+/// Requests a placement member's identity. Every member responds, whatever its state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Probe {}
+pub struct ProbeRequest {}
 
-/// The answer to [`Probe`].
+/// The response to a [`ProbeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its name.
+    /// The member's name.
     pub name: String,
     /// The cluster that its data directory belongs to, if any.
     pub cluster: Option<ClusterId>,
-    /// Whether it was told to bootstrap and has not done so yet.
+    /// True if it was started with `--bootstrap` and has not bootstrapped yet.
     pub bootstrapping: bool,
 }
 
-/// A store announces itself, at every start.
+/// Sent by a store at every start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Register {
-    /// Its name, unique in the cluster.
+pub struct RegisterRequest {
+    /// The store's name, unique in the cluster.
     pub name: String,
-    /// What its data directory says: the cluster and the id it was given; none for an empty directory.
-    pub known: Option<(ClusterId, StoreId)>,
-    /// Random, minted with the data directory: proves that a retry of a first registration comes from the same one.
-    pub directory: u64,
-    /// What others dial for RPC.
+    /// The cluster and store IDs stored in its data directory, or `None` for an empty directory.
+    pub identity: Option<(ClusterId, StoreId)>,
+    /// Random ID generated when the data directory was created. Proves that a retry of the first
+    /// registration comes from the same store.
+    pub directory_id: u64,
+    /// Advertised RPC address.
     pub rpc_address: String,
-    /// Where it serves health, metrics and debug.
+    /// Address of its health, metrics and debug endpoints.
     pub http_address: String,
-    /// Labels such as zone=a.
+    /// Labels such as `zone=a`.
     pub labels: BTreeMap<String, String>,
 }
 
-/// The answer to [`Register`].
+/// The response to a [`RegisterRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Registered {
+pub struct RegisterResponse {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The store's id.
+    /// The store's ID.
     pub store: StoreId,
 }
 
-/// What a store says of itself, every [`HeartbeatAnswer::interval_ms`] and at once after a change of leader or epoch.
+/// A store's status report. Sent every [`StoreHeartbeatResponse::interval_ms`], and immediately
+/// after a leader or epoch change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Heartbeat {
+pub struct StoreHeartbeat {
     /// The store.
     pub store: StoreId,
-    /// Random, one per start of the process.
+    /// Chosen at random at each process start.
     pub incarnation: u64,
-    /// Grows by one with each heartbeat of an incarnation; the driver asks for a full one when one is missing.
+    /// Incremented with each heartbeat of an incarnation. The placement driver requests a full
+    /// heartbeat when it sees a gap.
     pub sequence: u64,
-    /// Whether `replicas` are all of the store's, or the first of all if others follow, rather than those that changed.
+    /// True if `replicas` lists all of the store's replicas, or is the first chunk of such a list.
+    /// False if it lists only changes.
     pub full: bool,
     /// Disk space.
     pub capacity: Capacity,
-    /// Replicas that are new, changed, or lead and have moving figures.
+    /// Replicas that are new or changed, and leaders whose stats have changed.
     pub replicas: Vec<ReplicaReport>,
-    /// Replicas that are gone from the store.
-    pub gone: Vec<ReplicaId>,
+    /// Replicas that have been removed from the store.
+    pub removed_replicas: Vec<ReplicaId>,
 }
 
-/// Disk space of a store, bytes. Heartbeats tell of what the store lets be filled: its reserve and what is beyond its soft
-/// limit are not in it.
+/// A store's disk space in bytes. Heartbeats report only usable space, which excludes the reserve
+/// and anything above the soft limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Of the file system; 0 while it is not known.
+    /// Size of the file system, or 0 while unknown.
     pub total: u64,
-    /// Taken by the store's directory.
+    /// Space used by the store's data directory.
     pub used: u64,
-    /// Free; at 0 the store refuses puts and snapshots.
+    /// Free space. At 0 the store rejects puts and snapshots.
     pub available: u64,
 }
 
-/// One replica, as its store has it.
+/// The state of one replica, as reported by its store.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// The replica.
     pub replica: ReplicaId,
-    /// Its range, as applied by this replica. A replica that has not had its first snapshot has no voters here.
+    /// The range descriptor as applied by this replica. It has no voters until the replica has
+    /// received its first snapshot.
     pub descriptor: Descriptor,
     /// Its Raft term.
     pub term: u64,
-    /// Present when it leads.
-    pub leading: Option<Leading>,
+    /// Set if the replica is the leader.
+    pub leader_stats: Option<LeaderStats>,
 }
 
-/// What only a leader knows.
+/// Range stats that only the leader reports.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Leading {
+pub struct LeaderStats {
     /// Approximate bytes of keys and values.
     pub size_bytes: u64,
-    /// Approximate rows.
+    /// Approximate number of rows.
     pub keys: u64,
-    /// Reads a second, lately.
+    /// Recent reads per second.
     pub reads_per_second: f64,
-    /// Writes a second, lately.
+    /// Recent writes per second.
     pub writes_per_second: f64,
-    /// How far each other replica is behind.
+    /// Replication progress of the other replicas.
     pub peers: Vec<PeerProgress>,
-    /// Bytes of keys and values read a second, lately.
+    /// Recent key and value bytes read per second.
     pub read_bytes_per_second: f64,
-    /// Bytes of keys and values written a second, lately.
+    /// Recent key and value bytes written per second.
     pub written_bytes_per_second: f64,
-    /// Whether it has led this range, with these bounds, for long enough that its rates say something.
+    /// True if the replica has led the range, with its current bounds, long enough for the rates to
+    /// be meaningful.
     pub is_measured: bool,
-    /// Present while the range has more to do than [`HeartbeatAnswer::sample_above`].
+    /// Set while the range's load exceeds [`StoreHeartbeatResponse::sample_threshold`].
     pub hot: Option<Box<HotSpot>>,
 }
 
-impl Leading {
-    /// What is asked of the range.
+impl LeaderStats {
+    /// Returns the range's request and byte rates.
     pub fn load(&self) -> Load {
         Load {
             reads: self.reads_per_second,
@@ -241,173 +258,180 @@ impl Leading {
     }
 }
 
-/// What a sample of the requests to a busy range says. Shares are in percent of the requests.
+/// The result of sampling requests to a hot range. Shares are percentages of its requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotSpot {
-    /// How long the range has been that busy, seconds.
-    pub for_seconds: u32,
-    /// Whether the sample is large enough to conclude that there is no such key when none is named.
+    /// Time for which the range has been hot, in seconds.
+    pub duration_seconds: u32,
+    /// True if the sample is large enough to conclude that no split key or hot key exists when none
+    /// is reported.
     pub is_conclusive: bool,
-    /// Where a split would halve the load.
-    pub cut: Option<LoadCut>,
-    /// The one key that draws half of the requests or more.
+    /// The split point that would halve the load.
+    pub split: Option<LoadSplit>,
+    /// A single key that receives at least half of the requests.
     pub key: Option<HotKey>,
 }
 
-/// A key that divides the requests to a range.
+/// A candidate key for a load-based split.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadCut {
-    /// The first key of the right part.
+pub struct LoadSplit {
+    /// The first key of the right-hand range.
     pub at: Key,
-    /// Requests to the left of it alone.
+    /// Percentage of requests that touch only keys before `at`.
     pub left_percent: u8,
-    /// Requests from it on alone.
+    /// Percentage of requests that touch only keys at or after `at`.
     pub right_percent: u8,
 }
 
-/// A key that many requests are for.
+/// A key that receives a large share of a range's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
     /// The key.
     pub key: Key,
-    /// How many of the requests are for it.
+    /// Its percentage of the requests.
     pub percent: u8,
 }
 
-/// How a follower or learner keeps up.
+/// The replication progress of a follower or learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerProgress {
     /// The replica.
     pub replica: ReplicaId,
-    /// Entries that it lacks; none when nothing was ever acknowledged.
+    /// Number of entries it is behind, or `None` if it has never acknowledged any.
     pub lag_entries: Option<u64>,
-    /// Whether it has been heard of within the last election timeouts.
+    /// True if it has responded within the last few election timeouts.
     pub live: bool,
 }
 
-/// The answer to a [`Heartbeat`].
+/// The response to a [`StoreHeartbeat`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct HeartbeatAnswer {
-    /// Send everything in the next heartbeat, at once.
-    pub want_full: bool,
-    /// Time between heartbeats, milliseconds.
+pub struct StoreHeartbeatResponse {
+    /// If true, the store must send a full heartbeat immediately.
+    pub needs_full: bool,
+    /// Heartbeat interval in milliseconds.
     pub interval_ms: u64,
-    /// Size past which a range is to be split, bytes: a leader splits by itself when the driver has not for long.
+    /// Range size in bytes above which a range is split. A leader performs an emergency split if
+    /// the placement driver has not split it for a long time.
     pub split_bytes: u64,
-    /// Steps that are due for ranges led by this store, in order.
+    /// Pending steps for ranges led by this store, in order.
     pub steps: Vec<Step>,
-    /// Load above which a leader samples the keys that are asked for, units a second (see [`Load`]).
-    pub sample_above: u64,
-    /// Bytes per second that the store may send of replicas that move, all together.
+    /// Load above which a leader samples request keys, in units per second (see [`Load`]).
+    pub sample_threshold: u64,
+    /// Rate limit for all replica data that the store sends to move replicas, in bytes per second.
     pub move_bytes_per_second: u64,
 }
 
-/// Asks for ids that nobody else is given.
+/// Requests a block of cluster-unique IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AllocateIds {
-    /// How many, 1 to 10,000.
+pub struct AllocateIdsRequest {
+    /// Number of IDs, 1 to 10,000.
     pub count: u32,
 }
 
-/// The ids `first .. first + count`, usable as range and as replica ids.
+/// The IDs `first .. first + count`, usable as range or replica IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdBlock {
-    /// The first.
+    /// The first ID.
     pub first: u64,
-    /// How many.
+    /// Number of IDs.
     pub count: u32,
 }
 
-/// A change of who votes in a range, and what it starts from.
+/// A change to a range's voters, with the voter set that it was planned for.
 ///
-/// Naming the start makes a change that arrives late, after its operator was broken off and another one planned, one that
-/// is refused: carried out on other voters than those that it was planned for, it could leave the range with too few.
+/// Including that set lets the leader reject a change that arrives after its operator was cancelled
+/// and another one planned. Applied to a different set, such a change could leave the range with
+/// too few voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterChange {
-    /// The voters before, in order.
+    /// The expected current voters, sorted.
     pub from: Vec<ReplicaId>,
-    /// Learners that become voters.
+    /// Learners to promote to voters.
     pub promote: Vec<ReplicaId>,
-    /// Replicas that leave.
+    /// Replicas to remove.
     pub remove: Vec<ReplicaId>,
 }
 
-/// Something a store is told to do. Steps are idempotent: each names the state it starts from, and one that is done, or
-/// whose time has passed, does nothing. The driver sees that it is done in the heartbeats.
+/// An operator step for a store to execute. Steps are idempotent: each names the state it starts
+/// from, and a completed or obsolete step does nothing. The placement driver detects completion
+/// from heartbeats.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// Create the first range of the cluster, over the whole key space, with this one replica. Obeyed by a store that
-    /// holds no replica and no tombstone of it.
+    /// Creates the cluster's first range, covering the whole key space, with this single replica. A
+    /// store executes it only if it has no replica and no tombstone of the range.
     CreateFirst {
         /// The range.
         range: RangeId,
         /// The replica.
         replica: ReplicaId,
     },
-    /// Create an empty replica that waits for a snapshot from the range's leader.
+    /// Creates an empty replica that waits for a snapshot from the range's leader.
     CreateReplica {
         /// The range.
         range: RangeId,
         /// The replica.
         replica: ReplicaId,
     },
-    /// To the leader: add this replica as a learner. Sent once the replica exists on its store.
+    /// Makes the leader add this replica as a learner. Sent once the replica exists on its store.
     AddLearner {
         /// The range.
         range: RangeId,
         /// The replica to add; its role is [`crate::types::range::Role::Learner`].
         replica: Replica,
     },
-    /// To the leader: change the voters through a joint configuration; also completes a joint configuration that an
-    /// earlier leader left behind.
+    /// Makes the leader change the voters using joint consensus. Also completes a joint
+    /// configuration left by an earlier leader.
     ChangeVoters {
         /// The range.
         range: RangeId,
         /// The change.
         change: VoterChange,
     },
-    /// To the leader: hand the leadership to this voter, if it is live and caught up.
+    /// Makes the leader transfer leadership to this voter, if the voter is live and caught up.
     TransferLeader {
         /// The range.
         range: RangeId,
-        /// The voter.
+        /// The new leader.
         to: ReplicaId,
     },
-    /// To the leader: split the range.
+    /// Makes the leader split the range.
     Split {
-        /// The range; it keeps the left part.
+        /// The range, which keeps the left-hand part.
         range: RangeId,
-        /// The bounds version that this split starts from.
+        /// The expected bounds version before the split.
         bounds: u64,
-        /// The first key of the right part; none for the middle of the data.
+        /// The first key of the right-hand range, or `None` to split at the middle of the data.
         at: Option<Key>,
-        /// The id of the right part.
+        /// The ID of the right-hand range.
         right: RangeId,
-        /// Replica ids for the right part, one for each replica (voters and learners) of the range, by store.
+        /// Replica IDs for the right-hand range, one for each store that has a voter or learner.
         replicas: Vec<(StoreId, ReplicaId)>,
     },
-    /// Destroy a replica that is in no configuration of its range any more.
+    /// Destroys a replica that is no longer in any configuration of its range.
     DestroyReplica {
         /// The range.
         range: RangeId,
         /// The replica.
         replica: ReplicaId,
     },
-    /// To the leader: give the range to its left neighbour, which lies on the same stores (`docs/internals/split-merge.md`).
+    /// Makes the leader merge the range into its left neighbour, which must be on the same stores
+    /// (`docs/internals/split-merge.md`).
     Merge {
-        /// The range that is to end.
+        /// The source range, which ceases to exist.
         range: RangeId,
-        /// Its bounds version that this merge starts from.
+        /// The source's expected bounds version before the merge.
         bounds: u64,
     },
-    /// Go on with this store's replica alone, after the others were lost for good.
+    /// Unsafe recovery: restarts the range from this store's replica alone, after the others were
+    /// permanently lost.
     Recover {
         /// The range.
         range: RangeId,
-        /// How.
-        order: Box<Recover>,
+        /// The recovery parameters.
+        request: Box<RecoverRequest>,
     },
-    /// Destroy a replica of a range that was brought back without it, even if it leads the group that was given up.
+    /// Destroys a replica of a range that was recovered without it, even if it leads the abandoned
+    /// Raft group.
     Fence {
         /// The range.
         range: RangeId,
@@ -417,7 +441,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// The range that the step is about.
+    /// Returns the range that the step applies to.
     pub fn range(&self) -> RangeId {
         match self {
             Self::CreateFirst { range, .. }
@@ -434,68 +458,70 @@ impl Step {
     }
 }
 
-/// Why a store did not take a step.
+/// The reason why a store did not execute a step.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum StepError {
-    /// This store's replica does not lead.
+    /// This store's replica is not the leader.
     #[error("not the leader of range {0}")]
     NotLeader(RangeId),
     /// This store has no such range or replica.
     #[error("range {0} is not on this store")]
     NoSuchRange(RangeId),
-    /// Another change is under way; the step will be sent again.
+    /// Another change is in progress. The step will be resent.
     #[error("busy: {0}")]
     Busy(String),
-    /// The step can never be taken: the operator fails with this reason.
-    #[error("refused: {0}")]
-    Refused(String),
+    /// The step can never succeed. The operator fails with this reason.
+    #[error("rejected: {0}")]
+    Rejected(String),
 }
 
-/// Opens the stream of changes to the map.
+/// Subscribes to changes of the range map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WatchMap {
-    /// The version that the watcher has; the stream begins behind it, or with everything when the driver can't tell.
+pub struct WatchMapRequest {
+    /// The version that the subscriber has. The stream starts after it, or with the full map if the
+    /// placement driver cannot resume from there.
     pub from: Option<MapVersion>,
 }
 
-/// A position in the stream of one leading member.
+/// A position in one placement leader's stream of map changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapVersion {
-    /// Random, one per leadership of a member: positions of different streams can't be compared.
+    /// Chosen at random each time a member becomes leader. Positions in different streams are not
+    /// comparable.
     pub stream: u64,
-    /// Grows by one with each change.
+    /// Incremented on each change.
     pub number: u64,
 }
 
-/// Part of the map.
+/// A full or incremental update of the range map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapEvent {
     /// The position after this event.
     pub version: MapVersion,
-    /// Whether this is the whole map and what is not in it does not exist.
+    /// True if this is the full map, so anything not listed does not exist.
     pub full: bool,
     /// Ranges that are new or changed.
     pub ranges: Vec<RangeRoute>,
-    /// Ranges that are no more.
-    pub gone: Vec<RangeId>,
+    /// Ranges that no longer exist.
+    pub removed_ranges: Vec<RangeId>,
     /// Stores that are new or changed.
     pub stores: Vec<StoreRoute>,
 }
 
-/// Where a range is.
+/// Routing information for a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRoute {
     /// The range.
     pub descriptor: Descriptor,
-    /// The store that leads it, if known.
+    /// The leader's store, if known.
     pub leader: Option<StoreId>,
 }
 
-/// Where a store is.
+/// Routing information for a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreRoute {
     /// The store.
     pub id: StoreId,
-    /// What to dial for RPC.
+    /// Its RPC address.
     pub rpc_address: String,
 }

@@ -1,12 +1,13 @@
 //! Raft messages between replicas.
 //!
-//! Every request names the range and both replicas ([`Route`]): a replica id is used for one stay on one store, so a
-//! message that outlived its sender or its receiver never reaches another in their place. What follows from the
-//! protocol is not sent, so that it can't be wrong: a leader's vote is `(term, from)`, committed; a candidate's is
-//! `(term, from)`, not committed; entries follow [`Append::prev`] without a gap, and carry no index.
+//! Every request carries a [`Route`] with the range and both replica IDs. A replica ID is never
+//! reused or moved to another store, so a message that outlives its sender or receiver cannot reach
+//! a successor. Values implied by the protocol are not sent, so they cannot be inconsistent. A
+//! leader's vote is the committed `(term, from)`, a candidate's is the uncommitted `(term, from)`,
+//! and entries carry no index because they follow [`AppendRequest::prev`] without gaps.
 //!
-//! The answer to each request is `Result<_, `[`Refusal`]`>`. A refusal says that the replica was not reached: it
-//! promises nothing and grants nothing, and its sender backs off.
+//! Each response is a `Result` whose error is a [`RaftRejection`]. A rejection means that the
+//! replica was not reached. It acknowledges and grants nothing, and the sender backs off.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -14,11 +15,11 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::DecodeError;
 use crate::types::ids::{RangeId, ReplicaId, StoreId};
 
-/// Largest piece of a snapshot in one message, bytes.
+/// Maximum size of a snapshot chunk in bytes.
 pub const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Most heartbeats in one message.
-pub const MAX_BEATS: usize = 4096;
+/// Maximum number of heartbeats in a [`HeartbeatBatch`].
+pub const MAX_HEARTBEATS_PER_BATCH: usize = 4096;
 
 /// Largest term or log index in a message. No real group reaches it, and openraft panics when a
 /// term or index overflows.
@@ -32,66 +33,67 @@ fn counter<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> 
     }
 }
 
-/// Between whom a message travels.
+/// The Raft group, sender and receiver of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Route {
-    /// The group.
+    /// The range, which identifies the Raft group.
     pub range: RangeId,
-    /// The replica that sends.
+    /// The sending replica.
     pub from: ReplicaId,
-    /// The replica it is meant for.
+    /// The receiving replica.
     pub to: ReplicaId,
 }
 
-/// The place of an entry in a log.
+/// The term and index of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogId {
-    /// Term of the leader that proposed it.
+    /// Term of the leader that proposed the entry.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
-    /// Its index.
+    /// The log index.
     #[serde(deserialize_with = "counter")]
     pub index: u64,
 }
 
-/// A vote, as a replica remembers it.
+/// A replica's vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The term.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
-    /// Who it is for.
+    /// The replica voted for.
     pub replica: ReplicaId,
-    /// Whether a majority gave it: the replica leads, or led, the term.
+    /// True if a quorum granted the vote, so that `replica` is or was the leader of `term`.
     pub committed: bool,
 }
 
-/// The replicas of a group and who of them votes.
+/// The voters and learners of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Membership {
-    /// The sets of voters: one, or two while a change is under way.
+    /// The voter sets: one, or two for a joint configuration.
     pub configs: Vec<Vec<ReplicaId>>,
-    /// All replicas with their stores; those in no set of voters are learners.
+    /// All replicas and their stores. Those in no voter set are learners.
     pub members: Vec<(ReplicaId, StoreId)>,
 }
 
-/// From a leader: entries to append, or none, to tell that it leads and what is committed.
+/// Raft AppendEntries. Without entries, it only asserts leadership and carries the commit index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Append {
+pub struct AppendRequest {
     /// From the leader to a follower or learner.
     pub route: Route,
-    /// The term that the sender leads.
+    /// The leader's term.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// The entry before the first of `entries`; `None` for the start of the log.
     pub prev: Option<LogId>,
     /// The last entry known to be committed.
     pub commit: Option<LogId>,
-    /// The entries that follow `prev`, in order; their terms lie between `prev`'s and `term` and never fall.
+    /// The entries that follow `prev`, in order. Their terms never decrease, and lie between the
+    /// term of `prev` and `term`.
     pub entries: Vec<Entry>,
 }
 
-impl Append {
+impl AppendRequest {
     /// Encodes the message with [`super::encode`].
     pub fn encode(&self) -> Bytes {
         super::encode(self)
@@ -106,103 +108,105 @@ impl Append {
         let terms = append.prev.iter().map(|prev| prev.term);
         let terms = terms.chain(append.entries.iter().map(|entry| entry.term));
         if !terms.chain([append.term]).is_sorted() {
-            return Err(DecodeError::Malformed(postcard::Error::DeserializeBadEncoding));
+            return Err(DecodeError::Malformed(
+                postcard::Error::DeserializeBadEncoding,
+            ));
         }
         Ok(append)
     }
 }
 
-/// An entry of the log; its index follows from its place in an [`Append`].
+/// A log entry. Its index follows from its position in an [`AppendRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Term of the leader that proposed it.
     pub term: u64,
-    /// What it carries.
+    /// The entry's content.
     pub payload: Payload,
 }
 
-/// What an entry carries.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
-    /// Nothing: a new leader's first entry.
+    /// The no-op entry that starts a leader's term.
     Blank,
     /// An encoded command.
     Command(Bytes),
-    /// A change of the group's replicas.
+    /// A membership change.
     Membership(Membership),
 }
 
-/// What became of an [`Append`] or a [`Beat`].
+/// The response to an [`AppendRequest`] or a [`GroupHeartbeat`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Appended {
+pub enum AppendResponse {
     /// All entries are durable in the receiver's log.
     Success,
     /// The receiver's log does not contain `prev`. Carries the end of that log (`None` if it is
     /// empty), from which the leader chooses its next probe, like etcd's reject hint.
     Conflict(Option<LogId>),
-    /// The receiver has seen this higher vote; the sender leads no more.
+    /// The receiver has seen this higher vote, so the sender is no longer the leader.
     HigherVote(Vote),
 }
 
-/// From a candidate.
+/// Raft RequestVote or PreVote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
     /// From the candidate to a voter.
     pub route: Route,
-    /// The term that the candidate wants to lead.
+    /// The term that the candidate is campaigning for.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
-    /// The end of its log.
+    /// The candidate's last log entry.
     pub last: Option<LogId>,
-    /// Whether it only asks if it would be elected; nothing changes at the receiver.
-    pub pre: bool,
+    /// True for a pre-vote, which changes no state on the receiver (Raft thesis, section 9.6).
+    pub pre_vote: bool,
     /// The vote of the leader that asked the candidate to take over, if any. A follower of that
     /// leader grants the vote even while the leader's lease is valid.
     pub transfer_from: Option<Vote>,
 }
 
-/// The answer to a [`VoteRequest`].
+/// The response to a [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VoteAnswer {
+pub struct VoteReply {
     /// The receiver's vote after the request.
     pub vote: Vote,
-    /// Whether it is, or would be, granted.
+    /// True if the vote or pre-vote is granted.
     pub granted: bool,
-    /// The end of the receiver's log.
+    /// The receiver's last log entry.
     pub last: Option<LogId>,
 }
 
-/// From a leader to every voter: `target` shall take over.
+/// Starts a leadership transfer to `target`. The leader sends it to every voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transfer {
+pub struct TransferRequest {
     /// From the leader to a voter.
     pub route: Route,
-    /// The term that the sender leads.
+    /// The leader's term.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
-    /// Who shall lead next.
+    /// The intended new leader.
     pub target: ReplicaId,
-    /// The end of the leader's log, which `target` must have before it campaigns.
+    /// The leader's last log entry, which `target` must have before it campaigns.
     pub last: Option<LogId>,
 }
 
-/// The answer to a [`Transfer`].
+/// The response to a [`TransferRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransferAnswer {
-    /// The receiver goes along.
+pub enum TransferResponse {
+    /// The receiver accepts the transfer.
     Accepted,
-    /// It has another vote by now.
+    /// The receiver's vote has changed to this one.
     VoteChanged(Vote),
-    /// It does not have the log; this is the end of what it has.
+    /// The receiver's log is behind the leader's and ends at this entry.
     LogBehind(Option<LogId>),
 }
 
-/// The heartbeat of one group: an [`Append`] without entries.
+/// The heartbeat of one Raft group, equivalent to an [`AppendRequest`] without entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Beat {
+pub struct GroupHeartbeat {
     /// From the leader to a follower or learner.
     pub route: Route,
-    /// The term that the sender leads.
+    /// The leader's term.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
     /// An entry that the receiver is known to have.
@@ -211,102 +215,104 @@ pub struct Beat {
     pub commit: Option<LogId>,
 }
 
-/// The heartbeats of many groups that two processes share; at most [`MAX_BEATS`].
+/// Coalesced heartbeats of the Raft groups that two processes share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heartbeats {
-    /// One for each group.
-    pub beats: Vec<Beat>,
+pub struct HeartbeatBatch {
+    /// One heartbeat per group, at most [`MAX_HEARTBEATS_PER_BATCH`].
+    pub heartbeats: Vec<GroupHeartbeat>,
 }
 
-/// The answers to [`Heartbeats`], in their order.
+/// The response to a [`HeartbeatBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeartbeatsAnswer {
-    /// One for each beat.
-    pub answers: Vec<Result<Appended, Refusal>>,
+pub struct HeartbeatBatchResponse {
+    /// One result per heartbeat, in request order.
+    pub responses: Vec<Result<AppendResponse, RaftRejection>>,
 }
 
-/// What a snapshot is, and how to tell that it arrived whole.
+/// A snapshot's metadata, with the length and checksum needed to verify its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
     /// From the leader to a follower or learner.
     pub route: Route,
-    /// The term that the sender leads.
+    /// The leader's term.
     #[serde(deserialize_with = "counter")]
     pub term: u64,
-    /// Names this transfer. A sender that lost its connection goes on under the same name.
-    pub transfer: u64,
-    /// The last entry whose effect the snapshot contains.
+    /// Identifies this transfer. A sender that lost its connection resumes under the same ID.
+    pub transfer_id: u64,
+    /// The last entry included in the snapshot.
     pub last: Option<LogId>,
-    /// The entry that made `membership`.
+    /// The entry that introduced `membership`.
     pub membership_log_id: Option<LogId>,
-    /// The group's replicas as of `last`.
+    /// The group's membership as of `last`.
     pub membership: Membership,
-    /// Length of the content, bytes.
+    /// Length of the content in bytes.
     pub len: u64,
     /// XXH3 (64 bits) of the content.
     pub checksum: u64,
 }
 
-/// One step of the transfer of a snapshot.
+/// A request in the snapshot transfer protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotMessage {
-    /// Begins a transfer, or asks how far it has come. One of no length keeps a place for the next.
+    /// Starts a transfer, or queries its progress. A zero-length offer reserves a receive slot for
+    /// the next offer.
     Offer(SnapshotHeader),
-    /// A piece of the content.
+    /// A chunk of the content.
     Chunk(SnapshotChunk),
-    /// Everything was sent: verify and install it.
+    /// Asks the receiver to verify and install the snapshot after all chunks were sent.
     Install {
         /// As in the offer.
         route: Route,
         /// As in the offer.
-        transfer: u64,
+        transfer_id: u64,
     },
 }
 
-/// A piece of a snapshot's content.
+/// A chunk of a snapshot's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {
     /// As in the offer.
     pub route: Route,
     /// As in the offer.
-    pub transfer: u64,
-    /// Where it belongs, bytes from the start.
+    pub transfer_id: u64,
+    /// Byte offset of `data` within the content.
     pub offset: u64,
-    /// The piece, at most [`MAX_CHUNK_BYTES`].
+    /// At most [`MAX_CHUNK_BYTES`] of content.
     pub data: Bytes,
 }
 
-/// The answer to a [`SnapshotMessage`].
+/// The response to a [`SnapshotMessage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotAnswer {
-    /// The receiver has this many bytes from the start: go on from there.
-    Have(u64),
-    /// The snapshot is installed, or was not needed; the receiver's vote, which is higher than the sender's if that one
-    /// leads no more.
+pub enum SnapshotAck {
+    /// The receiver has this many bytes. The sender continues from that offset.
+    Received(u64),
+    /// The snapshot was installed or was not needed. Carries the receiver's vote, which is higher
+    /// than the sender's if the sender is no longer the leader.
     Installed(Vote),
 }
 
-/// Why a message did not reach its replica. Nothing was promised, granted or stored.
+/// The reason why a Raft message did not reach its replica. The sender must not treat it as an
+/// acknowledgement or a vote.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
-    /// There is no such replica here: not yet, or no more.
-    #[error("no such replica here")]
+pub enum RaftRejection {
+    /// The replica does not exist here: it has not been created yet, or was destroyed.
+    #[error("replica not found")]
     UnknownReplica,
-    /// The replica runs but takes no part in elections so soon after its start: it may have promised a lease that it
-    /// has forgotten.
+    /// The replica has just restarted and does not take part in elections yet, because it may have
+    /// acknowledged a leader lease before the restart.
     #[error("the replica has restarted and does not vote yet")]
     NotVotingYet,
     /// The replica is stopping or has failed.
     #[error("the replica has stopped")]
     Stopped,
-    /// The replica did not answer in time; it may have acted.
-    #[error("the replica is slow to answer")]
-    Late,
-    /// Too much is under way; try again later.
+    /// The replica did not respond in time. It may still have processed the message.
+    #[error("the replica did not respond in time")]
+    TimedOut,
+    /// Too many requests are in flight. The sender should retry later.
     #[error("busy")]
     Busy,
-    /// The receiver can't take this snapshot now.
-    #[error("snapshot refused: {0}")]
+    /// The receiver cannot accept this snapshot now.
+    #[error("snapshot rejected: {0}")]
     Snapshot(String),
 }
 
@@ -356,12 +362,12 @@ mod tests {
         ]
     }
 
-    /// What a leader may send: terms rise from `prev`'s to the leader's.
-    fn append() -> impl Strategy<Value = Append> {
+    /// Generates valid appends, whose terms never decrease from that of `prev` to the leader's.
+    fn append() -> impl Strategy<Value = AppendRequest> {
         let prev = option::of((any::<u32>(), any::<u64>().prop_map(|index| index >> 1)));
         let entries = vec((any::<u8>(), payload()), 0..20);
         (route(), prev, option::of(log_id()), entries, any::<u32>()).prop_map(
-            |(route, prev, commit, entries, above)| {
+            |(route, prev, commit, entries, term_gap)| {
                 let prev = prev.map(|(term, index)| LogId {
                     term: u64::from(term),
                     index,
@@ -369,14 +375,14 @@ mod tests {
                 let mut term = prev.map_or(0, |prev| prev.term);
                 let entries = entries
                     .into_iter()
-                    .map(|(step, payload)| {
-                        term += u64::from(step);
+                    .map(|(term_step, payload)| {
+                        term += u64::from(term_step);
                         Entry { term, payload }
                     })
                     .collect();
-                Append {
+                AppendRequest {
                     route,
-                    term: term + u64::from(above),
+                    term: term + u64::from(term_gap),
                     prev,
                     commit,
                     entries,
@@ -385,22 +391,22 @@ mod tests {
         )
     }
 
-    fn appended() -> impl Strategy<Value = Appended> {
+    fn append_response() -> impl Strategy<Value = AppendResponse> {
         prop_oneof![
-            Just(Appended::Success),
-            option::of(log_id()).prop_map(Appended::Conflict),
-            vote().prop_map(Appended::HigherVote),
+            Just(AppendResponse::Success),
+            option::of(log_id()).prop_map(AppendResponse::Conflict),
+            vote().prop_map(AppendResponse::HigherVote),
         ]
     }
 
-    fn refusal() -> impl Strategy<Value = Refusal> {
+    fn rejection() -> impl Strategy<Value = RaftRejection> {
         prop_oneof![
-            Just(Refusal::UnknownReplica),
-            Just(Refusal::NotVotingYet),
-            Just(Refusal::Stopped),
-            Just(Refusal::Late),
-            Just(Refusal::Busy),
-            ".*".prop_map(Refusal::Snapshot),
+            Just(RaftRejection::UnknownReplica),
+            Just(RaftRejection::NotVotingYet),
+            Just(RaftRejection::Stopped),
+            Just(RaftRejection::TimedOut),
+            Just(RaftRejection::Busy),
+            ".*".prop_map(RaftRejection::Snapshot),
         ]
     }
 
@@ -414,11 +420,17 @@ mod tests {
         );
         prop_oneof![
             header.prop_map(
-                |(route, [term, transfer, len, checksum], last, membership_log_id, membership)| {
+                |(
+                    route,
+                    [term, transfer_id, len, checksum],
+                    last,
+                    membership_log_id,
+                    membership,
+                )| {
                     SnapshotMessage::Offer(SnapshotHeader {
                         route,
                         term: term / 2,
-                        transfer,
+                        transfer_id,
                         last,
                         membership_log_id,
                         membership,
@@ -428,97 +440,97 @@ mod tests {
                 }
             ),
             (route(), any::<[u64; 2]>(), vec(any::<u8>(), 0..300)).prop_map(
-                |(route, [transfer, offset], data)| {
+                |(route, [transfer_id, offset], data)| {
                     SnapshotMessage::Chunk(SnapshotChunk {
                         route,
-                        transfer,
+                        transfer_id,
                         offset,
                         data: data.into(),
                     })
                 }
             ),
             (route(), any::<u64>())
-                .prop_map(|(route, transfer)| SnapshotMessage::Install { route, transfer }),
+                .prop_map(|(route, transfer_id)| SnapshotMessage::Install { route, transfer_id }),
         ]
     }
 
     proptest! {
         #[test]
-        fn an_append_comes_back(append in append()) {
-            prop_assert_eq!(Append::decode(append.encode()), Ok(append));
+        fn append_round_trips(append in append()) {
+            prop_assert_eq!(AppendRequest::decode(append.encode()), Ok(append));
         }
 
         #[test]
-        fn a_cut_or_padded_append_is_malformed(append in append(), cut: prop::sample::Index, padding: u8) {
+        fn truncated_or_padded_append_is_malformed(append in append(), cut: prop::sample::Index, padding: u8) {
             let body = append.encode();
-            prop_assert!(Append::decode(body.slice(..cut.index(body.len()))).is_err());
+            prop_assert!(AppendRequest::decode(body.slice(..cut.index(body.len()))).is_err());
             let padded: Bytes = body.iter().copied().chain([padding]).collect();
-            prop_assert!(Append::decode(padded).is_err());
+            prop_assert!(AppendRequest::decode(padded).is_err());
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(body: Vec<u8>) {
-            let _ = Append::decode(Bytes::from(body.clone()));
+            let _ = AppendRequest::decode(Bytes::from(body.clone()));
             let _ = decode::<VoteRequest>(&body);
-            let _ = decode::<Heartbeats>(&body);
+            let _ = decode::<HeartbeatBatch>(&body);
             let _ = decode::<SnapshotMessage>(&body);
-            let _ = decode::<Result<HeartbeatsAnswer, Refusal>>(&body);
+            let _ = decode::<Result<HeartbeatBatchResponse, RaftRejection>>(&body);
         }
 
         #[test]
-        fn a_damaged_append_never_panics(append in append(), at: prop::sample::Index, byte: u8) {
+        fn corrupt_append_never_panics(append in append(), at: prop::sample::Index, byte: u8) {
             let mut body = append.encode().to_vec();
             let at = at.index(body.len());
             body[at] = byte;
-            let _ = Append::decode(body.into());
+            let _ = AppendRequest::decode(body.into());
         }
 
         #[test]
-        fn votes_come_back(
-            route in route(), term in 0..=MAX_COUNTER, last in option::of(log_id()), pre: bool, transfer: bool,
-            vote in vote(), granted: bool, refusal in refusal(),
+        fn votes_round_trip(
+            route in route(), term in 0..=MAX_COUNTER, last in option::of(log_id()), pre_vote: bool, transfer: bool,
+            vote in vote(), granted: bool, rejection in rejection(),
         ) {
-            let request = VoteRequest { route, term, last, pre, transfer_from: transfer.then_some(vote) };
+            let request = VoteRequest { route, term, last, pre_vote, transfer_from: transfer.then_some(vote) };
             prop_assert_eq!(decode(&encode(&request)), Ok(request));
-            let answer = Ok::<_, Refusal>(VoteAnswer { vote, granted, last });
-            prop_assert_eq!(decode(&encode(&answer)), Ok(answer));
-            let refused = Err::<VoteAnswer, _>(refusal);
-            prop_assert_eq!(decode(&encode(&refused)), Ok(refused));
+            let response = Ok::<_, RaftRejection>(VoteReply { vote, granted, last });
+            prop_assert_eq!(decode(&encode(&response)), Ok(response));
+            let rejected = Err::<VoteReply, _>(rejection);
+            prop_assert_eq!(decode(&encode(&rejected)), Ok(rejected));
         }
 
         #[test]
-        fn transfers_come_back(
+        fn transfers_round_trip(
             route in route(), term in 0..=MAX_COUNTER, target: u64, last in option::of(log_id()), vote in vote(),
         ) {
-            let request = Transfer { route, term, target: ReplicaId(target), last };
+            let request = TransferRequest { route, term, target: ReplicaId(target), last };
             prop_assert_eq!(decode(&encode(&request)), Ok(request));
-            for answer in [TransferAnswer::Accepted, TransferAnswer::VoteChanged(vote), TransferAnswer::LogBehind(last)] {
-                prop_assert_eq!(decode(&encode(&answer)), Ok(answer));
+            for response in [TransferResponse::Accepted, TransferResponse::VoteChanged(vote), TransferResponse::LogBehind(last)] {
+                prop_assert_eq!(decode(&encode(&response)), Ok(response));
             }
         }
 
         #[test]
-        fn heartbeats_come_back(
-            beats in vec((route(), 0..=MAX_COUNTER, option::of(log_id()), option::of(log_id())), 0..20),
-            answers in vec(prop::result::maybe_ok(appended(), refusal()), 0..20),
+        fn heartbeats_round_trip(
+            heartbeats in vec((route(), 0..=MAX_COUNTER, option::of(log_id()), option::of(log_id())), 0..20),
+            responses in vec(prop::result::maybe_ok(append_response(), rejection()), 0..20),
         ) {
-            let beats = beats.into_iter().map(|(route, term, prev, commit)| Beat { route, term, prev, commit }).collect();
-            let message = Heartbeats { beats };
+            let heartbeats = heartbeats.into_iter().map(|(route, term, prev, commit)| GroupHeartbeat { route, term, prev, commit }).collect();
+            let message = HeartbeatBatch { heartbeats };
             prop_assert_eq!(decode(&encode(&message)), Ok(message));
-            let answer = HeartbeatsAnswer { answers };
-            prop_assert_eq!(decode(&encode(&answer)), Ok(answer));
+            let response = HeartbeatBatchResponse { responses };
+            prop_assert_eq!(decode(&encode(&response)), Ok(response));
         }
 
         #[test]
-        fn snapshot_messages_come_back(message in snapshot_message(), have: u64, vote in vote()) {
+        fn snapshot_messages_round_trip(message in snapshot_message(), received: u64, vote in vote()) {
             prop_assert_eq!(decode(&encode(&message)), Ok(message));
-            for answer in [SnapshotAnswer::Have(have), SnapshotAnswer::Installed(vote)] {
-                prop_assert_eq!(decode(&encode(&answer)), Ok(answer));
+            for response in [SnapshotAck::Received(received), SnapshotAck::Installed(vote)] {
+                prop_assert_eq!(decode(&encode(&response)), Ok(response));
             }
         }
     }
 
-    fn small() -> Append {
+    fn small_append() -> AppendRequest {
         let route = Route {
             range: RangeId(1),
             from: ReplicaId(2),
@@ -528,7 +540,7 @@ mod tests {
             term: 4,
             payload: Payload::Command(Bytes::from_static(b"command")),
         }];
-        Append {
+        AppendRequest {
             route,
             term: 4,
             prev: Some(LogId { term: 3, index: 9 }),
@@ -537,59 +549,68 @@ mod tests {
         }
     }
 
-    /// The layout is the wire's: a change of it is a new version.
+    /// Changing this layout requires a new wire version.
     #[test]
-    fn the_layout_stands() {
+    fn append_wire_layout_is_stable() {
         let mut expected = vec![VERSION, 1, 2, 3, 4, 1, 3, 9, 0, 1, 4, 1, 7];
         expected.extend(b"command");
-        assert_eq!(small().encode(), expected);
+        assert_eq!(small_append().encode(), expected);
     }
 
     #[test]
-    fn what_no_leader_sends_is_malformed() {
-        let falling = Append {
+    fn append_with_invalid_terms_or_index_is_malformed() {
+        let decreasing_terms = AppendRequest {
             prev: Some(LogId { term: 5, index: 9 }),
             term: 6,
-            ..small()
+            ..small_append()
         };
-        let above = Append { term: 3, ..small() };
-        let beyond = Append {
+        let entry_above_term = AppendRequest {
+            term: 3,
+            ..small_append()
+        };
+        let index_overflow = AppendRequest {
             prev: Some(LogId {
                 term: 3,
                 index: u64::MAX,
             }),
-            ..small()
+            ..small_append()
         };
-        for append in [falling, above, beyond] {
+        for append in [decreasing_terms, entry_above_term, index_overflow] {
             assert!(
-                matches!(Append::decode(append.encode()), Err(DecodeError::Malformed(_))),
+                matches!(
+                    AppendRequest::decode(append.encode()),
+                    Err(DecodeError::Malformed(_))
+                ),
                 "{append:?}"
             );
         }
     }
 
     #[test]
-    fn another_version_is_named() {
-        let mut body = small().encode().to_vec();
+    fn unknown_version_and_empty_message_are_reported() {
+        let mut body = small_append().encode().to_vec();
         body[0] = 9;
-        assert_eq!(Append::decode(body.into()), Err(DecodeError::Version(9)));
-        assert_eq!(Append::decode(Bytes::new()), Err(DecodeError::Empty));
+        assert_eq!(
+            AppendRequest::decode(body.into()),
+            Err(DecodeError::Version(9))
+        );
+        assert_eq!(AppendRequest::decode(Bytes::new()), Err(DecodeError::Empty));
     }
 
     #[test]
-    fn a_count_is_not_believed_before_its_bytes_are_there() {
-        let empty = Append {
+    fn entry_count_beyond_the_body_is_rejected() {
+        let empty = AppendRequest {
             entries: Vec::new(),
-            ..small()
+            ..small_append()
         };
         let mut body = empty.encode().to_vec();
         body.pop();
         body.extend([0xff, 0xff, 0xff, 0xff, 0x0f]);
-        assert!(Append::decode(body.into()).is_err());
+        assert!(AppendRequest::decode(body.into()).is_err());
     }
 
     #[test]
-    fn a_term_or_index_that_could_overflow_is_rejected() {
+    fn term_or_index_that_could_overflow_is_rejected() {
         let route = Route {
             range: RangeId(1),
             from: ReplicaId(1),
@@ -599,7 +620,7 @@ mod tests {
             let commit = Some(LogId { term: 1, index });
             let (prev, entries) = (None, Vec::new());
             assert!(
-                decode::<Beat>(&encode(&Beat {
+                decode::<GroupHeartbeat>(&encode(&GroupHeartbeat {
                     route,
                     term,
                     prev,
@@ -608,8 +629,8 @@ mod tests {
                 .is_err()
             );
             assert!(
-                Append::decode(
-                    Append {
+                AppendRequest::decode(
+                    AppendRequest {
                         route,
                         term,
                         prev,

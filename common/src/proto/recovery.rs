@@ -1,5 +1,6 @@
-//! Bringing a range back that has lost its majority for good: what survivors say of themselves, and the order to go on
-//! with one of them. See `docs/operations/unsafe-recovery.md`.
+//! Messages for unsafe recovery of a range that has permanently lost its quorum
+//! (`docs/operations/unsafe-recovery.md`). The surviving replicas report their state, and the
+//! placement driver restarts the range from one of them.
 
 use std::fmt;
 
@@ -9,16 +10,16 @@ use crate::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Span;
 use crate::types::range::{Descriptor, Epoch};
 
-/// Most ranges in one [`Survey`].
-pub const MAX_SURVEYED: usize = 1_000;
+/// Maximum number of ranges in one [`RecoveryStatusRequest`].
+pub const MAX_STATUS_RANGES: usize = 1_000;
 
-/// Where a log ends. Ordered as Raft orders logs: of the survivors of a group, the one with the largest holds every
-/// committed entry that any of them holds.
+/// The position of a log's last entry, ordered by Raft's up-to-date rule. The survivor with the
+/// greatest value has every committed entry that any survivor has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogEnd {
     /// Term of the last entry.
     pub term: u64,
-    /// Its index.
+    /// Index of the last entry.
     pub index: u64,
 }
 
@@ -28,61 +29,67 @@ impl fmt::Display for LogEnd {
     }
 }
 
-/// Asks a store what its replicas of these ranges hold.
+/// Requests the state of a store's replicas of these ranges.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
-    /// The ranges, at most [`MAX_SURVEYED`].
+pub struct RecoveryStatusRequest {
+    /// The ranges, at most [`MAX_STATUS_RANGES`].
     pub ranges: Vec<RangeId>,
 }
 
-/// The answer to [`Survey`]: those of the ranges that the store has a replica of.
+/// The response to a [`RecoveryStatusRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Surveyed {
-    /// One for each range.
-    pub replicas: Vec<Survivor>,
+pub struct RecoveryStatusResponse {
+    /// One item for each requested range that has a replica on the store.
+    pub replicas: Vec<SurvivingReplica>,
 }
 
-/// What a replica says of itself.
+/// The Raft state of a surviving replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survivor {
+pub struct SurvivingReplica {
     /// The replica.
     pub replica: ReplicaId,
-    /// Its range, as applied; without voters when it has never had a snapshot.
+    /// Its applied range descriptor, which has no voters if it has never received a snapshot.
     pub descriptor: Descriptor,
-    /// Where its log ends.
-    pub last: LogEnd,
-    /// The voters by the newest configuration in its log: one set, or two while a change is half done.
+    /// The end of its log.
+    pub log_end: LogEnd,
+    /// The voters of the latest configuration in its log: one set, or two for a joint
+    /// configuration.
     pub configs: Vec<Vec<ReplicaId>>,
-    /// Where each member of that configuration lives.
+    /// The store of each member of that configuration.
     pub members: Vec<(ReplicaId, StoreId)>,
-    /// Whether a majority answers its leader, which may be itself: asked for this survey.
-    pub has_majority: bool,
+    /// True if its leader, which may be this replica, reached a quorum when checked for this
+    /// request.
+    pub has_quorum: bool,
 }
 
-/// The order to go on with one survivor alone.
+/// Instructs a store to restart a range from a single surviving replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recover {
-    /// The survivor's replica, which is buried. [`ReplicaId::NONE`] when none is left: then the range begins anew, empty.
+pub struct RecoverRequest {
+    /// The surviving replica, which gets a tombstone. [`ReplicaId::NONE`] if none survived, in
+    /// which case the range is recreated empty.
     pub from: ReplicaId,
-    /// The replica that takes its place, the only voter of the range.
+    /// The replica that replaces it, as the range's only voter.
     pub to: ReplicaId,
-    /// Where the survivor's log ended when it was chosen. On another the order is refused: the group was not dead.
-    pub last: LogEnd,
-    /// The epoch of the range from then on.
+    /// The end of the survivor's log when it was chosen. The store rejects the request if this has
+    /// changed, because the group was then still alive.
+    pub log_end: LogEnd,
+    /// The range's new epoch.
     pub epoch: Epoch,
-    /// What of its span it keeps: the rest belongs to other ranges by now.
+    /// The part of its span that the range keeps. The rest now belongs to other ranges.
     pub span: Span,
 }
 
-/// A store has found that what it has on disk is damaged. It will never come back; whoever starts in its place is another one.
+/// Reports that a store found its data corrupt. The store never rejoins, and its replacement
+/// registers as a new store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lose {
+pub struct CorruptionReport {
     /// The cluster.
     pub cluster: ClusterId,
     /// The store.
     pub store: StoreId,
-    /// As it registered with: proves that it is this store that gives up.
-    pub directory: u64,
-    /// What was found, for people.
+    /// The directory ID that the store registered with, which proves that the report comes from
+    /// this store.
+    pub directory_id: u64,
+    /// Human-readable description of the corruption.
     pub reason: String,
 }

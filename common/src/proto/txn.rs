@@ -1,121 +1,138 @@
-//! Transactions whose keys lie in several ranges (`docs/internals/transactions.md`): what each range is asked for.
+//! Two-phase commit (2PC) messages for cross-range transactions (`docs/internals/transactions.md`).
+//!
+//! The range that owns a transaction's smallest key, the anchor, decides whether it commits. Its
+//! keys in other ranges, the secondary keys, are locked before that decision and updated after it.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::kv::{Act, Action, Condition, Record, Txn};
+use super::kv::{Action, ActionKind, Condition, Record, Txn};
 use crate::types::key::Key;
 use crate::types::revision::Revision;
 
-/// Names one attempt to carry a transaction out.
+/// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// When it began, by its router; larger than of every attempt before it there.
-    pub begun: Revision,
-    /// The router's process, by a number that it drew at random.
+    /// Start time by the router's clock, greater than that of every earlier attempt on that router.
+    pub started_at: Revision,
+    /// Random ID of the router process.
     pub router: u64,
 }
 
-/// Of a transaction that is about to commit: what is known of its keys in other ranges.
+/// The result of the lock phase, sent with a transaction's commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Prepared {
+pub struct PreparedTxn {
     /// The transaction.
     pub txn: TxnId,
-    /// The smallest of its keys that are locked. All behind it are, too, and none before it.
-    pub from: Key,
-    /// Whether the conditions on locked keys hold.
-    pub held: bool,
+    /// The smallest locked key. All later keys of the transaction are locked too, and no earlier
+    /// ones.
+    pub first_locked_key: Key,
+    /// True if the conditions on the locked keys hold.
+    pub conditions_met: bool,
 }
 
-/// A step of a transaction that is no write by itself.
+/// A 2PC step that does not change a record by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// Locks keys of one range, or none of them; the write's key is one of them.
+    /// Locks keys of one range, all or none. The write's key is one of them.
     Lock(Box<LockKeys>),
-    /// Leaves the record as it is. Under [`Condition::Locked`], which unlocks it.
-    Keep,
-    /// Asks the range of the anchor, the write's key, what became of a transaction. If it has not committed, it never will.
+    /// Leaves the record unchanged. Sent with [`Condition::Locked`], which releases the lock.
+    Unlock,
+    /// Asks the anchor's range for a transaction's outcome. The write's key is the anchor. If the
+    /// transaction has not committed, this aborts it.
     Decide(TxnId),
-    /// Every key of the transaction was finished: its anchor, the write's key, need not remember it.
+    /// Lets the anchor's range discard a transaction's record once all its keys are resolved. The
+    /// write's key is the anchor.
     Forget(TxnId),
 }
 
-/// See [`TxnStep::Lock`].
+/// The arguments of [`TxnStep::Lock`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockKeys {
     /// The transaction.
     pub txn: TxnId,
-    /// Its smallest key: the range that has it decides.
+    /// The transaction's smallest key. The range that owns it decides the outcome.
     pub anchor: Key,
-    /// What has to hold.
+    /// The conditions to evaluate.
     pub conditions: Vec<(Key, Condition)>,
-    /// What either branch reads, each key once.
+    /// Keys that either branch reads, without duplicates.
     pub reads: Vec<Key>,
-    /// What either branch may change, each key once.
+    /// Keys that either branch may write, without duplicates.
     pub writes: Vec<Key>,
 }
 
 impl LockKeys {
-    /// Every key, as often as it is named.
+    /// Returns all keys, including duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let conditions = self.conditions.iter().map(|(key, _)| key);
         conditions.chain(&self.reads).chain(&self.writes)
     }
 }
 
-/// The answer to [`TxnStep::Lock`].
+/// The response to [`TxnStep::Lock`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LockedKeys {
-    /// Whether every condition holds.
-    pub held: bool,
-    /// What was found under [`LockKeys::reads`], in their order.
+pub struct LockKeysResponse {
+    /// True if all conditions hold.
+    pub conditions_met: bool,
+    /// The records for [`LockKeys::reads`], in order.
     pub reads: Vec<Option<Record>>,
 }
 
-/// What a transaction that has committed has left to do.
+/// The actions that a committed transaction still has to apply to its secondary keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Left {
-    /// One action for each key that it has locked: see [`Txn::left`].
+pub struct SecondaryActions {
+    /// One action for each locked key. See [`Txn::secondary_actions`].
     pub actions: Vec<Action>,
 }
 
-/// Who holds a key that somebody asked for.
+/// A lock that blocks a request, and the transaction that holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
-    /// The key.
+pub struct LockInfo {
+    /// The locked key.
     pub key: Key,
     /// The transaction.
     pub txn: TxnId,
-    /// Its anchor.
+    /// The transaction's anchor.
     pub anchor: Key,
 }
 
 impl Condition {
-    /// Whether a transaction under this condition leaves a key to writes that follow it, because it is locked.
-    pub fn defers(&self, key: &Key) -> bool {
-        matches!(self, Self::Prepared(prepared) if *key >= prepared.from)
+    /// Returns true if a transaction committed under this condition has locked `key`, and so
+    /// updates it in a later write.
+    pub fn is_secondary(&self, key: &Key) -> bool {
+        matches!(self, Self::Prepared(prepared) if *key >= prepared.first_locked_key)
     }
 }
 
 impl Txn {
-    /// What a branch does with the keys that are not [deferred](Condition::defers).
-    pub fn own<'a>(&'a self, condition: &'a Condition, held: bool) -> impl Iterator<Item = &'a Action> {
-        let branch = self.branch(held).iter();
-        branch.filter(move |action| !condition.defers(&action.key))
+    /// Returns the selected branch's actions on keys that are not
+    /// [secondary](Condition::is_secondary).
+    pub fn local_actions<'a>(
+        &'a self,
+        condition: &'a Condition,
+        conditions_met: bool,
+    ) -> impl Iterator<Item = &'a Action> {
+        let branch = self.branch(conditions_met).iter();
+        branch.filter(move |action| !condition.is_secondary(&action.key))
     }
 
-    /// What is left to do with the keys from `from` on once a branch is taken: one action each, in their order. Those that the branch does
-    /// not write are let go: [`Act::Get`].
-    pub fn left(&self, from: &Key, held: bool) -> Vec<Action> {
-        let locked = self.keys().filter(|key| *key >= from);
-        let mut left: BTreeMap<&Key, Act> = locked.map(|key| (key, Act::Get)).collect();
-        let branch = self.branch(held).iter().filter(|action| action.key >= *from);
-        left.extend(branch.map(|action| (&action.key, action.act.clone())));
-        let action = |(key, act): (&Key, Act)| Action {
+    /// Returns one action for each key at or after `first_locked_key`, in key order, given the
+    /// selected branch. Keys that the branch does not write get [`ActionKind::Get`], which only
+    /// releases the lock.
+    pub fn secondary_actions(&self, first_locked_key: &Key, conditions_met: bool) -> Vec<Action> {
+        let locked_keys = self.keys().filter(|key| *key >= first_locked_key);
+        let mut actions: BTreeMap<&Key, ActionKind> =
+            locked_keys.map(|key| (key, ActionKind::Get)).collect();
+        let branch = self
+            .branch(conditions_met)
+            .iter()
+            .filter(|action| action.key >= *first_locked_key);
+        actions.extend(branch.map(|action| (&action.key, action.kind.clone())));
+        let action = |(key, kind): (&Key, ActionKind)| Action {
             key: key.clone(),
-            act,
+            kind,
         };
-        left.into_iter().map(action).collect()
+        actions.into_iter().map(action).collect()
     }
 }

@@ -1,21 +1,28 @@
-//! Leases of leaders whose groups send no heartbeats, on the word of whole stores.
+//! Leader fortification: leases for hibernated leaders, based on store-level support instead of
+//! Raft heartbeats.
 //!
-//! A follower that acknowledges a heartbeat votes for nobody else for the length of a lease. Where a thousand ranges are read now
-//! and then, that is a thousand heartbeats a lease. So a store gives another one its word for all of them at once: its
-//! [`Support`], renewed by one message. Which replicas it speaks for, each says itself, by a [`Pledge`] to that support.
-//! CockroachDB's leader leases rest on the same idea (its stores support each other, and followers fortify their leader).
+//! A follower that acknowledges a heartbeat does not vote for another candidate for one lease
+//! duration. With a thousand ranges that are read occasionally, that costs a thousand heartbeats
+//! per lease. Instead, one store makes this promise to another for all of them: its [`Support`],
+//! which a single message renews. Each replica opts in to that support through its
+//! [`Fortification`]. CockroachDB's leader leases use the same idea (store liveness and leader
+//! fortification).
 //!
-//! # What a leader may rely on
-//! An answer that says epoch *e*, to a question that was sent at *t*: until *t* and a lease have passed, no replica that pledged
-//! itself in epoch *e* votes against its leader. For:
+//! # Guarantee
+//! Suppose that a support request sent at time *t* returns epoch *e*. Then until *t* plus the lease
+//! duration, no replica that fortified its leader in epoch *e* votes against that leader. This
+//! holds because:
 //!
-//! - A replica that takes its pledge back [withdraws](Support::withdraw) the support of its epoch, and stays bound by what
-//!   was promised until then. Later answers say another epoch, in which it is not.
-//! - A vote counts once it is saved, and the log does not save one, for another or for itself, before the replica is free:
-//!   see [`give_way`](Pledge::give_way). So no message that was on its way, and no timer, gets past a pledge.
-//! - A process that was restarted begins with an epoch of its own, and its replicas do not vote at first.
+//! - A replica that withdraws its fortification [ends the support epoch](Support::withdraw), and
+//!   stays bound by the support promised until then. Later responses carry a new epoch that does
+//!   not include it.
+//! - A vote only counts once it is saved. The log saves no vote, for another replica or for this
+//!   one, until the promise has expired: see [`Fortification::wait_until_free_to_vote`]. So neither
+//!   an in-flight message nor a timer can bypass a fortification.
+//! - A restarted process starts with a new random epoch, and its replicas do not vote at first.
 //!
-//! Who was asked to take over by the leader itself is [free](Pledge::forgive) at once: that leader has given its lease up.
+//! A leadership transfer [releases](Fortification::release) a follower immediately, because the
+//! leader has given up its lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,163 +33,185 @@ use super::types::Vote;
 use crate::env::clock;
 use crate::env::clock::Instant;
 
-/// The word of this store to one other, for the replicas here that follow leaders there.
+/// This store's support for one other store. It covers the local replicas that fortify leaders on
+/// that store.
 #[derive(Debug)]
 pub struct Support {
     lease: Duration,
-    given: Mutex<Given>,
+    inner: Mutex<SupportInner>,
 }
 
 #[derive(Debug)]
-struct Given {
+struct SupportInner {
     epoch: u64,
     until: Instant,
 }
 
 impl Support {
-    /// None was promised yet. Each promise is for `lease`.
+    /// Creates a support with no outstanding promise. Each renewal lasts for `lease`.
     pub fn new(lease: Duration) -> Self {
         Self {
             lease,
-            given: Mutex::new(Given {
+            inner: Mutex::new(SupportInner {
                 epoch: clock::random_id(),
                 until: clock::now(),
             }),
         }
     }
 
-    /// Promises for another lease from `now` on, for all who have pledged themselves; in which epoch.
+    /// Extends the promise to one lease duration from `now`, for all fortifying replicas. Returns
+    /// the current epoch.
     pub fn renew(&self, now: Instant) -> u64 {
-        let mut given = self.given.lock();
-        given.until = given.until.max(now + self.lease);
-        given.epoch
+        let mut inner = self.inner.lock();
+        inner.until = inner.until.max(now + self.lease);
+        inner.epoch
     }
 
-    /// Begins another epoch; until when the promises of the last one bind.
+    /// Starts a new epoch, and returns the time at which the previous epoch's promise expires.
     fn withdraw(&self) -> Instant {
-        let mut given = self.given.lock();
-        given.epoch = given.epoch.wrapping_add(1);
-        given.until
+        let mut inner = self.inner.lock();
+        inner.epoch = inner.epoch.wrapping_add(1);
+        inner.until
     }
 }
 
-/// What one replica promised, or was promised.
+/// The fortification that one replica has given as a follower, or received as a leader.
 #[derive(Debug, Default)]
-pub struct Pledge(Mutex<State>);
+pub struct Fortification(Mutex<FortificationInner>);
 
 #[derive(Debug, Default)]
-struct State {
-    /// The latest term in which it has voted, or begun to.
-    voted: u64,
-    side: Side,
+struct FortificationInner {
+    /// The highest term in which the replica has voted or started to vote.
+    last_vote_term: u64,
+    state: FortificationState,
 }
 
 #[derive(Debug, Default)]
-enum Side {
+enum FortificationState {
     #[default]
-    Free,
-    /// It follows the leader of `term`, on the store that this support is for.
-    Pledged { term: u64, support: Arc<Support> },
-    /// It has taken back what it pledged to the leader of `term`, and is bound for so long.
-    Bound { term: u64, until: Instant },
-    /// It leads `term`, and a majority gave its word when it was asked at `since`.
-    Backed { term: u64, since: Instant },
+    Unfortified,
+    /// The replica fortifies the leader of `term`, whose store receives `support`.
+    Fortifying { term: u64, support: Arc<Support> },
+    /// The replica has stopped fortifying the leader of `term`, but must not vote before `until`.
+    Withdrawn { term: u64, until: Instant },
+    /// The replica leads `term`, and a quorum confirmed its support for requests sent at `since`.
+    QuorumSupported { term: u64, since: Instant },
 }
 
-impl Side {
-    fn take_back(&mut self) {
+impl FortificationState {
+    fn withdraw(&mut self) {
         *self = match std::mem::take(self) {
-            Self::Pledged { term, support } => Self::Bound {
+            Self::Fortifying { term, support } => Self::Withdrawn {
                 term,
                 until: support.withdraw(),
             },
-            bound @ Self::Bound { .. } => bound,
-            Self::Free | Self::Backed { .. } => Self::Free,
+            withdrawn @ Self::Withdrawn { .. } => withdrawn,
+            Self::Unfortified | Self::QuorumSupported { .. } => Self::Unfortified,
         };
     }
 
-    /// Takes back what was pledged, with what is left of it.
-    fn become_other(&mut self, other: Self) {
-        self.take_back();
-        *self = other;
+    /// Withdraws any fortification and replaces the state with `next`, discarding the remaining
+    /// wait.
+    fn transition_to(&mut self, next: Self) {
+        self.withdraw();
+        *self = next;
     }
 
-    fn bound_until(&self) -> Option<Instant> {
+    fn vote_blocked_until(&self) -> Option<Instant> {
         match self {
-            Self::Pledged { support, .. } => Some(support.given.lock().until),
-            Self::Bound { until, .. } => Some(*until),
-            Self::Free | Self::Backed { .. } => None,
+            Self::Fortifying { support, .. } => Some(support.inner.lock().until),
+            Self::Withdrawn { until, .. } => Some(*until),
+            Self::Unfortified | Self::QuorumSupported { .. } => None,
         }
     }
 }
 
-impl Pledge {
-    /// Has a follower of the leader of `term` stand by what is promised for its store; false if it has voted in a later one.
-    pub fn give(&self, term: u64, support: &Arc<Support>) -> bool {
-        let mut state = self.0.lock();
-        if state.voted > term {
+impl Fortification {
+    /// Makes this follower fortify the leader of `term` under `support`. Returns false if it has
+    /// voted in a later term.
+    pub fn fortify(&self, term: u64, support: &Arc<Support>) -> bool {
+        let mut inner = self.0.lock();
+        if inner.last_vote_term > term {
             return false;
         }
-        let stands_by = matches!(&state.side, Side::Pledged { term: pledged, support: given }
-            if *pledged == term && Arc::ptr_eq(given, support));
-        if !stands_by {
+        let already_fortifying = matches!(&inner.state, FortificationState::Fortifying { term: fortified_term, support: current_support }
+            if *fortified_term == term && Arc::ptr_eq(current_support, support));
+        if !already_fortifying {
             let support = support.clone();
-            state.side.become_other(Side::Pledged { term, support });
+            inner
+                .state
+                .transition_to(FortificationState::Fortifying { term, support });
         }
         true
     }
 
-    /// Later promises do not speak for this replica, and it relies on none.
-    pub fn take_back(&self) {
-        self.0.lock().side.take_back();
+    /// Withdraws the fortification. Later renewals do not cover this replica, and a leader stops
+    /// relying on its quorum's support.
+    pub fn withdraw(&self) {
+        self.0.lock().state.withdraw();
     }
 
-    /// The leader of `term` has asked for another: it relies on nobody any more.
-    pub fn forgive(&self, term: u64) {
-        let mut state = self.0.lock();
-        if let Side::Pledged { term: pledged, .. } | Side::Bound { term: pledged, .. } = state.side
-            && pledged <= term
+    /// Releases the replica from its promise because the leader of `term` has started a leadership
+    /// transfer and no longer relies on it.
+    pub fn release(&self, term: u64) {
+        let mut inner = self.0.lock();
+        if let FortificationState::Fortifying {
+            term: fortified_term,
+            ..
+        }
+        | FortificationState::Withdrawn {
+            term: fortified_term,
+            ..
+        } = inner.state
+            && fortified_term <= term
         {
-            state.side.become_other(Side::Free);
+            inner.state.transition_to(FortificationState::Unfortified);
         }
     }
 
-    /// For how long from `now` on it may not vote.
-    pub fn binds_for(&self, now: Instant) -> Duration {
-        let until = self.0.lock().side.bound_until();
+    /// Returns how long after `now` the replica must not vote.
+    pub fn vote_blocked_for(&self, now: Instant) -> Duration {
+        let until = self.0.lock().state.vote_blocked_until();
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
-    /// Notes that a majority stands by this leader of `term`, and gave its word when asked at `since`; false if it has voted in
-    /// a later one.
-    pub fn back(&self, term: u64, since: Instant) -> bool {
-        let mut state = self.0.lock();
-        let leads = state.voted <= term;
-        if leads {
-            state.side.become_other(Side::Backed { term, since });
+    /// Records that a quorum fortifies this replica as the leader of `term`, based on requests sent
+    /// at `since`. Returns false if the replica has voted in a later term.
+    pub fn record_quorum_support(&self, term: u64, since: Instant) -> bool {
+        let mut inner = self.0.lock();
+        let is_leader = inner.last_vote_term <= term;
+        if is_leader {
+            inner
+                .state
+                .transition_to(FortificationState::QuorumSupported { term, since });
         }
-        leads
+        is_leader
     }
 
-    /// Since when a majority has stood by this leader of `term`, as far as it was noted.
-    pub fn backed(&self, term: u64) -> Option<Instant> {
-        match self.0.lock().side {
-            Side::Backed { term: backed, since } if backed == term => Some(since),
+    /// Returns the recorded time of the quorum's support for this replica as the leader of `term`,
+    /// if any.
+    pub fn quorum_supported_since(&self, term: u64) -> Option<Instant> {
+        match self.0.lock().state {
+            FortificationState::QuorumSupported {
+                term: supported_term,
+                since,
+            } if supported_term == term => Some(since),
             _ => None,
         }
     }
 
-    /// A vote is about to be saved. Returns once it breaks no promise: at once if it is for a leader that was elected.
-    pub(super) async fn give_way(&self, vote: &Vote) {
+    /// Waits until saving `vote` breaks no promise. Must be called before the vote is saved.
+    /// Returns immediately for a committed vote, since that leader is already elected.
+    pub(super) async fn wait_until_free_to_vote(&self, vote: &Vote) {
         let until = {
-            let mut state = self.0.lock();
-            state.voted = state.voted.max(vote.leader_id.term);
+            let mut inner = self.0.lock();
+            inner.last_vote_term = inner.last_vote_term.max(vote.leader_id.term);
             if vote.committed {
-                state.side.become_other(Side::Free);
+                inner.state.transition_to(FortificationState::Unfortified);
             } else {
-                state.side.take_back();
+                inner.state.withdraw();
             }
-            state.side.bound_until()
+            inner.state.vote_blocked_until()
         };
         if let Some(until) = until {
             clock::sleep_until(until).await;
@@ -206,65 +235,85 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_vote_is_not_saved_before_the_last_promise_has_run_out() {
-        let (support, pledge) = (Arc::new(Support::new(LEASE)), Pledge::default());
-        let begin = clock::now();
-        let epoch = support.renew(begin);
-        assert!(pledge.give(3, &support));
+    async fn vote_waits_for_the_last_promise_to_expire() {
+        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let start = clock::now();
+        let epoch = support.renew(start);
+        assert!(fortification.fortify(3, &support));
         clock::sleep(ms(100)).await;
         assert_eq!(support.renew(clock::now()), epoch);
 
-        pledge.give_way(&candidate(4)).await;
-        assert!(clock::now() >= begin + ms(100) + LEASE);
+        fortification.wait_until_free_to_vote(&candidate(4)).await;
+        assert!(clock::now() >= start + ms(100) + LEASE);
         assert_ne!(
             support.renew(clock::now()),
             epoch,
-            "others may not rely on it any more"
+            "the old epoch must have ended"
         );
-        assert!(!pledge.give(3, &support), "it has voted against that leader");
-        assert!(pledge.give(4, &support));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn who_takes_its_pledge_back_is_bound_by_what_was_promised_until_then() {
-        let (support, pledge) = (Arc::new(Support::new(LEASE)), Pledge::default());
-        let begin = clock::now();
-        let epoch = support.renew(begin);
-        assert!(pledge.give(3, &support));
-        pledge.take_back();
-        assert_ne!(support.renew(begin + ms(500)), epoch);
-        assert_eq!(pledge.binds_for(begin + ms(200)), LEASE - ms(200));
-        assert_eq!(pledge.binds_for(begin + LEASE), Duration::ZERO);
-        pledge.give_way(&candidate(4)).await;
-        assert!(clock::now() >= begin + LEASE && clock::now() < begin + ms(500) + LEASE);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_leader_that_was_elected_is_followed_at_once_and_so_is_one_that_was_asked_to_take_over() {
-        let (support, pledge) = (Arc::new(Support::new(LEASE)), Pledge::default());
-        let begin = clock::now();
-        support.renew(begin);
-        assert!(pledge.give(3, &support));
-        pledge.give_way(&Vote::new_committed(4, ReplicaId(9))).await;
-        assert!(pledge.give(4, &support));
-        pledge.forgive(3);
         assert!(
-            pledge.binds_for(begin) > Duration::ZERO,
-            "an earlier leader asked"
+            !fortification.fortify(3, &support),
+            "the replica has voted against that leader"
         );
-        pledge.forgive(4);
-        pledge.give_way(&candidate(5)).await;
-        assert!(clock::now() < begin + LEASE);
+        assert!(fortification.fortify(4, &support));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_votes_for_another_is_backed_no_more() {
-        let pledge = Pledge::default();
-        let begin = clock::now();
-        assert!(pledge.back(3, begin));
-        assert_eq!((pledge.backed(3), pledge.backed(4)), (Some(begin), None));
-        pledge.give_way(&candidate(4)).await;
-        assert_eq!(pledge.backed(3), None);
-        assert!(!pledge.back(3, begin), "what was on its way comes too late");
+    async fn withdrawal_keeps_the_outstanding_promise() {
+        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let start = clock::now();
+        let epoch = support.renew(start);
+        assert!(fortification.fortify(3, &support));
+        fortification.withdraw();
+        assert_ne!(support.renew(start + ms(500)), epoch);
+        assert_eq!(
+            fortification.vote_blocked_for(start + ms(200)),
+            LEASE - ms(200)
+        );
+        assert_eq!(
+            fortification.vote_blocked_for(start + LEASE),
+            Duration::ZERO
+        );
+        fortification.wait_until_free_to_vote(&candidate(4)).await;
+        assert!(clock::now() >= start + LEASE && clock::now() < start + ms(500) + LEASE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn committed_vote_or_transfer_releases_immediately() {
+        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let start = clock::now();
+        support.renew(start);
+        assert!(fortification.fortify(3, &support));
+        fortification
+            .wait_until_free_to_vote(&Vote::new_committed(4, ReplicaId(9)))
+            .await;
+        assert!(fortification.fortify(4, &support));
+        fortification.release(3);
+        assert!(
+            fortification.vote_blocked_for(start) > Duration::ZERO,
+            "a transfer from an earlier term must not release the replica"
+        );
+        fortification.release(4);
+        fortification.wait_until_free_to_vote(&candidate(5)).await;
+        assert!(clock::now() < start + LEASE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_that_votes_loses_its_quorum_support() {
+        let fortification = Fortification::default();
+        let start = clock::now();
+        assert!(fortification.record_quorum_support(3, start));
+        assert_eq!(
+            (
+                fortification.quorum_supported_since(3),
+                fortification.quorum_supported_since(4)
+            ),
+            (Some(start), None)
+        );
+        fortification.wait_until_free_to_vote(&candidate(4)).await;
+        assert_eq!(fortification.quorum_supported_since(3), None);
+        assert!(
+            !fortification.record_quorum_support(3, start),
+            "a late support response must be ignored"
+        );
     }
 }

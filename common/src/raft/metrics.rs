@@ -1,19 +1,27 @@
-//! What the Raft log and the Raft network measure, for stores and placement members alike.
+//! Metric definitions for the Raft log and the Raft network, shared by stores and placement
+//! members.
 
 use super::{log, network};
 use crate::telemetry::catalogue::{Label, Metric, describe};
 use crate::telemetry::disk;
 
-/// Messages by type.
-pub(super) const MESSAGES: [&str; 6] = ["append", "vote", "pre_vote", "transfer", "heartbeats", "snapshot"];
+/// Values of the `type` label of sent messages.
+pub(super) const MESSAGE_TYPES: [&str; 6] = [
+    "append",
+    "vote",
+    "pre_vote",
+    "transfer",
+    "heartbeats",
+    "snapshot",
+];
 
-/// Why a message had no effect.
-pub(super) const DROPS: [&str; 10] = [
+/// Values of the `reason` label of dropped messages.
+pub(super) const DROP_REASONS: [&str; 10] = [
     "unreachable",
     "timeout",
     "lost",
-    "refused",
-    "bad_answer",
+    "rejected",
+    "bad_response",
     "unknown_replica",
     "not_voting_yet",
     "stopped",
@@ -23,72 +31,80 @@ pub(super) const DROPS: [&str; 10] = [
 
 const DIRECTION: Label = Label::one_of("direction", &["send", "receive"]);
 
-/// The metrics.
+/// All Raft metrics.
 pub const METRICS: &[Metric] = &[
     Metric::histogram(
         "holdfast_raft_log_append_seconds",
         &[],
-        "Time from an append to the log until it is durable here: waiting for the batch before, and the fsync. The second \
-         stage of a write; the leader's runs beside the replication.",
+        "Time from a log append until it is durable locally, including the wait for the previous \
+         batch and the fsync. This is the second stage of a write. On the leader it runs \
+         concurrently with replication.",
     ),
     Metric::gauge(
         "holdfast_raft_log_bytes",
         &[],
-        "Bytes of the Raft log on disk, journals included.",
+        "Size of the Raft log on disk in bytes, including WAL files.",
     ),
     Metric::counter(
         "holdfast_raft_messages_sent_total",
-        &[Label::one_of("type", &MESSAGES)],
-        "Messages given to the transport, by type. One message of the type `heartbeats` carries those of many ranges.",
+        &[Label::one_of("type", &MESSAGE_TYPES)],
+        "Raft messages passed to the transport, by type. One `heartbeats` message carries the \
+         heartbeats of many ranges.",
     ),
     Metric::counter(
         "holdfast_raft_messages_dropped_total",
-        &[Label::one_of("reason", &DROPS)],
-        "Messages that had no effect, by reason: sent in vain (`unreachable`, `timeout`, `lost`, `refused`, `bad_answer`), or \
-         received and not acted on (the others).",
+        &[Label::one_of("reason", &DROP_REASONS)],
+        "Raft messages dropped, by reason. `unreachable`, `timeout`, `lost`, `rejected` and \
+         `bad_response` count failed sends. The other reasons count received messages that were \
+         not processed.",
     ),
     Metric::histogram(
         "holdfast_raft_peer_rtt_seconds",
-        &[Label::each(
+        &[Label::dynamic(
             "peer_store",
-            "the peer's id; `other` for all beyond the first 64",
+            "the peer's ID, or `other` for all peers after the first 64",
         )],
-        "Time from a heartbeat message to its answer.",
+        "Round-trip time of a Raft heartbeat batch.",
     ),
     Metric::counter(
         "holdfast_raft_snapshots_total",
-        &[DIRECTION, Label::one_of("result", &["ok", "failed", "cancelled"])],
-        "Snapshots that ended. `cancelled`: the other side did not finish.",
+        &[
+            DIRECTION,
+            Label::one_of("result", &["ok", "failed", "cancelled"]),
+        ],
+        "Finished snapshot transfers, by direction and result. `cancelled` means that the other \
+         side did not complete the transfer.",
     ),
     Metric::counter(
         "holdfast_raft_snapshot_bytes_total",
         &[DIRECTION],
-        "Bytes of snapshots, those sent again included.",
+        "Snapshot bytes transferred, including retransmissions.",
     ),
     Metric::histogram(
         "holdfast_raft_snapshot_duration_seconds",
         &[Label::one_of("phase", &network::SNAPSHOT_PHASES)],
-        "Time that a phase of a snapshot took that went well: `build` writes the file and `send` delivers it, on the sender; \
-         `receive` takes it until it is verified and `install` puts it in place, on the receiver.",
+        "Duration of each successful snapshot phase. On the sender, `build` writes the file and \
+         `send` delivers it. On the receiver, `receive` lasts until the file is verified and \
+         `install` applies it.",
     ),
     Metric::histogram(
         "holdfast_wal_fsync_seconds",
         &[],
-        "Time of one fsync of the Raft log, which serves all groups that had something to write.",
+        "Duration of one fsync of the Raft log. One fsync covers all groups with pending writes.",
     ),
     Metric::histogram(
         "holdfast_wal_group_commit_entries",
         &[],
-        "Raft entries that became durable with one fsync.",
+        "Raft entries made durable by one fsync.",
     ),
     Metric::histogram(
         "holdfast_wal_group_commit_bytes",
         &[],
-        "Bytes that became durable with one fsync.",
+        "Bytes made durable by one fsync.",
     ),
 ];
 
-/// Describes them, and makes every series exist, at zero.
+/// Registers the metric descriptions and initializes every series to zero.
 pub fn init() {
     describe(METRICS);
     describe(disk::METRICS);

@@ -1,4 +1,4 @@
-//! Raft: openraft bound to Holdfast's types, storage and wire.
+//! Raft integration: openraft with Holdfast's types, log storage and network transport.
 
 pub mod fortification;
 pub mod log;

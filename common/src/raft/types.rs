@@ -1,7 +1,8 @@
-//! The types that openraft runs on, the same for ranges and for the placement driver.
+//! The openraft type configuration, shared by ranges and the placement driver.
 //!
-//! A command is opaque bytes here: the state machine that owns it gives it meaning. So it is encoded once, by its proposer, and copied as it
-//! is into the log and to every follower. Answers never leave the process.
+//! Commands are opaque bytes that only the owning state machine interprets. The proposer encodes a
+//! command once, and it is copied unchanged into the log and to every follower. Apply results never
+//! leave the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use crate::env::clock::Instant;
 use crate::proto::kv::{self, WriteOutcome};
 use crate::types::ids::{ReplicaId, StoreId};
 
-/// Openraft's type table.
+/// The [`RaftTypeConfig`] of all Raft groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -30,21 +31,23 @@ pub struct TypeConfig;
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Command(pub Bytes);
 
-/// The answer to a command, and how long applying it took; zero where nobody measures that.
+/// The result of a command and the time it took to apply. The duration is zero if it is not
+/// measured.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Answer(pub Told, pub Duration);
+pub struct TimedApplyResult(pub ApplyResult, pub Duration);
 
-/// What the proposer of a command is told.
+/// The result of applying a command, returned to its proposer.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Told {
-    /// Something that it can decode.
+pub enum ApplyResult {
+    /// An encoded result for the proposer to decode.
     Encoded(Bytes),
-    /// What became of each write, in order. As it is, since what transactions have read may be large, and lies in memory once.
+    /// The outcome of each write, in order. It is not encoded, because transaction reads can be
+    /// large and should be in memory only once.
     Writes(Vec<Result<WriteOutcome, kv::Error>>),
 }
 
-impl Told {
-    /// What is to be decoded; nothing if that is not so.
+impl ApplyResult {
+    /// Returns the encoded result, or an empty slice for [`ApplyResult::Writes`].
     pub fn encoded(&self) -> &[u8] {
         match self {
             Self::Encoded(bytes) => bytes,
@@ -53,34 +56,36 @@ impl Told {
     }
 }
 
-impl Default for Told {
+impl Default for ApplyResult {
     fn default() -> Self {
         Self::Encoded(Bytes::new())
     }
 }
 
-/// Where a replica lives. Addresses are not here: they change, and are resolved from the store (or member) id.
+/// The location of a replica. Addresses can change, so they are resolved from the store or member
+/// ID instead of being stored here.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Node {
-    /// The store, or for the placement driver the member's number.
+    /// The store ID, or the member ID in the placement driver's group.
     pub store: StoreId,
 }
 
-/// Identifies the leader of a term; `leader_id_std` allows one a term, as the Raft paper does.
+/// Identifies the leader of a term. `leader_id_std` allows one leader per term, as in the Raft
+/// paper.
 pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, ReplicaId>;
-/// The part of a leader's identity that committed entries keep: its term.
+/// The part of a leader ID that is stored in log IDs: the term.
 pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 /// Term and index of an entry.
 pub type LogId = openraft::LogId<CommittedLeaderId>;
 /// A vote.
 pub type Vote = openraft::Vote<LeaderId>;
-/// What an entry carries.
+/// The content of a log entry.
 pub type Payload = openraft::EntryPayload<Command, Membership>;
 /// A log entry.
 pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
-/// A membership.
+/// The voters and learners of a group.
 pub type Membership = openraft::Membership<ReplicaId, Node>;
-/// A membership and the entry that made it.
+/// A membership and the ID of the entry that introduced it.
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 
 /// A decoded membership that no group can have.
@@ -111,7 +116,7 @@ pub fn checked_membership(
 
 impl RaftTypeConfig for TypeConfig {
     type D = Command;
-    type R = Answer;
+    type R = TimedApplyResult;
     type NodeId = ReplicaId;
     type Node = Node;
     type Term = u64;
@@ -140,18 +145,20 @@ pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 /// A snapshot: its meta and its content.
 pub type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
-/// A snapshot's content, as the sender and as the receiver have it. Neither ever holds it in memory.
+/// A snapshot's content on the sender or the receiver. Neither side holds it in memory.
 pub enum SnapshotData {
-    /// On the sender: writes the content into a file when a follower needs it.
+    /// On the sender: a source that writes the content to a file when a follower needs it.
     Local(Arc<dyn Spool>),
-    /// On the receiver: the complete file, its checksum verified. Whoever installs it removes it.
+    /// On the receiver: the complete file, with its checksum verified. The state machine removes it
+    /// when it installs the snapshot.
     Staged(PathBuf),
 }
 
-/// Something that can write a snapshot into a file.
+/// A source that can write a snapshot to a file.
 pub trait Spool: Send + Sync + 'static {
-    /// Writes the snapshot to a new file at `path`, synced, and returns its length in bytes. Blocks: call it where
-    /// blocking is allowed. It must describe the very state that the snapshot's meta names.
+    /// Writes the snapshot to a new file at `path`, syncs it and returns its length in bytes. The
+    /// content must be exactly the state that the snapshot's metadata describes. Performs blocking
+    /// I/O.
     fn spool(&self, path: &Path) -> io::Result<u64>;
 }
 
@@ -164,34 +171,37 @@ impl fmt::Debug for SnapshotData {
     }
 }
 
-/// Runs a closure with the outcome of a proposal, on the task that applied it: no channel and no wake-up.
+/// An openraft responder that runs a closure with a proposal's result. The closure runs on the
+/// apply task, which avoids a channel and a wake-up.
 pub struct Callback<T> {
-    then: Box<dyn FnOnce(T, Option<Instant>) + Send>,
-    committed: Option<Instant>,
+    callback: Box<dyn FnOnce(T, Option<Instant>) + Send>,
+    committed_at: Option<Instant>,
 }
 
 impl<T> Callback<T> {
-    /// Runs `then` once, with the outcome; never, when the Raft core stops before.
-    pub fn new(then: impl FnOnce(T) + Send + 'static) -> Self {
-        Self::timed(move |outcome, _| then(outcome))
+    /// Creates a responder that runs `callback` once with the result. It never runs if the Raft
+    /// core stops first.
+    pub fn new(callback: impl FnOnce(T) + Send + 'static) -> Self {
+        Self::timed(move |result, _| callback(result))
     }
 
-    /// As [`new`](Self::new), with when this leader learned that the entry was committed, if it did.
-    pub fn timed(then: impl FnOnce(T, Option<Instant>) + Send + 'static) -> Self {
+    /// Like [`new`](Self::new), but also passes the time at which this leader learned that the
+    /// entry was committed, if it did.
+    pub fn timed(callback: impl FnOnce(T, Option<Instant>) + Send + 'static) -> Self {
         Self {
-            then: Box::new(then),
-            committed: None,
+            callback: Box::new(callback),
+            committed_at: None,
         }
     }
 }
 
 impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
     fn on_commit(&mut self, _: LogId) {
-        self.committed = Some(clock::now());
+        self.committed_at = Some(clock::now());
     }
 
     fn on_complete(self, result: T) {
-        (self.then)(result, self.committed);
+        (self.callback)(result, self.committed_at);
     }
 }
 
@@ -207,7 +217,7 @@ impl fmt::Display for Command {
     }
 }
 
-impl fmt::Debug for Told {
+impl fmt::Debug for ApplyResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Encoded(bytes) => write!(f, "{} bytes", bytes.len()),

@@ -1,8 +1,10 @@
-//! What both ends of a connection share: reading frames, answering pings, noticing that the peer is gone.
+//! Connection logic shared by client and server: reading frames, responding to pings and detecting
+//! dead peers (keepalive).
 //!
-//! A connection is two tasks. One reads: it hands every frame to an [`Endpoint`] (the client's or the server's side)
-//! in order, and tells it when a socket read is used up. The other writes what anyone appended to [`Outbound`]. Either
-//! closing the [`Outbound`] or the end of the reading task ends both.
+//! Each connection has two tasks. The reader passes every frame, in order, to a [`FrameHandler`]
+//! (the client or the server side) and notifies it after the last frame of each socket read. The
+//! writer sends the frames appended to [`Outbound`]. Both tasks end when the [`Outbound`] is closed
+//! or the reader exits.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,79 +25,84 @@ use super::outbound::{Outbound, PushError};
 use crate::env::clock;
 use crate::env::clock::Instant;
 
-/// Size of a read buffer: a socket read takes up to this much, more while a large body arrives.
+/// Size of the read buffer, and so of a socket read. The buffer grows while a large body arrives.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// A read is not begun with less room than this.
+/// Minimum free buffer space for a socket read.
 const MIN_READ_BYTES: usize = 8 * 1024;
 
-/// A buffer that a body has grown beyond this is not kept for what follows.
-const KEPT_BUFFER_BYTES: usize = 2 * 1024 * 1024;
+/// A buffer that has grown beyond this size for a large body is freed instead of reused.
+const MAX_RETAINED_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 
-/// When to ask a silent peer for a sign of life, and when to give it up.
+/// Keepalive settings: when to ping an idle peer and when to disconnect it.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAlive {
-    /// Silence after which a ping is sent, and the beat at which silence is measured.
+    /// Interval between liveness checks. A ping is sent if nothing was received during the last
+    /// interval.
     pub interval: Duration,
-    /// Beats without a sign of life after which the connection is closed.
-    pub misses: u32,
+    /// Number of consecutive intervals without activity after which the connection is closed.
+    pub max_misses: u32,
 }
 
 impl Default for KeepAlive {
-    /// A peer that stops answering is given up after four to five seconds.
+    /// Disconnects an unresponsive peer after four to five seconds.
     fn default() -> Self {
         Self {
             interval: Duration::from_secs(1),
-            misses: 4,
+            max_misses: 4,
         }
     }
 }
 
-/// One side's handling of the frames of a connection, on the task that reads them.
-pub(super) trait Endpoint {
-    /// Takes one frame, of those that were read together at `arrived`. An error closes the connection.
-    fn frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason>;
+/// The client's or the server's handler for incoming frames. It runs on the connection's reader
+/// task.
+pub(super) trait FrameHandler {
+    /// Handles one frame. `arrived` is the time of the socket read that completed it. An error
+    /// closes the connection.
+    fn handle_frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason>;
 
-    /// All frames of one socket read were taken.
-    fn read_done(&self) {}
+    /// Called after all frames from one socket read have been handled.
+    fn on_read_complete(&self) {}
 }
 
-/// What may end a connection beside what is read from it. Each is polled when it has been woken itself. In a `select!` all would
-/// be with every read, and to ask timers and tokens whether it is time takes a dozen locked operations.
-pub(super) type Ends<'a> = FuturesUnordered<BoxFuture<'a, CloseReason>>;
+/// Futures that can close a connection independently of its input. Each is polled only when it has
+/// been woken. A `select!` would poll all of them on every read, and polling timers and
+/// cancellation tokens costs about a dozen locked operations.
+pub(super) type CloseSignals<'a> = FuturesUnordered<BoxFuture<'a, CloseReason>>;
 
-/// The state of one connection that both sides have.
+/// Per-connection state common to client and server.
 #[derive(Debug)]
 pub(super) struct Wire {
-    /// The sending half.
+    /// The send buffer.
     pub(super) outbound: Outbound,
     cluster: ClusterIdCell,
-    /// A peer for which this many bytes wait is disconnected.
-    hard_bound: usize,
-    /// Socket reads so far: a sign of life.
+    /// The peer is disconnected when this many bytes are buffered for it.
+    hard_limit: usize,
+    /// Number of socket reads so far, used as evidence of liveness.
     reads: AtomicU64,
 }
 
 impl Wire {
-    pub(super) fn new(cluster: ClusterIdCell, soft_bound: usize, hard_bound: usize) -> Self {
+    pub(super) fn new(cluster: ClusterIdCell, soft_limit: usize, hard_limit: usize) -> Self {
         Self {
-            outbound: Outbound::new(soft_bound),
+            outbound: Outbound::new(soft_limit),
             cluster,
-            hard_bound,
+            hard_limit,
             reads: AtomicU64::new(0),
         }
     }
 
-    /// A header of this process's cluster.
+    /// Returns a frame header with this process's cluster ID.
     pub(super) fn header(&self, kind: FrameKind, request_id: u64) -> FrameHeader {
         FrameHeader::new(kind, request_id, self.cluster.get())
     }
 
-    /// Appends a frame that must not be withheld: if the peer leaves too much unread, it is disconnected instead.
+    /// Appends a frame that must not be dropped. If the send buffer is at its hard limit,
+    /// disconnects the peer instead.
     pub(super) fn push(&self, kind: FrameKind, request_id: u64, body: Bytes) {
         let pushed = self
             .outbound
-            .push(&self.header(kind, request_id), &body, self.hard_bound);
+            .push(&self.header(kind, request_id), &body, self.hard_limit);
         if pushed == Err(PushError::Full) {
             self.outbound.close(CloseReason::NotReading {
                 buffered: self.outbound.buffered(),
@@ -103,37 +110,43 @@ impl Wire {
         }
     }
 
-    /// Takes the frames that mean the same on both sides.
-    pub(super) fn common_frame(&self, frame: &Frame) -> Result<(), CloseReason> {
+    /// Handles pings and pongs, which both sides treat alike. Any other frame is a protocol
+    /// violation.
+    pub(super) fn handle_common_frame(&self, frame: &Frame) -> Result<(), CloseReason> {
         match frame.header.kind {
             FrameKind::Ping => self.push(FrameKind::Pong, 0, Bytes::new()),
             FrameKind::Pong => {}
-            _ => return Err(CloseReason::Unexpected("a frame that this side never receives")),
+            _ => {
+                return Err(CloseReason::Unexpected(
+                    "unexpected frame kind for this side of the connection",
+                ));
+            }
         }
         Ok(())
     }
 
-    /// Hands frames to `endpoint` until the peer leaves or breaks the protocol, or one of `ends` comes.
-    pub(super) async fn carry<R: AsyncRead + Unpin>(
+    /// Passes frames to `handler` until the peer disconnects or violates the protocol, or one of
+    /// `close_signals` completes.
+    pub(super) async fn read_until_closed<R: AsyncRead + Unpin>(
         &self,
         reader: &mut FrameReader<R>,
-        endpoint: &impl Endpoint,
-        mut ends: Ends<'_>,
+        handler: &impl FrameHandler,
+        mut close_signals: CloseSignals<'_>,
     ) -> CloseReason {
         tokio::select! {
             biased;
-            reason = self.read_frames(reader, endpoint) => reason,
-            Some(reason) = ends.next() => reason,
+            reason = self.read_frames(reader, handler) => reason,
+            Some(reason) = close_signals.next() => reason,
         }
     }
 
     async fn read_frames<R: AsyncRead + Unpin>(
         &self,
         reader: &mut FrameReader<R>,
-        endpoint: &impl Endpoint,
+        handler: &impl FrameHandler,
     ) -> CloseReason {
         loop {
-            if let Err(reason) = self.take_buffered(reader, endpoint) {
+            if let Err(reason) = self.dispatch_buffered(reader, handler) {
                 return reason;
             }
             if let Err(reason) = reader.fill().await {
@@ -143,62 +156,64 @@ impl Wire {
         }
     }
 
-    fn take_buffered<R: AsyncRead + Unpin>(
+    fn dispatch_buffered<R: AsyncRead + Unpin>(
         &self,
         reader: &mut FrameReader<R>,
-        endpoint: &impl Endpoint,
+        handler: &impl FrameHandler,
     ) -> Result<(), CloseReason> {
         let mut arrived = None;
         while let Some(frame) = reader.decoder.decode(&mut reader.buffer)? {
-            endpoint.frame(frame, *arrived.get_or_insert_with(clock::now))?;
+            handler.handle_frame(frame, *arrived.get_or_insert_with(clock::now))?;
         }
         if arrived.is_some() {
-            endpoint.read_done();
+            handler.on_read_complete();
         }
         Ok(())
     }
 
-    /// Returns when somebody has closed the connection.
+    /// Waits until the connection is closed and returns the reason.
     pub(super) async fn closed(&self) -> CloseReason {
         self.outbound.closed().cancelled().await;
         self.outbound.close_reason().unwrap_or(CloseReason::Local)
     }
 
-    /// Pings the peer when it is silent; returns when it gave no sign of life for too long.
+    /// Pings the peer while it is idle. Returns once it has been unresponsive for too long.
     pub(super) async fn keep_alive(&self, config: KeepAlive) -> CloseReason {
-        let mut beats = clock::every(config.interval);
-        let mut pulse = Pulse::default();
+        let mut ticker = clock::every(config.interval);
+        let mut state = KeepAliveState::default();
         loop {
-            beats.tick().await;
+            ticker.tick().await;
             let backlog = self.outbound.buffered() > 0;
-            pulse.beat(
+            state.tick(
                 self.reads.load(Ordering::Relaxed),
                 self.outbound.writes(),
                 backlog,
             );
-            if pulse.missed >= config.misses {
-                return CloseReason::Silent;
+            if state.missed >= config.max_misses {
+                return CloseReason::KeepAliveTimeout;
             }
-            if pulse.missed > 0 {
+            if state.missed > 0 {
                 self.push(FrameKind::Ping, 0, Bytes::new());
             }
         }
     }
 }
 
-/// Counts the beats in which the peer gave no sign of life. Beats, not time: a process that was itself stopped for a
-/// minute finds one beat missed, not sixty, and gives the peer the chance to answer.
+/// Counts keepalive intervals without activity from the peer. It counts ticks instead of elapsed
+/// time, so a process that was itself paused for a minute sees one miss, not sixty, and gives the
+/// peer a chance to respond.
 #[derive(Debug, Default)]
-struct Pulse {
+struct KeepAliveState {
     reads: u64,
     writes: u64,
     missed: u32,
 }
 
-impl Pulse {
-    /// `reads` and `writes` are totals so far, `backlog` tells whether written bytes still wait for the socket. While
-    /// a backlog shrinks, the ping itself may be waiting in it, and the peer can't be blamed for not answering.
-    fn beat(&mut self, reads: u64, writes: u64, backlog: bool) {
+impl KeepAliveState {
+    /// Records one interval. `reads` and `writes` are running totals, and `backlog` is true if the
+    /// send buffer is not empty. An interval in which the backlog is draining is not a miss,
+    /// because the ping may still be queued in it.
+    fn tick(&mut self, reads: u64, writes: u64, backlog: bool) {
         if reads != self.reads {
             self.missed = 0;
         } else if !(backlog && writes != self.writes) {
@@ -217,7 +232,8 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// A reader for a stranger: it takes no body longer than a hello's.
+    /// Creates a reader for a peer that has not completed the handshake. Bodies are limited to the
+    /// size of a hello.
     pub(super) fn new(socket: R) -> Self {
         Self {
             socket,
@@ -226,7 +242,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// The next frame, for the handshake.
+    /// Reads the next frame. Used during the handshake.
     pub(super) async fn next(&mut self) -> Result<Frame, CloseReason> {
         loop {
             if let Some(frame) = self.decoder.decode(&mut self.buffer)? {
@@ -236,33 +252,36 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Takes bodies of every size from now on.
-    pub(super) fn trust(&mut self) {
+    /// Raises the body size limit to the maximum, after a successful handshake.
+    pub(super) fn allow_large_bodies(&mut self) {
         self.decoder = Decoder::new(MAX_BODY_BYTES);
     }
 
     async fn fill(&mut self) -> Result<(), CloseReason> {
         let Self { socket, buffer, .. } = self;
         let read = poll_fn(|context| {
-            // Each time anew: much of what was read is let go of while this waits.
-            make_room(buffer);
+            // Repeat on every poll: many bodies from earlier reads are dropped while this future is
+            // pending.
+            reserve_for_read(buffer);
             poll_read_buf(Pin::new(&mut *socket), context, buffer)
         });
         match read.await {
-            Ok(0) => Err(CloseReason::PeerLeft),
+            Ok(0) => Err(CloseReason::ClosedByPeer),
             Ok(_) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// Makes room for a read. Where nothing that was read before is in use any more, that is at the buffer's front: small frames then
-/// keep to a few lines of the cache, instead of passing through all that the buffer has.
-fn make_room(buffer: &mut BytesMut) {
+/// Reserves buffer space for a read. If no earlier body is still in use, the read starts at the
+/// front of the buffer. Small frames then reuse a few CPU cache lines instead of cycling through
+/// the whole buffer.
+fn reserve_for_read(buffer: &mut BytesMut) {
     if buffer.is_empty() {
-        // One byte more than there is behind: only the front has so much. If it is not free, nothing changes.
+        // Requesting one byte more than the remaining capacity forces a move to the front. This is
+        // a no-op if the front is still in use.
         let _ = buffer.try_reclaim(buffer.capacity() + 1);
-        if buffer.capacity() > KEPT_BUFFER_BYTES {
+        if buffer.capacity() > MAX_RETAINED_BUFFER_BYTES {
             *buffer = BytesMut::new();
         }
     }
@@ -280,7 +299,7 @@ mod tests {
     use super::*;
     use crate::types::ids::ClusterId;
 
-    /// A frame with this body, as it travels.
+    /// Returns an encoded frame with this body.
     fn frame(body: &[u8]) -> BytesMut {
         let header = FrameHeader::new(FrameKind::Response, 1, ClusterId(1));
         let body = Bytes::copy_from_slice(body);
@@ -290,103 +309,121 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_is_let_go_of_makes_room_for_the_next() {
-        let (mut theirs, ours) = tokio::io::duplex(1_024);
-        let mut reader = FrameReader::new(ours);
-        theirs.write_all(&frame(b"first")).await.expect("there is room");
-        let first = reader.next().await.expect("a frame").body;
-        let place = first.as_ptr();
+    async fn buffer_is_reused_after_a_body_is_dropped() {
+        let (mut remote, local) = tokio::io::duplex(1_024);
+        let mut reader = FrameReader::new(local);
+        remote
+            .write_all(&frame(b"first"))
+            .await
+            .expect("write a frame");
+        let first = reader.next().await.expect("read a frame").body;
+        let first_ptr = first.as_ptr();
 
         let mut next = std::pin::pin!(reader.next());
         assert!(futures::poll!(&mut next).is_pending());
         drop(first);
-        theirs.write_all(&frame(b"second")).await.expect("there is room");
-        let second = next.await.expect("a frame").body;
-        assert_eq!((&second[..], second.as_ptr()), (&b"second"[..], place));
+        remote
+            .write_all(&frame(b"second"))
+            .await
+            .expect("write a frame");
+        let second = next.await.expect("read a frame").body;
+        assert_eq!((&second[..], second.as_ptr()), (&b"second"[..], first_ptr));
     }
 
     #[tokio::test]
-    async fn a_body_that_is_kept_stays_what_it_was() {
-        let (mut theirs, ours) = tokio::io::duplex(1_024);
-        let mut reader = FrameReader::new(ours);
-        let mut kept = Vec::new();
+    async fn retained_body_is_not_overwritten() {
+        let (mut remote, local) = tokio::io::duplex(1_024);
+        let mut reader = FrameReader::new(local);
+        let mut bodies = Vec::new();
         for sent in [&b"first"[..], b"second", b"third"] {
-            theirs.write_all(&frame(sent)).await.expect("there is room");
-            kept.push(reader.next().await.expect("a frame").body);
+            remote.write_all(&frame(sent)).await.expect("write a frame");
+            bodies.push(reader.next().await.expect("read a frame").body);
         }
-        assert_eq!(kept, [&b"first"[..], b"second", b"third"]);
+        assert_eq!(bodies, [&b"first"[..], b"second", b"third"]);
     }
 
     #[tokio::test]
-    async fn the_memory_of_a_large_body_is_not_kept() {
-        let (mut theirs, ours) = tokio::io::duplex(64 * 1024);
-        let mut reader = FrameReader::new(ours);
-        reader.trust();
-        let sent = frame(&vec![0; KEPT_BUFFER_BYTES + 1]);
-        let (written, read) = tokio::join!(theirs.write_all(&sent), reader.next());
-        written.expect("it is read");
-        drop(read.expect("a frame"));
+    async fn large_buffer_is_freed() {
+        let (mut remote, local) = tokio::io::duplex(64 * 1024);
+        let mut reader = FrameReader::new(local);
+        reader.allow_large_bodies();
+        let sent = frame(&vec![0; MAX_RETAINED_BUFFER_BYTES + 1]);
+        let (written, read) = tokio::join!(remote.write_all(&sent), reader.next());
+        written.expect("write the large frame");
+        drop(read.expect("read a frame"));
 
-        theirs.write_all(&frame(b"small")).await.expect("there is room");
-        reader.next().await.expect("a frame");
-        assert!(reader.buffer.capacity() <= KEPT_BUFFER_BYTES);
+        remote
+            .write_all(&frame(b"small"))
+            .await
+            .expect("write a frame");
+        reader.next().await.expect("read a frame");
+        assert!(reader.buffer.capacity() <= MAX_RETAINED_BUFFER_BYTES);
     }
 
-    /// Takes every frame.
+    /// Discards every frame.
     struct Sink;
 
-    impl Endpoint for Sink {
-        fn frame(&self, _frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
+    impl FrameHandler for Sink {
+        fn handle_frame(&self, _frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
             Ok(())
         }
     }
 
     #[tokio::test]
-    async fn what_may_end_a_connection_is_not_asked_with_every_read() {
-        let (mut theirs, ours) = tokio::io::duplex(1_024);
-        let (wire, mut reader) = (Wire::new(ClusterIdCell::default(), 1, 1), FrameReader::new(ours));
-        let asked = AtomicU64::new(0);
-        let ends = Ends::new();
-        ends.push(Box::pin(poll_fn(|_| {
-            asked.fetch_add(1, Ordering::Relaxed);
+    async fn close_signals_are_not_polled_on_every_read() {
+        let (mut remote, local) = tokio::io::duplex(1_024);
+        let (wire, mut reader) = (
+            Wire::new(ClusterIdCell::default(), 1, 1),
+            FrameReader::new(local),
+        );
+        let polls = AtomicU64::new(0);
+        let close_signals = CloseSignals::new();
+        close_signals.push(Box::pin(poll_fn(|_| {
+            polls.fetch_add(1, Ordering::Relaxed);
             Poll::<CloseReason>::Pending
         })));
         let sending = async move {
             for _ in 0..10 {
-                theirs.write_all(&frame(b"body")).await.expect("there is room");
+                remote
+                    .write_all(&frame(b"body"))
+                    .await
+                    .expect("write a frame");
                 tokio::task::yield_now().await;
             }
         };
-        let (reason, ()) = tokio::join!(wire.carry(&mut reader, &Sink, ends), sending);
-        assert_eq!(reason, CloseReason::PeerLeft);
-        assert_eq!(asked.into_inner(), 1);
+        let (reason, ()) = tokio::join!(
+            wire.read_until_closed(&mut reader, &Sink, close_signals),
+            sending
+        );
+        assert_eq!(reason, CloseReason::ClosedByPeer);
+        assert_eq!(polls.into_inner(), 1);
     }
 
     #[test]
-    fn silence_is_counted_and_forgiven_when_something_is_read() {
-        let mut pulse = Pulse::default();
+    fn read_resets_the_miss_count() {
+        let mut state = KeepAliveState::default();
         for expected in 1..=3 {
-            pulse.beat(0, 0, false);
-            assert_eq!(pulse.missed, expected);
+            state.tick(0, 0, false);
+            assert_eq!(state.missed, expected);
         }
-        pulse.beat(1, 0, false);
-        assert_eq!(pulse.missed, 0);
+        state.tick(1, 0, false);
+        assert_eq!(state.missed, 0);
     }
 
     #[test]
-    fn a_shrinking_backlog_is_no_silence_but_a_stuck_one_is() {
-        let mut pulse = Pulse::default();
-        pulse.beat(0, 1, true);
-        assert_eq!(pulse.missed, 0);
-        pulse.beat(0, 1, true);
-        assert_eq!(pulse.missed, 1);
+    fn only_a_stuck_backlog_counts_as_a_miss() {
+        let mut state = KeepAliveState::default();
+        state.tick(0, 1, true);
+        assert_eq!(state.missed, 0);
+        state.tick(0, 1, true);
+        assert_eq!(state.missed, 1);
     }
 
     #[test]
-    fn small_writes_into_a_dead_socket_are_no_sign_of_life() {
-        let mut pulse = Pulse::default();
-        pulse.beat(0, 1, false);
-        pulse.beat(0, 2, false);
-        assert_eq!(pulse.missed, 2);
+    fn writes_without_backlog_do_not_prove_liveness() {
+        let mut state = KeepAliveState::default();
+        state.tick(0, 1, false);
+        state.tick(0, 2, false);
+        assert_eq!(state.missed, 2);
     }
 }

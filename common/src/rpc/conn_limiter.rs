@@ -1,4 +1,5 @@
-//! So many at a time, and no more: one more takes the place of whoever has been there longest.
+//! A connection limiter with a fixed number of slots. When it is full, a new connection evicts the
+//! oldest one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,69 +7,69 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Who is there, by number in the order in which they came, and how each is told to leave.
+/// The eviction token of each occupied slot, keyed by slot ID in arrival order.
 #[derive(Default)]
-struct Present {
-    came: u64,
-    told: BTreeMap<u64, CancellationToken>,
+struct ActiveSlots {
+    last_id: u64,
+    tokens: BTreeMap<u64, CancellationToken>,
 }
 
-/// Places that are never all taken for long.
-pub(crate) struct Places {
-    most: usize,
-    present: Arc<Mutex<Present>>,
+/// A bounded set of connection slots. Acquiring a slot never waits or fails.
+pub(crate) struct ConnLimiter {
+    limit: usize,
+    active: Arc<Mutex<ActiveSlots>>,
 }
 
-/// Somebody's place, until it is dropped.
-pub(crate) struct Place {
-    number: u64,
-    lost: CancellationToken,
-    present: Arc<Mutex<Present>>,
+/// An occupied slot, released on drop.
+pub(crate) struct ConnSlot {
+    id: u64,
+    evicted: CancellationToken,
+    active: Arc<Mutex<ActiveSlots>>,
 }
 
-impl Places {
-    /// Room for `most`, which is not zero.
-    pub(crate) fn new(most: usize) -> Self {
+impl ConnLimiter {
+    /// Creates a limiter with `limit` slots. `limit` must not be zero.
+    pub(crate) fn new(limit: usize) -> Self {
         Self {
-            most,
-            present: Arc::default(),
+            limit,
+            active: Arc::default(),
         }
     }
 
-    /// Gives a newcomer a place: the first one's, if all are taken.
-    pub(crate) fn take(&self) -> Place {
-        let lost = CancellationToken::new();
-        let mut present = self.present.lock();
-        let first = if present.told.len() >= self.most {
-            present.told.pop_first()
+    /// Acquires a slot, evicting the oldest holder if all slots are occupied.
+    pub(crate) fn acquire(&self) -> ConnSlot {
+        let evicted = CancellationToken::new();
+        let mut active = self.active.lock();
+        let oldest = if active.tokens.len() >= self.limit {
+            active.tokens.pop_first()
         } else {
             None
         };
-        present.came += 1;
-        let number = present.came;
-        present.told.insert(number, lost.clone());
-        drop(present);
-        if let Some((_, first)) = first {
-            first.cancel();
+        active.last_id += 1;
+        let id = active.last_id;
+        active.tokens.insert(id, evicted.clone());
+        drop(active);
+        if let Some((_, oldest)) = oldest {
+            oldest.cancel();
         }
-        Place {
-            number,
-            lost,
-            present: self.present.clone(),
+        ConnSlot {
+            id,
+            evicted,
+            active: self.active.clone(),
         }
     }
 }
 
-impl Place {
-    /// Cancelled once it is somebody else's.
-    pub(crate) fn lost(&self) -> &CancellationToken {
-        &self.lost
+impl ConnSlot {
+    /// Returns a token that is cancelled when this slot is evicted.
+    pub(crate) fn evicted(&self) -> &CancellationToken {
+        &self.evicted
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnSlot {
     fn drop(&mut self) {
-        self.present.lock().told.remove(&self.number);
+        self.active.lock().tokens.remove(&self.id);
     }
 }
 
@@ -77,15 +78,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_more_takes_the_place_of_whoever_came_first() {
-        let places = Places::new(2);
-        let (first, second) = (places.take(), places.take());
-        let third = places.take();
-        let lost = |place: &Place| place.lost().is_cancelled();
-        assert_eq!([&first, &second, &third].map(lost), [true, false, false]);
+    fn full_limiter_evicts_the_oldest() {
+        let limiter = ConnLimiter::new(2);
+        let (first, second) = (limiter.acquire(), limiter.acquire());
+        let third = limiter.acquire();
+        let evicted = |slot: &ConnSlot| slot.evicted().is_cancelled();
+        assert_eq!([&first, &second, &third].map(evicted), [true, false, false]);
 
         drop(second);
-        let fourth = places.take();
-        assert!(!lost(&third) && !lost(&fourth), "there was a place left");
+        let fourth = limiter.acquire();
+        assert!(
+            !evicted(&third) && !evicted(&fourth),
+            "a free slot must not cause an eviction"
+        );
     }
 }

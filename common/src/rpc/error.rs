@@ -1,7 +1,7 @@
-//! What can go wrong with a call, and above all whether the peer may have acted on it.
+//! RPC errors, classified by whether the peer may have executed the request.
 //!
-//! A caller that wants to retry asks [`Error::certainly_not_delivered`]: after *yes* the request was never begun and a
-//! retry can't apply it twice; after *no* its outcome is unknown.
+//! Check [`Error::certainly_not_delivered`] before retrying. If it returns true, the request never
+//! started and a retry cannot apply it twice. Otherwise the outcome is unknown.
 
 use std::sync::Arc;
 
@@ -10,129 +10,134 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::frame::FrameError;
 use crate::types::ids::ClusterId;
 
-/// Longest text that travels with an error code, in bytes.
+/// Maximum length of the message in an `Error` frame, in bytes.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
-/// Why a call or a stream failed.
+/// The failure of a call or a stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// No connection could be made; also the answer, at once, until the next attempt is due. Not delivered.
-    #[error("{addr} can't be reached: {reason}")]
+    /// Connecting failed. Also returned immediately during the reconnect backoff. Not delivered.
+    #[error("{addr} is unreachable: {reason}")]
     Unreachable {
         /// The address dialed.
         addr: Arc<str>,
-        /// Why the last attempt failed.
+        /// The reason the last attempt failed.
         reason: Arc<str>,
     },
     /// The peer belongs to another cluster. Not delivered.
-    #[error("the peer belongs to cluster {theirs}, this process to {ours}")]
+    #[error("the peer belongs to cluster {theirs}, but this process belongs to cluster {ours}")]
     WrongCluster {
         /// This process's cluster.
         ours: ClusterId,
-        /// The peer's.
+        /// The peer's cluster.
         theirs: ClusterId,
     },
-    /// The peer refused the connection. Not delivered.
-    #[error("{addr} refused the connection: {message} ({code:?})")]
-    Refused {
+    /// The peer rejected the handshake. Not delivered.
+    #[error("{addr} rejected the connection: {message} ({code:?})")]
+    Rejected {
         /// The address dialed.
         addr: Arc<str>,
-        /// Why.
+        /// The error code.
         code: ErrorCode,
-        /// Why, for people.
+        /// A human-readable reason.
         message: Arc<str>,
     },
-    /// Too many calls or bytes wait for this peer already. Not delivered.
-    #[error("too much is waiting to be sent to {addr}")]
+    /// The limit on pending calls or queued bytes for this peer is reached. Not delivered.
+    #[error("send queue for {addr} is full")]
     QueueFull {
         /// The peer's address.
         addr: Arc<str>,
     },
     /// The body exceeds [`MAX_BODY_BYTES`](super::MAX_BODY_BYTES). Not delivered.
-    #[error("a body of {len} bytes is too large for a frame")]
+    #[error("body of {len} bytes exceeds the maximum frame size")]
     TooLarge {
-        /// Its length.
+        /// The body's length, in bytes.
         len: usize,
     },
     /// The client was closed before the call. Not delivered.
     #[error("the client is closed")]
     Closed,
-    /// The deadline passed before an answer came.
-    #[error("no answer within the deadline")]
+    /// The deadline passed before a response arrived.
+    #[error("deadline exceeded while waiting for a response")]
     DeadlineExceeded {
-        /// Whether the request had been given to a connection. If not, it was not and will not be delivered.
+        /// True if the request had been queued on an open connection. If false, it was not and will
+        /// not be delivered.
         sent: bool,
     },
-    /// The connection ended after the request was given to it. Outcome unknown.
+    /// The connection closed after the request was queued on it. Outcome unknown.
     #[error("connection to {addr} lost: {reason}")]
-    Lost {
+    ConnectionLost {
         /// The peer's address.
         addr: Arc<str>,
-        /// What ended the connection.
+        /// The reason the connection closed.
         reason: CloseReason,
     },
-    /// The peer answered with an error. [`ErrorCode::is_refusal`] tells whether it had begun.
+    /// The peer returned an error. If [`ErrorCode::is_rejection`] is true, it did not start the
+    /// request.
     #[error("{message} ({code:?})")]
     Remote {
-        /// What kind of failure.
+        /// The error code.
         code: ErrorCode,
-        /// What failed, for people.
+        /// A human-readable description.
         message: Arc<str>,
     },
 }
 
 impl Error {
-    /// Whether the request certainly was not begun, and will not be: either it never left this process, or the peer
-    /// refused it before acting on it.
+    /// Returns true if the request definitely has not started and never will: either it never left
+    /// this process, or the peer rejected it without executing it.
     pub fn certainly_not_delivered(&self) -> bool {
         match self {
             Self::Unreachable { .. }
             | Self::WrongCluster { .. }
-            | Self::Refused { .. }
+            | Self::Rejected { .. }
             | Self::QueueFull { .. }
             | Self::TooLarge { .. }
             | Self::Closed => true,
             Self::DeadlineExceeded { sent } => !sent,
-            Self::Lost { .. } => false,
-            Self::Remote { code, .. } => code.is_refusal(),
+            Self::ConnectionLost { .. } => false,
+            Self::Remote { code, .. } => code.is_rejection(),
         }
     }
 }
 
-/// What kind of failure a peer reports. The list is closed, the numbers are the wire's; a number this build doesn't
-/// know reads as [`ErrorCode::Internal`], which promises nothing.
+/// An error code returned by a peer. The set is closed and the numbers are part of the wire format.
+/// An unknown number decodes as [`ErrorCode::Internal`], which guarantees nothing about the
+/// outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum ErrorCode {
-    /// The service failed, or dropped the request after it may have begun.
+    /// The service failed, or dropped the request after possibly starting it.
     Internal = 1,
-    /// The service let go of the request without an answer.
+    /// The service dropped the request without responding.
     Abandoned = 2,
-    /// Refusal: the service doesn't know the method.
+    /// Rejected: the service does not know the method.
     UnknownMethod = 3,
-    /// Refusal: the service can't read the body.
+    /// Rejected: the service cannot decode the body.
     BadRequest = 4,
-    /// Refusal: too much is in flight on this connection or in this process.
+    /// Rejected: too many requests are in flight on this connection or in this process.
     Overloaded = 5,
-    /// Refusal: the process is about to stop.
+    /// Rejected: the process is shutting down.
     ShuttingDown = 6,
-    /// Refusal: the process can't serve this now, for lack of something it will have later.
+    /// Rejected: the process is temporarily unable to serve the request.
     Unavailable = 7,
-    /// Refusal: the request or the hello came from another cluster.
+    /// Rejected: the request or hello came from another cluster.
     WrongCluster = 8,
-    /// Refusal: the sender doesn't know its cluster, and must here.
+    /// Rejected: the sender has no cluster ID yet, and this server requires one.
     UnknownCluster = 9,
-    /// Refusal: the hello is malformed, or there is no common protocol.
+    /// Rejected: the hello is malformed, or there is no common protocol version.
     BadHello = 10,
-    /// Refusal: the deadline had passed before the service began.
+    /// Rejected: the deadline passed before the service started the request.
     Expired = 11,
-    /// Refusal: the peer's certificate does not name who it says that it is, or its role may not make this request.
+    /// Rejected: the peer's certificate does not match its claimed identity, or its role may not
+    /// make this request.
     Forbidden = 12,
 }
 
 impl ErrorCode {
-    /// Whether the request certainly was not begun. A service answers with such a code only in that case.
-    pub fn is_refusal(self) -> bool {
+    /// Returns true if the request definitely did not start. A service must return such a code only
+    /// in that case.
+    pub fn is_rejection(self) -> bool {
         !matches!(self, Self::Internal | Self::Abandoned)
     }
 
@@ -153,7 +158,7 @@ impl ErrorCode {
         }
     }
 
-    /// The body of an `Error` frame; a long message is cut.
+    /// Encodes the body of an `Error` frame, truncating a long message.
     pub fn encode(self, message: &str) -> Bytes {
         let message = &message.as_bytes()[..message.len().min(MAX_MESSAGE_BYTES)];
         let mut body = BytesMut::with_capacity(2 + message.len());
@@ -162,7 +167,7 @@ impl ErrorCode {
         body.freeze()
     }
 
-    /// Reads the body of an `Error` frame; what can't be read promises nothing.
+    /// Decodes the body of an `Error` frame. A malformed body decodes as [`ErrorCode::Internal`].
     pub fn decode(mut body: &[u8]) -> (Self, Arc<str>) {
         let code = body.try_get_u16().map_or(Self::Internal, Self::from_wire);
         let message = &body[..body.len().min(MAX_MESSAGE_BYTES)];
@@ -170,37 +175,38 @@ impl ErrorCode {
     }
 }
 
-/// What ended a connection.
+/// The reason a connection closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// The peer closed it.
+    /// The peer closed the connection.
     #[error("closed by the peer")]
-    PeerLeft,
+    ClosedByPeer,
     /// The socket failed.
     #[error("{0}")]
     Io(Arc<str>),
-    /// The peer sent nothing for too long, not even an answer to pings.
-    #[error("the peer is silent")]
-    Silent,
-    /// The peer does not read what it is sent.
-    #[error("the peer does not read: {buffered} bytes wait for it")]
+    /// The peer sent nothing for too long, not even a response to pings.
+    #[error("keepalive timeout: the peer is not responding")]
+    KeepAliveTimeout,
+    /// The peer is not reading, and the send buffer reached its limit.
+    #[error("the peer is not reading: {buffered} bytes are buffered for it")]
     NotReading {
-        /// Bytes waiting when the connection was given up.
+        /// Bytes in the send buffer when the connection was closed.
         buffered: usize,
     },
-    /// The peer sent what is no frame.
+    /// The peer sent an invalid frame.
     #[error("protocol violation: {0}")]
     Frame(#[from] FrameError),
-    /// The peer sent a frame that has no place there.
+    /// The peer sent a frame that is not allowed in this state.
     #[error("protocol violation: {0}")]
     Unexpected(&'static str),
-    /// This process closed it.
+    /// This process closed the connection.
     #[error("closed by this process")]
     Local,
 }
 
 impl CloseReason {
-    /// Whether the peer broke the protocol or its bounds, as opposed to leaving or failing.
+    /// Returns true if the peer violated the protocol or its limits, as opposed to disconnecting or
+    /// failing.
     pub(super) fn is_violation(&self) -> bool {
         matches!(
             self,
@@ -220,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_bodies_come_back() {
+    fn error_bodies_round_trip() {
         for number in 1..=12 {
             let code = ErrorCode::from_wire(number);
             assert_eq!(code as u16, number);
@@ -229,23 +235,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_promises_nothing() {
+    fn malformed_error_decodes_as_internal() {
         for body in [&[][..], &[0], &[255, 255], &[0, 0, b'x']] {
             assert_eq!(ErrorCode::decode(body).0, ErrorCode::Internal);
         }
-        assert!(!ErrorCode::Internal.is_refusal());
+        assert!(!ErrorCode::Internal.is_rejection());
     }
 
     #[test]
-    fn only_a_request_that_can_not_have_begun_is_certainly_not_delivered() {
+    fn only_unstarted_requests_are_certainly_not_delivered() {
         let addr: Arc<str> = "a:1".into();
         assert!(Error::QueueFull { addr: addr.clone() }.certainly_not_delivered());
         assert!(Error::DeadlineExceeded { sent: false }.certainly_not_delivered());
         assert!(!Error::DeadlineExceeded { sent: true }.certainly_not_delivered());
         assert!(
-            !Error::Lost {
+            !Error::ConnectionLost {
                 addr,
-                reason: CloseReason::PeerLeft
+                reason: CloseReason::ClosedByPeer
             }
             .certainly_not_delivered()
         );

@@ -1,71 +1,74 @@
-//! The frame codec: pure, no IO, no runtime.
+//! The RPC frame codec. Performs no I/O and needs no runtime.
 //!
-//! A connection is a sequence of frames, each a fixed header of [`HEADER_LEN`] bytes and a body of up to
-//! [`MAX_BODY_BYTES`]. `docs/internals/rpc.md` gives the layout byte by byte. [`Decoder`] takes frames off the front of a read
-//! buffer as they complete; bodies are slices of that buffer, not copies, so a small body kept for long keeps the
-//! whole buffer (64 KiB) alive, and from being used anew: copy what is to stay.
+//! A connection carries a sequence of frames, each a fixed header of [`HEADER_LEN`] bytes and a
+//! body of up to [`MAX_BODY_BYTES`]. `docs/internals/rpc.md` specifies the layout. [`Decoder`]
+//! removes complete frames from the front of a read buffer. Bodies are zero-copy slices of that
+//! buffer, so a small long-lived body pins the whole buffer (64 KiB) and prevents its reuse. Copy
+//! any data that must be retained.
 //!
-//! Whatever a peer sends, decoding yields a frame, asks for more bytes, or fails with a [`FrameError`]. After an error
-//! the position in the byte stream is lost, and the connection is to be closed.
+//! For any input, decoding returns a frame, requests more bytes, or fails with a [`FrameError`].
+//! After an error the frame boundary is lost and the connection must be closed.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::types::ids::ClusterId;
 
-/// The layout version of the header, the first byte of every frame.
+/// Version of the header layout, sent as the first byte of every frame.
 pub const FRAME_VERSION: u8 = 1;
 
 /// Length of a header, in bytes.
 pub const HEADER_LEN: usize = 28;
 
-/// Largest body of a frame, in bytes: values are up to 8 MiB, and a message may carry one with its envelope, or many
-/// small ones up to this much.
+/// Maximum size of a frame body, in bytes. It fits one value of up to 8 MiB with its envelope, or
+/// many small ones.
 pub const MAX_BODY_BYTES: usize = 16 * 1024 * 1024;
 
-/// Largest frame, in bytes.
+/// Maximum size of a frame, in bytes.
 pub const MAX_FRAME_BYTES: usize = HEADER_LEN + MAX_BODY_BYTES;
 
-/// Bytes of items, headers included, that a stream may have unread before the reader grants more. The last item may
-/// exceed it.
+/// Flow-control window of a stream: the unread bytes, including item headers, allowed before the
+/// receiver must grant more credit. The last item may exceed it.
 pub const STREAM_WINDOW: usize = 1024 * 1024;
 
-/// Room that a header alone is given for its body, in bytes.
-const FIRST_BODY_BYTES: usize = 64 * 1024;
+/// Maximum space reserved for a body when only its header has arrived, in bytes.
+const INITIAL_BODY_CAPACITY: usize = 64 * 1024;
 
-/// What a frame is. The numbers are the wire's and are never given a second meaning.
+/// The type of a frame. The numbers are part of the wire format and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// The first frame of whoever dialed: who it is and what it speaks.
+    /// The client's first frame: its identity and supported protocol versions.
     Hello = 1,
-    /// The first frame of whoever was dialed, when it accepts.
+    /// The server's first frame, if it accepts the connection.
     Welcome = 2,
-    /// A request: the body is the service's.
+    /// A request. The service interprets the body.
     Request = 3,
-    /// The one answer to a request.
+    /// The single response to a request.
     Response = 4,
-    /// The answer to a request that will be a stream: items follow.
+    /// The start of a streaming response. Items follow.
     StreamStart = 5,
     /// One item of a stream.
     StreamItem = 6,
-    /// A stream is complete.
+    /// The successful end of a stream.
     StreamEnd = 7,
-    /// A request or a stream failed; with request id 0, the connection is refused.
+    /// A request or a stream failed. With request ID 0, the connection is rejected.
     Error = 8,
-    /// The requester no longer wants the stream.
+    /// The client cancels a stream.
     Cancel = 9,
-    /// The requester consumed this many bytes of the stream: so many more may be sent.
+    /// Flow-control credit: the client consumed this many bytes of a stream, so the server may send
+    /// as many more.
     Credit = 10,
-    /// Are you there?
+    /// A keepalive probe.
     Ping = 11,
-    /// The answer to a ping.
+    /// The response to a ping.
     Pong = 12,
-    /// The server is leaving: it answers what it has, and takes no new requests on this connection.
+    /// The server is shutting down. It finishes in-flight requests but accepts no new ones on this
+    /// connection (like HTTP/2 `GOAWAY`).
     Goodbye = 13,
 }
 
 impl FrameKind {
-    /// The kind with this number, if there is one.
+    /// Returns the kind with this wire number, if any.
     pub fn from_wire(number: u8) -> Option<Self> {
         Some(match number {
             1 => Self::Hello,
@@ -86,23 +89,24 @@ impl FrameKind {
     }
 }
 
-/// Everything in a header but the version and the length of the body, which the codec sees to.
+/// A frame header, without the version and body length, which the codec handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// What the frame is.
+    /// The type of the frame.
     pub kind: FrameKind,
-    /// Which operation a request asks for; 0 in other frames.
+    /// The RPC method of a request; 0 in other frames.
     pub method: u16,
-    /// Which request of this connection the frame belongs to, chosen by the requester; 0 = the connection itself.
+    /// The request that the frame belongs to, chosen by the client and scoped to the connection. 0
+    /// refers to the connection itself.
     pub request_id: u64,
-    /// The sender's cluster; [`ClusterId::NONE`] = not known yet.
+    /// The sender's cluster, or [`ClusterId::NONE`] if it is not known yet.
     pub cluster_id: ClusterId,
-    /// Milliseconds that a request has left; 0 = no deadline, and in other frames.
+    /// Milliseconds until the request's deadline. 0 if there is no deadline, and in other frames.
     pub deadline_ms: u32,
 }
 
 impl FrameHeader {
-    /// A header without method and deadline.
+    /// Creates a header with no method and no deadline.
     pub fn new(kind: FrameKind, request_id: u64, cluster_id: ClusterId) -> Self {
         Self {
             kind,
@@ -113,9 +117,13 @@ impl FrameHeader {
         }
     }
 
-    /// Appends the header of a frame whose body, of `body_len` bytes (at most [`MAX_BODY_BYTES`]), follows.
+    /// Appends the encoded header for a body of `body_len` bytes, which must be at most
+    /// [`MAX_BODY_BYTES`].
     pub fn encode_into(&self, body_len: usize, out: &mut BytesMut) {
-        debug_assert!(body_len <= MAX_BODY_BYTES, "the sender checks the size of a body");
+        debug_assert!(
+            body_len <= MAX_BODY_BYTES,
+            "the sender must check the body size"
+        );
         out.put_u8(FRAME_VERSION);
         out.put_u8(self.kind as u8);
         out.put_u16(self.method);
@@ -126,17 +134,17 @@ impl FrameHeader {
     }
 }
 
-/// One frame.
+/// A header and its body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is and whom it concerns.
+    /// The frame's header.
     pub header: FrameHeader,
-    /// What it carries, at most [`MAX_BODY_BYTES`].
+    /// The payload, at most [`MAX_BODY_BYTES`] long.
     pub body: Bytes,
 }
 
 impl Frame {
-    /// Appends the frame.
+    /// Appends the encoded frame to `out`.
     pub fn encode_into(&self, out: &mut BytesMut) {
         out.reserve(HEADER_LEN + self.body.len());
         self.header.encode_into(self.body.len(), out);
@@ -144,58 +152,60 @@ impl Frame {
     }
 }
 
-/// What sends such a version, if that is known.
-fn guess(found: u8) -> &'static str {
+/// Returns a hint for the error message if the version byte suggests a known protocol.
+fn version_hint(found: u8) -> &'static str {
     match found {
-        b'H' => ": this looks like an HTTP port, where the one for RPC is wanted",
+        b'H' => ": this looks like an HTTP port, use the RPC port instead",
         _ => "",
     }
 }
 
-/// The bytes are not frames of this protocol.
+/// The input is not a valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The header is of another layout, or the peer speaks another protocol altogether.
-    #[error("frame of version {found}, expected {FRAME_VERSION}{}", guess(*.found))]
+    /// The header has an unsupported version, or the peer uses a different protocol.
+    #[error("unsupported frame version {found}, expected {FRAME_VERSION}{}", version_hint(*.found))]
     Version {
         /// The first byte of the frame.
         found: u8,
     },
-    /// No kind has this number.
-    #[error("frame of unknown kind {found}")]
+    /// The frame kind is unknown.
+    #[error("unknown frame kind {found}")]
     Kind {
         /// The second byte of the frame.
         found: u8,
     },
-    /// The body is longer than this connection takes at this point.
-    #[error("frame body of {len} bytes, at most {limit} are taken")]
+    /// The body exceeds the connection's current limit.
+    #[error("frame body of {len} bytes exceeds the limit of {limit} bytes")]
     TooLarge {
-        /// Length the header announces.
+        /// The body length declared in the header.
         len: usize,
-        /// What is taken: [`MAX_BODY_BYTES`], far less before the hello.
+        /// The limit: [`MAX_BODY_BYTES`], or much less before the handshake.
         limit: usize,
     },
 }
 
-/// Takes frames off a byte stream, however it is cut.
+/// Decodes frames from an arbitrarily fragmented byte stream.
 #[derive(Clone, Copy, Debug)]
 pub struct Decoder {
     max_body: usize,
 }
 
 impl Decoder {
-    /// A decoder that refuses bodies longer than `max_body` bytes.
+    /// Creates a decoder that rejects bodies longer than `max_body` bytes.
     pub fn new(max_body: usize) -> Self {
         Self {
             max_body: max_body.min(MAX_BODY_BYTES),
         }
     }
 
-    /// Takes the first frame off `buffer` if it is there in full. When only a part is, room for more is reserved, so that a
-    /// large body is read into place: three times what has arrived, for its length is but a claim until then.
+    /// Removes and returns the first frame in `buffer`, if it is complete.
+    ///
+    /// For a partial frame, reserves more space so that a large body is read in place. It reserves
+    /// only three times the bytes received so far, because the declared length is untrusted.
     ///
     /// # Errors
-    /// As soon as the first bytes show that the stream is not made of acceptable frames.
+    /// Fails as soon as the leading bytes show that the frame is invalid.
     pub fn decode(&self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         if let Some(&found) = buffer.first()
             && found != FRAME_VERSION
@@ -205,12 +215,12 @@ impl Decoder {
         if buffer.len() < HEADER_LEN {
             return Ok(None);
         }
-        let (header, body_len) = self.header(&buffer[..HEADER_LEN])?;
+        let (header, body_len) = self.decode_header(&buffer[..HEADER_LEN])?;
         let total = HEADER_LEN + body_len;
         if buffer.len() < total {
-            let (missing, room) = (total - buffer.len(), buffer.capacity() - buffer.len());
-            if room < missing.min(FIRST_BODY_BYTES) {
-                buffer.reserve(missing.min(FIRST_BODY_BYTES.max(3 * buffer.len())));
+            let (missing, available) = (total - buffer.len(), buffer.capacity() - buffer.len());
+            if available < missing.min(INITIAL_BODY_CAPACITY) {
+                buffer.reserve(missing.min(INITIAL_BODY_CAPACITY.max(3 * buffer.len())));
             }
             return Ok(None);
         }
@@ -223,7 +233,7 @@ impl Decoder {
         Ok(Some(Frame { header, body }))
     }
 
-    fn header(&self, mut bytes: &[u8]) -> Result<(FrameHeader, usize), FrameError> {
+    fn decode_header(&self, mut bytes: &[u8]) -> Result<(FrameHeader, usize), FrameError> {
         let _version = bytes.get_u8();
         let number = bytes.get_u8();
         let kind = FrameKind::from_wire(number).ok_or(FrameError::Kind { found: number })?;
@@ -260,27 +270,34 @@ mod tests {
     const KINDS: std::ops::RangeInclusive<u8> = 1..=13;
 
     fn frames() -> impl Strategy<Value = Frame> {
-        let header = (KINDS, any::<u16>(), any::<u64>(), any::<u64>(), any::<u32>()).prop_map(
-            |(kind, method, request_id, cluster_id, deadline_ms)| FrameHeader {
-                kind: FrameKind::from_wire(kind).expect("a kind"),
-                method,
-                request_id,
-                cluster_id: ClusterId(cluster_id),
-                deadline_ms,
-            },
-        );
+        let header = (
+            KINDS,
+            any::<u16>(),
+            any::<u64>(),
+            any::<u64>(),
+            any::<u32>(),
+        )
+            .prop_map(
+                |(kind, method, request_id, cluster_id, deadline_ms)| FrameHeader {
+                    kind: FrameKind::from_wire(kind).expect("valid frame kind"),
+                    method,
+                    request_id,
+                    cluster_id: ClusterId(cluster_id),
+                    deadline_ms,
+                },
+            );
         (header, prop::collection::vec(any::<u8>(), 0..300)).prop_map(|(header, body)| Frame {
             header,
             body: Bytes::from(body),
         })
     }
 
-    /// Everything that `decoder` makes of `pieces` arriving one after the other.
-    fn decode_pieces(decoder: Decoder, pieces: &[&[u8]]) -> Result<Vec<Frame>, FrameError> {
+    /// Feeds `chunks` to `decoder` one at a time and returns all decoded frames.
+    fn decode_chunks(decoder: Decoder, chunks: &[&[u8]]) -> Result<Vec<Frame>, FrameError> {
         let mut buffer = BytesMut::new();
         let mut decoded = Vec::new();
-        for piece in pieces {
-            buffer.extend_from_slice(piece);
+        for chunk in chunks {
+            buffer.extend_from_slice(chunk);
             while let Some(frame) = decoder.decode(&mut buffer)? {
                 decoded.push(frame);
             }
@@ -290,33 +307,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cut_of_the_byte_stream(
+        fn frames_round_trip_under_any_fragmentation(
             sent in prop::collection::vec(frames(), 1..8),
-            cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..40),
+            splits in prop::collection::vec(any::<prop::sample::Index>(), 0..40),
         ) {
             let mut bytes = BytesMut::new();
             for frame in &sent {
                 frame.encode_into(&mut bytes);
             }
-            let mut at: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len() + 1)).collect();
-            at.extend([0, bytes.len()]);
-            at.sort_unstable();
-            let pieces: Vec<&[u8]> = at.windows(2).map(|cut| &bytes[cut[0]..cut[1]]).collect();
-            prop_assert_eq!(decode_pieces(Decoder::new(MAX_BODY_BYTES), &pieces), Ok(sent));
+            let mut offsets: Vec<usize> = splits.iter().map(|split| split.index(bytes.len() + 1)).collect();
+            offsets.extend([0, bytes.len()]);
+            offsets.sort_unstable();
+            let chunks: Vec<&[u8]> = offsets.windows(2).map(|split| &bytes[split[0]..split[1]]).collect();
+            prop_assert_eq!(decode_chunks(Decoder::new(MAX_BODY_BYTES), &chunks), Ok(sent));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..2_000), chunk in 1usize..100) {
-            let pieces: Vec<&[u8]> = bytes.chunks(chunk).collect();
-            let _ = decode_pieces(Decoder::new(4_096), &pieces);
+            let chunks: Vec<&[u8]> = bytes.chunks(chunk).collect();
+            let _ = decode_chunks(Decoder::new(4_096), &chunks);
         }
 
-        /// Starts like a frame, so that decoding gets past the version and the kind.
+        /// Uses a valid version and kind, so that decoding reaches the rest of the header.
         #[test]
         fn arbitrary_headers_never_panic(kind in KINDS, rest in prop::collection::vec(any::<u8>(), 0..2_000)) {
             let mut bytes = vec![FRAME_VERSION, kind];
             bytes.extend(rest);
-            let _ = decode_pieces(Decoder::new(4_096), &[&bytes]);
+            let _ = decode_chunks(Decoder::new(4_096), &[&bytes]);
         }
     }
 
@@ -332,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_the_documented_one() {
+    fn layout_matches_the_documentation() {
         let header = FrameHeader {
             kind: FrameKind::Request,
             method: 0x0102,
@@ -356,49 +373,51 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_refused_by_its_first_byte() {
-        let error = decode_pieces(Decoder::new(MAX_BODY_BYTES), &[b"G"]).expect_err("refused");
+    fn wrong_version_is_rejected_at_the_first_byte() {
+        let error =
+            decode_chunks(Decoder::new(MAX_BODY_BYTES), &[b"G"]).expect_err("must be rejected");
         assert_eq!(error, FrameError::Version { found: b'G' });
     }
 
     #[test]
-    fn an_unknown_kind_is_refused() {
+    fn unknown_kind_is_rejected() {
         let mut bytes = encoded(FrameKind::Ping, b"");
         bytes[1] = 200;
         assert_eq!(
-            decode_pieces(Decoder::new(64), &[&bytes]),
+            decode_chunks(Decoder::new(64), &[&bytes]),
             Err(FrameError::Kind { found: 200 })
         );
     }
 
     #[test]
-    fn an_oversized_body_is_refused_before_it_arrives() {
+    fn oversized_body_is_rejected_before_it_arrives() {
         let bytes = encoded(FrameKind::Request, b"12345");
-        let error = decode_pieces(Decoder::new(4), &[&bytes[..HEADER_LEN]]).expect_err("refused");
+        let error =
+            decode_chunks(Decoder::new(4), &[&bytes[..HEADER_LEN]]).expect_err("must be rejected");
         assert_eq!(error, FrameError::TooLarge { len: 5, limit: 4 });
-        assert!(decode_pieces(Decoder::new(5), &[&bytes]).is_ok());
+        assert!(decode_chunks(Decoder::new(5), &[&bytes]).is_ok());
     }
 
     #[test]
     fn bodies_are_slices_of_the_read_buffer() {
         let mut buffer = encoded(FrameKind::Request, b"not copied");
-        let body_at = buffer[HEADER_LEN..].as_ptr();
+        let body_ptr = buffer[HEADER_LEN..].as_ptr();
         let frame = Decoder::new(64)
             .decode(&mut buffer)
             .expect("well formed")
             .expect("complete");
-        assert_eq!(frame.body.as_ptr(), body_at);
+        assert_eq!(frame.body.as_ptr(), body_ptr);
     }
 
     #[test]
-    fn what_a_header_claims_is_not_reserved_before_some_of_it_has_come() {
+    fn reserved_space_is_proportional_to_received_bytes() {
         let header = FrameHeader::new(FrameKind::Request, 7, ClusterId(9));
         let mut buffer = BytesMut::new();
         header.encode_into(MAX_BODY_BYTES, &mut buffer);
         let decoder = Decoder::new(MAX_BODY_BYTES);
         while buffer.len() < MAX_FRAME_BYTES {
             assert_eq!(decoder.decode(&mut buffer), Ok(None));
-            let bound = 2 * (4 * buffer.len() + FIRST_BODY_BYTES);
+            let bound = 2 * (4 * buffer.len() + INITIAL_BODY_CAPACITY);
             assert!(
                 buffer.capacity() <= bound,
                 "{} of {}",
@@ -406,7 +425,7 @@ mod tests {
                 buffer.len()
             );
             let read = (buffer.capacity() - buffer.len()).min(MAX_FRAME_BYTES - buffer.len());
-            assert!(read > 0, "a read has room");
+            assert!(read > 0, "the buffer must have space for a read");
             buffer.resize(buffer.len() + read, 1);
         }
         let frame = decoder

@@ -1,7 +1,9 @@
-//! Who is at the other end of a connection, and whether to talk to it: pure.
+//! The connection handshake: peer identity, protocol version negotiation and the cluster ID check.
+//! Performs no I/O.
 //!
-//! Whoever dials sends `Hello`, whoever was dialed answers `Welcome`, both with the body encoded here, or `Error` and
-//! closes. The header of either frame carries the sender's cluster.
+//! The client sends `Hello`. The server responds with `Welcome`, or sends `Error` and closes the
+//! connection. `Hello` and `Welcome` both use the body encoded here, and their headers carry the
+//! sender's cluster ID.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,22 +15,24 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::error::ErrorCode;
 use crate::types::ids::ClusterId;
 
-/// Oldest protocol this build speaks.
+/// Oldest protocol version that this build supports.
 pub const PROTOCOL_MIN: u16 = 3;
 
-/// Newest protocol this build speaks. Two neighbouring releases share at least one.
+/// Newest protocol version that this build supports. Consecutive releases share at least one
+/// version.
 ///
 /// Raise it for a change that peers must know about, and enable that change only where
-/// [`Leases::all_support`](super::Leases::all_support) allows it.
+/// [`PeerLeases::all_support`](super::PeerLeases::all_support) allows it.
 pub const PROTOCOL_MAX: u16 = 3;
 
-/// Largest body of a `Hello` or `Welcome`, in bytes: all a stranger may make this process hold.
+/// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
+/// process buffer before the handshake completes.
 pub(super) const MAX_HELLO_BYTES: usize = 1024;
 
-/// Longest name of a process, in bytes.
+/// Maximum length of a process name, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// What a process does in its cluster. The numbers are the wire's.
+/// A process's role in the cluster. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Role {
@@ -38,7 +42,7 @@ pub enum Role {
     Store = 2,
     /// A router.
     Router = 3,
-    /// A tool of the operator.
+    /// An administrator's tool.
     Admin = 4,
 }
 
@@ -54,27 +58,28 @@ impl Role {
     }
 }
 
-/// What a process says of itself.
+/// The identity that a process reports in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// What it does.
+    /// The process's role.
     pub role: Role,
-    /// Its id among those of its role; 0 = none, or not known when the connection was made.
+    /// The process's ID within its role. 0 if it has none, or did not know it when connecting.
     pub node_id: u64,
-    /// Its name for people, at most [`MAX_NAME_BYTES`]; longer ones are cut when sent.
+    /// A human-readable name. Truncated to [`MAX_NAME_BYTES`] when sent.
     pub name: String,
-    /// For how long its replicas promise their leaders not to vote for others, milliseconds; 0 if it has none.
+    /// Lease duration in milliseconds: the time for which its replicas promise their leaders not to
+    /// vote for another candidate. 0 if it has no replicas.
     pub lease_ms: u32,
-    /// The protocol of the connection: the newest that both sides speak.
+    /// The negotiated protocol version: the newest that both sides support.
     pub protocol: u16,
-    /// Its cluster when the connection was made.
+    /// The process's cluster ID at the time of the handshake.
     pub cluster_id: ClusterId,
-    /// The other end of the socket; none in a process's description of itself.
+    /// The remote socket address. `None` in a process's own identity.
     pub addr: Option<SocketAddr>,
 }
 
 impl PeerInfo {
-    /// How this process introduces itself.
+    /// Creates the identity that this process sends in handshakes.
     pub fn new(role: Role, node_id: u64, name: impl Into<String>) -> Self {
         let name = name.into();
         Self {
@@ -88,14 +93,14 @@ impl PeerInfo {
         }
     }
 
-    /// The same, with the leases of its replicas.
+    /// Sets the lease duration of this process's replicas.
     #[must_use]
     pub fn with_lease(self, lease: Duration) -> Self {
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         Self { lease_ms, ..self }
     }
 
-    /// The body of this process's `Hello` or `Welcome`.
+    /// Encodes the body of this process's `Hello` or `Welcome`.
     pub fn encode(&self) -> Bytes {
         let mut name_len = self.name.len().min(MAX_NAME_BYTES);
         while !self.name.is_char_boundary(name_len) {
@@ -113,11 +118,11 @@ impl PeerInfo {
         out.freeze()
     }
 
-    /// Reads the body of a `Hello` or `Welcome`. Ignores trailing bytes, so that a later protocol
-    /// can add fields.
+    /// Decodes the body of a `Hello` or `Welcome`. Ignores trailing bytes, so that a later protocol
+    /// version can add fields.
     ///
     /// # Errors
-    /// The hello is malformed, or there is no protocol that both sides speak.
+    /// Fails if the body is malformed or there is no common protocol version.
     pub fn decode(
         mut body: &[u8],
         cluster_id: ClusterId,
@@ -133,8 +138,10 @@ impl PeerInfo {
         let role = Role::from_wire(number).ok_or(HelloError::Role(number))?;
         let node_id = body.try_get_u64()?;
         let name_len = usize::from(body.try_get_u8()?);
-        let name = body.get(..name_len).ok_or(HelloError::Cut)?;
-        let name = str::from_utf8(name).map_err(|_| HelloError::Name)?.to_owned();
+        let name = body.get(..name_len).ok_or(HelloError::Truncated)?;
+        let name = str::from_utf8(name)
+            .map_err(|_| HelloError::Name)?
+            .to_owned();
         let lease_ms = (&body[name_len..]).try_get_u32()?;
         Ok(Self {
             role,
@@ -148,71 +155,80 @@ impl PeerInfo {
     }
 }
 
-/// Why a hello is not understood.
+/// An invalid or incompatible `Hello` or `Welcome`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// The two sides have no protocol in common.
-    #[error("peer speaks protocols {oldest} to {newest}, this build {PROTOCOL_MIN} to {PROTOCOL_MAX}")]
+    /// The two sides have no protocol version in common.
+    #[error(
+        "no common protocol version: the peer supports {oldest} to {newest}, this build supports \
+         {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+    )]
     Protocol {
-        /// Oldest protocol of the peer.
+        /// The peer's oldest supported version.
         oldest: u16,
-        /// Newest protocol of the peer.
+        /// The peer's newest supported version.
         newest: u16,
     },
-    /// No role has this number.
+    /// The role number is unknown.
     #[error("unknown role {0}")]
     Role(u8),
     /// The name is not UTF-8.
-    #[error("the name is not UTF-8")]
+    #[error("peer name is not valid UTF-8")]
     Name,
-    /// The body ends too early.
-    #[error("the hello is cut short")]
-    Cut,
+    /// The body is truncated.
+    #[error("handshake message is truncated")]
+    Truncated,
 }
 
 impl From<bytes::TryGetError> for HelloError {
     fn from(_: bytes::TryGetError) -> Self {
-        Self::Cut
+        Self::Truncated
     }
 }
 
-/// This process's cluster, shared by its clients and servers: unknown until it is set, then fixed.
+/// This process's cluster ID, shared by its clients and servers. It is unknown until set, and
+/// immutable afterwards.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterIdCell(Arc<AtomicU64>);
 
 impl ClusterIdCell {
-    /// A cell that holds `id` from the start.
+    /// Creates a cell that is already set to `id`.
     pub fn known(id: ClusterId) -> Self {
         Self(Arc::new(AtomicU64::new(id.0)))
     }
 
-    /// The cluster, or [`ClusterId::NONE`] while it is not known.
+    /// Returns the cluster ID, or [`ClusterId::NONE`] if it is not set.
     pub fn get(&self) -> ClusterId {
         ClusterId(self.0.load(Ordering::Acquire))
     }
 
-    /// Makes the cluster known. Setting the same id again changes nothing.
+    /// Sets the cluster ID. Setting the same ID again is a no-op.
     ///
     /// # Errors
-    /// The id that is already there, when it is another: a process never changes its cluster.
+    /// Returns the existing ID if it differs: a process never changes clusters.
     pub fn set(&self, id: ClusterId) -> Result<(), ClusterId> {
         match self
             .0
             .compare_exchange(ClusterId::NONE.0, id.0, Ordering::AcqRel, Ordering::Acquire)
         {
             Ok(_) => Ok(()),
-            Err(known) if known == id.0 => Ok(()),
-            Err(known) => Err(ClusterId(known)),
+            Err(existing) if existing == id.0 => Ok(()),
+            Err(existing) => Err(ClusterId(existing)),
         }
     }
 }
 
-/// Whether a message from cluster `theirs` may be served by a process of cluster `ours`. Two known clusters must be
-/// the same one. While ours is unknown anything goes; whether theirs may be is the server's choice.
+/// Checks that a process in cluster `ours` may serve a message from cluster `theirs`. If both IDs
+/// are known they must match. If `ours` is unknown, any cluster is accepted. An unknown `theirs` is
+/// accepted only with `accept_unknown`.
 ///
 /// # Errors
-/// The code to refuse with.
-pub(super) fn admit(ours: ClusterId, theirs: ClusterId, accept_unknown: bool) -> Result<(), ErrorCode> {
+/// Returns the error code to reject the message with.
+pub(super) fn check_cluster_id(
+    ours: ClusterId,
+    theirs: ClusterId,
+    accept_unknown: bool,
+) -> Result<(), ErrorCode> {
     if !theirs.is_some() {
         return if accept_unknown {
             Ok(())
@@ -238,7 +254,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hello_comes_back(node_id: u64, name in ".{0,60}", lease_ms: u32, trailing: Vec<u8>) {
+        fn hello_round_trips(node_id: u64, name in ".{0,60}", lease_ms: u32, trailing: Vec<u8>) {
             let lease = Duration::from_millis(lease_ms.into());
             let mut sent = PeerInfo::new(Role::Store, node_id, name).with_lease(lease);
             let mut body = sent.encode().to_vec();
@@ -254,32 +270,41 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_is_cut_between_characters() {
+    fn long_name_is_truncated_at_a_char_boundary() {
         let long = PeerInfo::new(Role::Router, 1, "é".repeat(200));
-        let read = PeerInfo::decode(&long.encode(), A, None).expect("a hello");
-        assert_eq!(read.name, "é".repeat(127));
+        let decoded = PeerInfo::decode(&long.encode(), A, None).expect("decode the hello");
+        assert_eq!(decoded.name, "é".repeat(127));
     }
 
     #[test]
-    fn a_truncated_hello_is_rejected() {
+    fn truncated_hello_is_rejected() {
         let body = PeerInfo::new(Role::Store, 1, "store-1").encode();
         for len in 0..body.len() {
-            assert_eq!(PeerInfo::decode(&body[..len], A, None), Err(HelloError::Cut));
+            assert_eq!(
+                PeerInfo::decode(&body[..len], A, None),
+                Err(HelloError::Truncated)
+            );
         }
     }
 
     #[test]
-    fn without_a_common_protocol_there_is_no_connection() {
+    fn handshake_requires_a_common_protocol() {
         let mut body = PeerInfo::new(Role::Store, 1, "store-1").encode().to_vec();
         body[..4].copy_from_slice(&[0, 7, 0, 9]);
         assert_eq!(
             PeerInfo::decode(&body, A, None),
-            Err(HelloError::Protocol { oldest: 7, newest: 9 })
+            Err(HelloError::Protocol {
+                oldest: 7,
+                newest: 9
+            })
         );
         body[..4].copy_from_slice(&[0, 1, 0, 2]);
         assert_eq!(
             PeerInfo::decode(&body, A, None),
-            Err(HelloError::Protocol { oldest: 1, newest: 2 })
+            Err(HelloError::Protocol {
+                oldest: 1,
+                newest: 2
+            })
         );
         body[..4].copy_from_slice(&[0, 1, 0, 9]);
         assert_eq!(
@@ -289,16 +314,19 @@ mod tests {
     }
 
     #[test]
-    fn clusters_meet_when_none_is_known_to_be_another() {
-        assert_eq!(admit(A, A, false), Ok(()));
-        assert_eq!(admit(A, B, true), Err(ErrorCode::WrongCluster));
-        assert_eq!(admit(ClusterId::NONE, B, false), Ok(()));
-        assert_eq!(admit(A, ClusterId::NONE, true), Ok(()));
-        assert_eq!(admit(A, ClusterId::NONE, false), Err(ErrorCode::UnknownCluster));
+    fn known_cluster_ids_must_match() {
+        assert_eq!(check_cluster_id(A, A, false), Ok(()));
+        assert_eq!(check_cluster_id(A, B, true), Err(ErrorCode::WrongCluster));
+        assert_eq!(check_cluster_id(ClusterId::NONE, B, false), Ok(()));
+        assert_eq!(check_cluster_id(A, ClusterId::NONE, true), Ok(()));
+        assert_eq!(
+            check_cluster_id(A, ClusterId::NONE, false),
+            Err(ErrorCode::UnknownCluster)
+        );
     }
 
     #[test]
-    fn a_cluster_is_set_once() {
+    fn cluster_id_is_set_once() {
         let cell = ClusterIdCell::default();
         assert_eq!(cell.get(), ClusterId::NONE);
         assert_eq!(cell.set(A), Ok(()));

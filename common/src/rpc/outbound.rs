@@ -1,11 +1,13 @@
-//! The sending half of a connection: a buffer that any thread appends frames to, and the task that writes it out.
+//! The send buffer of a connection and its writer task, which coalesces frames into few socket
+//! writes.
 //!
-//! Appending takes no await and no task: it encodes under a mutex and wakes the writer only if that one sleeps. The
-//! writer yields once before it writes, so that frames that become ready together leave in one write; socket writes
-//! are the largest single cost of small calls. A body of [`LARGE_BODY_BYTES`] or more is queued as it is, not copied.
+//! Any thread can append a frame without awaiting or spawning: it encodes under a mutex and wakes
+//! the writer only if the writer is idle. The writer yields once before each write, so that frames
+//! that become ready together share one system call; socket writes are the largest single cost of
+//! small calls. A body of at least [`LARGE_BODY_BYTES`] is queued without copying.
 //!
-//! Two batches take turns: one fills while the other is written, and each begins at its front again, in memory that was
-//! touched a moment ago.
+//! The buffer is double-buffered: one batch fills while the other is written. Each batch restarts
+//! at its front, so it reuses memory that was accessed recently.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -25,85 +27,91 @@ use super::error::CloseReason;
 use super::frame::{FrameHeader, HEADER_LEN};
 use crate::env::clock;
 
-/// From this length on a body is written from where it lies.
+/// Bodies of at least this many bytes are written without being copied.
 const LARGE_BODY_BYTES: usize = 16 * 1024;
 
-/// Most pieces handed to one vectored write.
+/// Maximum number of slices in one vectored write.
 const MAX_SLICES: usize = 32;
 
-/// A buffer that a burst grew beyond this is not kept.
-const KEPT_BUFFER_BYTES: usize = 256 * 1024;
+/// A buffer that has grown beyond this size during a burst is freed instead of reused.
+const MAX_RETAINED_BUFFER_BYTES: usize = 256 * 1024;
 
-/// How long a connection that is closed may take to tell the peer. With TLS that is written like anything else, and a peer that does not
-/// read would keep the socket for ever.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// Timeout for shutting down the socket of a closed connection. A TLS shutdown writes data, so
+/// without it a peer that does not read would hold the socket open forever.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a frame was not taken.
+/// The reason a frame could not be queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PushError {
-    /// The buffer is at its bound.
+    /// The buffer is at its limit.
     Full,
     /// The connection is closed.
     Closed,
 }
 
-/// Frames on their way to the socket.
+/// The send buffer: frames waiting to be written to the socket.
 #[derive(Debug)]
 pub(super) struct Outbound {
-    queue: Mutex<Queue>,
+    queue: Mutex<SendQueue>,
     /// Bytes appended and not yet written to the socket.
     buffered: AtomicUsize,
-    /// Bytes from which on [`Outbound::has_room`] is false.
-    soft_bound: usize,
-    /// Wakes whoever waits for room.
-    room: Notify,
-    /// Socket writes so far.
+    /// [`Outbound::has_capacity`] returns false once this many bytes are buffered.
+    soft_limit: usize,
+    /// Wakes tasks that are waiting for buffer capacity.
+    capacity_available: Notify,
+    /// Number of socket writes so far.
     writes: AtomicU64,
     closed: CancellationToken,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    /// What the writer takes next.
-    batch: Batch,
-    /// The writer, when it has found nothing and sleeps.
+struct SendQueue {
+    /// The next batch to write.
+    batch: FrameBatch,
+    /// The writer's waker, while it is idle.
     writer: Option<Waker>,
-    /// Set once, with `closed`, under the lock.
+    /// Set once, under the lock, when the connection is closed.
     close_reason: Option<CloseReason>,
 }
 
-/// Frames in the order in which they leave.
+/// A batch of encoded frames, in send order.
 #[derive(Debug, Default)]
-struct Batch {
-    /// Complete pieces, each written from where it lies.
-    pieces: VecDeque<Bytes>,
-    /// What follows them, and grows.
+struct FrameBatch {
+    /// Completed chunks, each written without copying.
+    chunks: VecDeque<Bytes>,
+    /// The buffer being appended to. It is written after `chunks`.
     tail: BytesMut,
-    /// Bytes of the tail that are written.
+    /// Number of bytes of `tail` already written.
     written: usize,
 }
 
 impl Outbound {
-    /// An empty buffer. From `soft_bound` bytes on, streams wait.
-    pub(super) fn new(soft_bound: usize) -> Self {
+    /// Creates an empty buffer that applies backpressure to streams at `soft_limit` bytes.
+    pub(super) fn new(soft_limit: usize) -> Self {
         Self {
             queue: Mutex::default(),
             buffered: AtomicUsize::new(0),
-            soft_bound,
-            room: Notify::new(),
+            soft_limit,
+            capacity_available: Notify::new(),
             writes: AtomicU64::new(0),
             closed: CancellationToken::new(),
         }
     }
 
-    /// Appends a frame, unless `bound` bytes are waiting already.
-    pub(super) fn push(&self, header: &FrameHeader, body: &Bytes, bound: usize) -> Result<(), PushError> {
+    /// Appends a frame. Fails if at least `limit` bytes are already buffered or the connection is
+    /// closed.
+    pub(super) fn push(
+        &self,
+        header: &FrameHeader,
+        body: &Bytes,
+        limit: usize,
+    ) -> Result<(), PushError> {
         let writer = {
             let mut queue = self.queue.lock();
             if queue.close_reason.is_some() {
                 return Err(PushError::Closed);
             }
-            if self.buffered() >= bound {
+            if self.buffered() >= limit {
                 return Err(PushError::Full);
             }
             self.buffered
@@ -117,32 +125,33 @@ impl Outbound {
         Ok(())
     }
 
-    /// Bytes appended and not yet written.
+    /// Returns the number of bytes appended but not yet written.
     pub(super) fn buffered(&self) -> usize {
         self.buffered.load(Ordering::Relaxed)
     }
 
-    /// Whether a stream may append: what is buffered has not reached the soft bound.
-    pub(super) fn has_room(&self) -> bool {
-        self.buffered() < self.soft_bound
+    /// Returns true if the buffer is below its soft limit, so that streams may append.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.buffered() < self.soft_limit
     }
 
-    /// Notified, all waiters at once, when there is room again and when the connection closes.
-    pub(super) fn room(&self) -> &Notify {
-        &self.room
+    /// Returns a notifier that wakes all waiters when the buffer drops below its soft limit or the
+    /// connection closes.
+    pub(super) fn capacity_available(&self) -> &Notify {
+        &self.capacity_available
     }
 
-    /// Socket writes so far: a sign of progress.
+    /// Returns the number of socket writes so far, as a measure of progress.
     pub(super) fn writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }
 
-    /// Cancelled when the connection closes.
+    /// Returns a token that is cancelled when the connection closes.
     pub(super) fn closed(&self) -> &CancellationToken {
         &self.closed
     }
 
-    /// Closes the connection. The first reason given stays; what is buffered is dropped.
+    /// Closes the connection and discards buffered frames. Only the first reason is recorded.
     pub(super) fn close(&self, reason: CloseReason) {
         let writer = {
             let mut queue = self.queue.lock();
@@ -150,47 +159,48 @@ impl Outbound {
                 return;
             }
             queue.close_reason = Some(reason);
-            queue.batch = Batch::default();
+            queue.batch = FrameBatch::default();
             queue.writer.take()
         };
         self.closed.cancel();
-        self.room.notify_waiters();
+        self.capacity_available.notify_waiters();
         if let Some(writer) = writer {
             writer.wake();
         }
     }
 
-    /// Why the connection was closed, once it was.
+    /// Returns the close reason, or `None` if the connection is open.
     pub(super) fn close_reason(&self) -> Option<CloseReason> {
         self.queue.lock().close_reason.clone()
     }
 
-    /// Writes what is appended until the connection closes, and closes it when the socket fails.
+    /// Writes appended frames until the connection closes. A socket error closes the connection.
     pub(super) async fn write_to<W: AsyncWrite + Unpin>(&self, mut socket: W) {
         if let Err(error) = self.write_loop(&mut socket).await {
             self.close(error.into());
         }
-        let _ = clock::timeout(FAREWELL, socket.shutdown()).await;
+        let _ = clock::timeout(SHUTDOWN_TIMEOUT, socket.shutdown()).await;
     }
 
     async fn write_loop<W: AsyncWrite + Unpin>(&self, socket: &mut W) -> io::Result<()> {
-        let mut batch = Batch::default();
-        while self.has_work().await {
+        let mut batch = FrameBatch::default();
+        while self.wait_for_frames().await {
             tokio::task::yield_now().await;
             std::mem::swap(&mut self.queue.lock().batch, &mut batch);
             tokio::select! {
-                // Mostly the socket takes all of it at once, and nobody need ask whether the connection is closed.
+                // The socket usually accepts the whole batch immediately, which avoids polling the
+                // close token.
                 biased;
                 written = self.write(socket, &mut batch) => written?,
                 () = self.closed.cancelled() => return Ok(()),
             }
-            batch.begin_anew();
+            batch.reset();
         }
         Ok(())
     }
 
-    /// Returns when something waits to be written, or with false when the connection is closed.
-    async fn has_work(&self) -> bool {
+    /// Waits until there are frames to write. Returns false if the connection is closed.
+    async fn wait_for_frames(&self) -> bool {
         poll_fn(|context| {
             let mut queue = self.queue.lock();
             if queue.close_reason.is_some() {
@@ -205,31 +215,36 @@ impl Outbound {
         .await
     }
 
-    async fn write<W: AsyncWrite + Unpin>(&self, socket: &mut W, batch: &mut Batch) -> io::Result<()> {
+    async fn write<W: AsyncWrite + Unpin>(
+        &self,
+        socket: &mut W,
+        batch: &mut FrameBatch,
+    ) -> io::Result<()> {
         while !batch.is_empty() {
-            let written = poll_fn(|context| batch.poll_write(Pin::new(&mut *socket), context)).await?;
+            let written =
+                poll_fn(|context| batch.poll_write(Pin::new(&mut *socket), context)).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
             batch.advance(written);
-            self.wrote(written);
+            self.record_write(written);
         }
-        // What TLS keeps until it has a record; of plain sockets nothing is kept.
+        // TLS may buffer data until it has a full record. This is a no-op for plain sockets.
         socket.flush().await
     }
 
-    fn wrote(&self, bytes: usize) {
+    fn record_write(&self, bytes: usize) {
         self.writes.fetch_add(1, Ordering::Relaxed);
         let before = self.buffered.fetch_sub(bytes, Ordering::Relaxed);
-        if before >= self.soft_bound && before - bytes < self.soft_bound {
-            self.room.notify_waiters();
+        if before >= self.soft_limit && before - bytes < self.soft_limit {
+            self.capacity_available.notify_waiters();
         }
     }
 }
 
-impl Batch {
+impl FrameBatch {
     fn is_empty(&self) -> bool {
-        self.pieces.is_empty() && self.written == self.tail.len()
+        self.chunks.is_empty() && self.written == self.tail.len()
     }
 
     fn append(&mut self, header: &FrameHeader, body: &Bytes) {
@@ -240,48 +255,49 @@ impl Batch {
         } else {
             self.tail.reserve(HEADER_LEN);
             header.encode_into(body.len(), &mut self.tail);
-            self.pieces.push_back(std::mem::take(&mut self.tail).freeze());
-            self.pieces.push_back(body.clone());
+            self.chunks
+                .push_back(std::mem::take(&mut self.tail).freeze());
+            self.chunks.push_back(body.clone());
         }
     }
 
-    /// Writes what `socket` takes now, and tells how many bytes that were.
+    /// Writes as much as `socket` accepts now and returns the number of bytes written.
     fn poll_write<W: AsyncWrite>(
         &self,
         socket: Pin<&mut W>,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         let tail = &self.tail[self.written..];
-        if self.pieces.is_empty() {
+        if self.chunks.is_empty() {
             return socket.poll_write(context, tail);
         }
         let mut slices = [IoSlice::new(&[]); MAX_SLICES];
-        let count = MAX_SLICES.min(self.pieces.len() + 1);
-        let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([tail]);
-        for (slice, piece) in slices.iter_mut().zip(pieces) {
-            *slice = IoSlice::new(piece);
+        let count = MAX_SLICES.min(self.chunks.len() + 1);
+        let chunks = self.chunks.iter().map(|chunk| &chunk[..]).chain([tail]);
+        for (slice, chunk) in slices.iter_mut().zip(chunks) {
+            *slice = IoSlice::new(chunk);
         }
         socket.poll_write_vectored(context, &slices[..count])
     }
 
-    /// The first `written` bytes of what is left are written.
+    /// Consumes `written` bytes from the front of the batch.
     fn advance(&mut self, mut written: usize) {
-        while let Some(first) = self.pieces.front_mut() {
+        while let Some(first) = self.chunks.front_mut() {
             if written < first.len() {
                 first.advance(written);
                 return;
             }
             written -= first.len();
-            self.pieces.pop_front();
+            self.chunks.pop_front();
         }
         self.written += written;
     }
 
-    /// Takes frames again, now that all are written.
-    fn begin_anew(&mut self) {
+    /// Resets a fully written batch for reuse.
+    fn reset(&mut self) {
         self.written = 0;
         self.tail.clear();
-        if self.tail.capacity() > KEPT_BUFFER_BYTES {
+        if self.tail.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.tail = BytesMut::new();
         }
     }
@@ -297,13 +313,13 @@ mod tests {
     use crate::rpc::frame::{Decoder, Frame, FrameKind, MAX_BODY_BYTES};
     use crate::types::ids::ClusterId;
 
-    const NO_BOUND: usize = usize::MAX;
+    const NO_LIMIT: usize = usize::MAX;
 
     fn header(request_id: u64) -> FrameHeader {
         FrameHeader::new(FrameKind::Response, request_id, ClusterId(1))
     }
 
-    /// Frames with bodies of these lengths, numbered from 0.
+    /// Returns frames with bodies of these lengths and request IDs starting at 0.
     fn frames(lengths: &[usize]) -> Vec<Frame> {
         let frame = |(id, len): (usize, &usize)| Frame {
             header: header(id as u64),
@@ -314,39 +330,56 @@ mod tests {
 
     fn push_all(outbound: &Outbound, frames: &[Frame]) {
         for Frame { header, body } in frames {
-            assert_eq!(outbound.push(header, body, NO_BOUND), Ok(()));
+            assert_eq!(outbound.push(header, body, NO_LIMIT), Ok(()));
         }
     }
 
-    /// Reads as many frames as `outbound` was given, through a socket that holds `capacity` bytes.
-    async fn written(outbound: &Arc<Outbound>, count: usize, capacity: usize) -> Vec<Frame> {
-        let (theirs, mut ours) = tokio::io::duplex(capacity);
+    /// Runs the writer over a socket that buffers `capacity` bytes, and reads back `count` frames.
+    async fn write_and_read_back(
+        outbound: &Arc<Outbound>,
+        count: usize,
+        capacity: usize,
+    ) -> Vec<Frame> {
+        let (socket_end, mut reader) = tokio::io::duplex(capacity);
         let writer = outbound.clone();
-        let writing = tokio::spawn(async move { writer.write_to(theirs).await });
+        let writing = tokio::spawn(async move { writer.write_to(socket_end).await });
         let (mut buffer, mut read) = (BytesMut::new(), Vec::new());
         while read.len() < count {
-            match Decoder::new(MAX_BODY_BYTES).decode(&mut buffer).expect("frames") {
+            match Decoder::new(MAX_BODY_BYTES)
+                .decode(&mut buffer)
+                .expect("decode a frame")
+            {
                 Some(frame) => read.push(frame),
-                None => assert_ne!(ours.read_buf(&mut buffer).await.expect("bytes"), 0, "cut off"),
+                None => assert_ne!(
+                    reader
+                        .read_buf(&mut buffer)
+                        .await
+                        .expect("read from the socket"),
+                    0,
+                    "unexpected end of stream"
+                ),
             }
         }
         outbound.close(CloseReason::Local);
-        writing.await.expect("the writer ends in order");
+        writing.await.expect("writer exits cleanly");
         read
     }
 
     #[tokio::test]
-    async fn frames_that_become_ready_together_leave_in_one_write() {
+    async fn ready_frames_are_coalesced_into_one_write() {
         let outbound = Arc::new(Outbound::new(1 << 20));
         let sent = frames(&[100; 50]);
         push_all(&outbound, &sent);
-        assert_eq!(written(&outbound, sent.len(), 1 << 20).await, sent);
+        assert_eq!(
+            write_and_read_back(&outbound, sent.len(), 1 << 20).await,
+            sent
+        );
         assert_eq!(outbound.writes(), 1);
         assert_eq!(outbound.buffered(), 0);
     }
 
     #[tokio::test]
-    async fn small_and_large_bodies_keep_their_order_through_partial_writes() {
+    async fn partial_writes_preserve_frame_order() {
         let lengths = [
             0,
             10,
@@ -363,7 +396,7 @@ mod tests {
             let sent = frames(&lengths);
             push_all(&outbound, &sent);
             assert_eq!(
-                written(&outbound, sent.len(), capacity).await,
+                write_and_read_back(&outbound, sent.len(), capacity).await,
                 sent,
                 "{capacity} bytes at a time"
             );
@@ -371,87 +404,96 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sleeping_writer_is_woken_from_another_thread() {
+    async fn idle_writer_is_woken_from_another_thread() {
         let outbound = Arc::new(Outbound::new(1 << 20));
         let sent = frames(&[10; 1_000]);
         let pushing = std::thread::spawn({
             let (outbound, sent) = (outbound.clone(), sent.clone());
             move || push_all(&outbound, &sent)
         });
-        assert_eq!(written(&outbound, sent.len(), 1 << 20).await, sent);
-        pushing.join().expect("all was pushed");
+        assert_eq!(
+            write_and_read_back(&outbound, sent.len(), 1 << 20).await,
+            sent
+        );
+        pushing.join().expect("push all frames");
     }
 
     #[test]
-    fn beyond_the_bound_nothing_is_taken() {
+    fn push_fails_at_the_limit() {
         let outbound = Outbound::new(100);
         let body = Bytes::from(vec![0; 100]);
-        assert!(outbound.has_room());
+        assert!(outbound.has_capacity());
         assert_eq!(outbound.push(&header(1), &body, 120), Ok(()));
-        assert!(!outbound.has_room());
+        assert!(!outbound.has_capacity());
         assert_eq!(outbound.push(&header(2), &body, 120), Err(PushError::Full));
         assert_eq!(outbound.buffered(), HEADER_LEN + 100);
     }
 
     #[tokio::test]
-    async fn whoever_waits_for_room_is_told() {
+    async fn waiters_are_notified_when_the_buffer_drains() {
         let outbound = Arc::new(Outbound::new(1_000));
         push_all(&outbound, &frames(&[2_000]));
-        let mut room = std::pin::pin!(outbound.room().notified());
-        room.as_mut().enable();
-        assert!(!outbound.has_room());
-        let _ = tokio::join!(written(&outbound, 1, 1 << 20), room);
+        let mut capacity_available = std::pin::pin!(outbound.capacity_available().notified());
+        capacity_available.as_mut().enable();
+        assert!(!outbound.has_capacity());
+        let _ = tokio::join!(
+            write_and_read_back(&outbound, 1, 1 << 20),
+            capacity_available
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_does_not_read_keeps_no_closed_connection() {
-        // As with TLS, there is something left to write when the socket is shut down.
-        let (theirs, _unread) = tokio::io::duplex(1);
-        let mut socket = tokio::io::BufWriter::new(theirs);
-        socket.write_all(b"farewell").await.expect("it is kept");
-        let outbound = Outbound::new(100);
-        outbound.close(CloseReason::Silent);
-        clock::timeout(60 * FAREWELL, outbound.write_to(socket))
+    async fn shutdown_times_out_if_the_peer_does_not_read() {
+        // As with TLS, buffered data remains to be written when the socket is shut down.
+        let (socket_end, _unread) = tokio::io::duplex(1);
+        let mut socket = tokio::io::BufWriter::new(socket_end);
+        socket
+            .write_all(b"buffered")
             .await
-            .expect("the socket is given up");
+            .expect("buffer the data");
+        let outbound = Outbound::new(100);
+        outbound.close(CloseReason::KeepAliveTimeout);
+        clock::timeout(60 * SHUTDOWN_TIMEOUT, outbound.write_to(socket))
+            .await
+            .expect("socket shutdown times out");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_that_the_peer_holds_up_ends_with_the_connection() {
-        let (theirs, _unread) = tokio::io::duplex(1);
+    async fn close_aborts_a_blocked_write() {
+        let (socket_end, _unread) = tokio::io::duplex(1);
         let outbound = Outbound::new(100);
         push_all(&outbound, &frames(&[1_000]));
         let closing = async {
             while outbound.writes() == 0 {
                 tokio::task::yield_now().await;
             }
-            outbound.close(CloseReason::Silent);
+            outbound.close(CloseReason::KeepAliveTimeout);
         };
-        let writing = clock::timeout(60 * FAREWELL, outbound.write_to(theirs));
+        let writing = clock::timeout(60 * SHUTDOWN_TIMEOUT, outbound.write_to(socket_end));
         let (written, ()) = tokio::join!(writing, closing);
-        written.expect("the writer ends");
+        written.expect("writer exits");
     }
 
     #[test]
-    fn what_was_written_makes_room_for_what_follows() {
-        let (mut batch, body) = (Batch::default(), Bytes::from_static(b"body"));
+    fn batch_reuses_its_buffer_after_reset() {
+        let (mut batch, body) = (FrameBatch::default(), Bytes::from_static(b"body"));
         batch.append(&header(1), &body);
-        let place = batch.tail.as_ptr();
+        let tail_ptr = batch.tail.as_ptr();
         batch.advance(HEADER_LEN + body.len());
         assert!(batch.is_empty());
-        batch.begin_anew();
+        batch.reset();
         batch.append(&header(2), &body);
-        assert_eq!(batch.tail.as_ptr(), place);
+        assert_eq!(batch.tail.as_ptr(), tail_ptr);
     }
 
     #[test]
-    fn the_first_reason_for_closing_stays_and_nothing_is_taken_after_it() {
+    fn close_keeps_the_first_reason_and_rejects_pushes() {
         let outbound = Outbound::new(100);
-        outbound.close(CloseReason::Silent);
+        outbound.close(CloseReason::KeepAliveTimeout);
         outbound.close(CloseReason::Local);
-        assert_eq!(outbound.close_reason(), Some(CloseReason::Silent));
+        assert_eq!(outbound.close_reason(), Some(CloseReason::KeepAliveTimeout));
         assert_eq!(
-            outbound.push(&header(1), &Bytes::new(), NO_BOUND),
+            outbound.push(&header(1), &Bytes::new(), NO_LIMIT),
             Err(PushError::Closed)
         );
     }

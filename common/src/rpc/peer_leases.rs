@@ -1,8 +1,9 @@
-//! What stores say of their leases, and of what they understand, as connections to them are made.
+//! Lease durations and protocol versions of peer stores, learned from connection handshakes.
 //!
-//! A leader answers reads by itself for as long as its followers have promised not to vote for another. How long that is, each
-//! process is told by its configuration, and one after the other when that changes: so a leader counts on no more than the
-//! shortest that it has been told of. Versions change the same way, so it is noted as well which protocol each store speaks.
+//! A leader serves lease reads for as long as its followers have promised not to vote for another
+//! candidate. Each process takes that duration from its own configuration, and a change rolls out
+//! one process at a time, so a leader relies only on the shortest duration it has seen. Upgrades
+//! roll out the same way, so each store's protocol version is recorded too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,41 +14,43 @@ use parking_lot::Mutex;
 
 use super::handshake::{PeerInfo, Role};
 
-/// The leases and protocols of the stores that this process has been connected to. Clones are the same.
+/// Lease durations and protocol versions of the stores that this process has connected to. Clones
+/// share state.
 #[derive(Clone, Debug)]
-pub struct Leases(Arc<Known>);
+pub struct PeerLeases(Arc<PeerLeasesInner>);
 
 #[derive(Debug)]
-struct Known {
-    /// By the number of the store, the last that it said.
-    told: Mutex<BTreeMap<u64, Told>>,
+struct PeerLeasesInner {
+    /// The latest handshake values, by store ID.
+    by_store: Mutex<BTreeMap<u64, StoreHandshake>>,
     shortest_ms: AtomicU32,
 }
 
 #[derive(Debug)]
-struct Told {
-    /// Far longer than any while it has not said.
+struct StoreHandshake {
+    /// `u32::MAX` until the store reports a lease duration.
     lease_ms: u32,
     protocol: u16,
 }
 
-impl Default for Leases {
+impl Default for PeerLeases {
     fn default() -> Self {
-        Self(Arc::new(Known {
-            told: Mutex::default(),
+        Self(Arc::new(PeerLeasesInner {
+            by_store: Mutex::default(),
             shortest_ms: AtomicU32::new(u32::MAX),
         }))
     }
 }
 
-impl Leases {
-    /// Notes what a peer said, before anything else is heard from it on this connection.
-    pub(super) fn note(&self, peer: &PeerInfo) {
+impl PeerLeases {
+    /// Records a peer's handshake. Must be called before any other message from that connection is
+    /// processed.
+    pub(super) fn record(&self, peer: &PeerInfo) {
         if peer.role != Role::Store {
             return;
         }
-        let mut told = self.0.told.lock();
-        let store = told.entry(peer.node_id).or_insert(Told {
+        let mut by_store = self.0.by_store.lock();
+        let store = by_store.entry(peer.node_id).or_insert(StoreHandshake {
             lease_ms: u32::MAX,
             protocol: peer.protocol,
         });
@@ -56,13 +59,14 @@ impl Leases {
         if peer.lease_ms > 0 {
             store.lease_ms = peer.lease_ms;
         }
-        let shortest = told.values().map(|store| store.lease_ms).min();
+        let shortest = by_store.values().map(|store| store.lease_ms).min();
         self.0
             .shortest_ms
             .store(shortest.unwrap_or(u32::MAX), Ordering::Release);
     }
 
-    /// The shortest of them; far longer than any where nobody has said.
+    /// Returns the shortest reported lease duration, or an effectively unlimited one if no store
+    /// has reported any.
     pub fn shortest(&self) -> Duration {
         Duration::from_millis(self.0.shortest_ms.load(Ordering::Acquire).into())
     }
@@ -73,9 +77,9 @@ impl Leases {
     /// cannot decode, so a leader must check the stores of a range before it proposes a new kind of
     /// entry. A store that was never reached does not count, because it may be down permanently.
     pub fn all_support(&self, stores: impl IntoIterator<Item = u64>, protocol: u16) -> bool {
-        let told = self.0.told.lock();
-        let mut known = stores.into_iter().filter_map(|store| told.get(&store));
-        known.all(|store| store.protocol >= protocol)
+        let by_store = self.0.by_store.lock();
+        let mut connected = stores.into_iter().filter_map(|store| by_store.get(&store));
+        connected.all(|store| store.protocol >= protocol)
     }
 }
 
@@ -84,26 +88,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shortest_counts_of_what_each_said_last() {
-        let leases = Leases::default();
-        let says = |store: u64, ms: u64| {
-            let peer = PeerInfo::new(Role::Store, store, "store").with_lease(Duration::from_millis(ms));
-            leases.note(&peer);
+    fn shortest_lease_uses_latest_value_per_store() {
+        let leases = PeerLeases::default();
+        let handshake = |store: u64, ms: u64| {
+            let peer =
+                PeerInfo::new(Role::Store, store, "store").with_lease(Duration::from_millis(ms));
+            leases.record(&peer);
             leases.shortest().as_millis()
         };
-        assert_eq!(says(1, 3_000), 3_000);
-        assert_eq!(says(2, 750), 750);
-        assert_eq!(says(3, 0), 750);
-        assert_eq!(says(2, 4_000), 3_000);
+        assert_eq!(handshake(1, 3_000), 3_000);
+        assert_eq!(handshake(2, 750), 750);
+        assert_eq!(handshake(3, 0), 750);
+        assert_eq!(handshake(2, 4_000), 3_000);
     }
 
     #[test]
-    fn a_feature_is_enabled_once_every_known_store_supports_its_protocol() {
-        let leases = Leases::default();
+    fn feature_requires_support_from_every_known_store() {
+        let leases = PeerLeases::default();
         let connect = |role, id, protocol| {
             let mut peer = PeerInfo::new(role, id, "peer");
             peer.protocol = protocol;
-            leases.note(&peer);
+            leases.record(&peer);
             // Store 3 is never reached.
             leases.all_support([1, 2, 3], 8)
         };

@@ -1,4 +1,5 @@
-//! TCP, from one place: the operating system's, or in tests with the feature `simulation` a simulated one.
+//! The TCP types used throughout Holdfast: tokio's, or simulated ones in tests with the
+//! `simulation` feature.
 
 #[cfg(not(feature = "simulation"))]
 use std::io;
@@ -19,10 +20,11 @@ pub use crate::testing::simulation::tcp::TcpStream;
 #[cfg(feature = "simulation")]
 pub use crate::testing::simulation::tcp::adopt;
 
-/// Brings a connection that another runtime accepted into the one in which this is called, so that it is woken there.
+/// Moves a connection accepted on another runtime to the current one, so that the current runtime's
+/// reactor wakes it.
 ///
 /// # Errors
-/// The operating system watches no more descriptors.
+/// Fails if the socket cannot be registered with the reactor.
 #[cfg(not(feature = "simulation"))]
 pub fn adopt(connection: TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(connection.into_std()?)

@@ -1,35 +1,37 @@
-//! For tests: a port that is known before anybody listens there.
+//! Test helper that reserves a port before any server listens on it.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
-/// A port of the loopback address that Linux gives to nobody who asks for just any, for as long as this lives. Who names it may listen there,
-/// again and again; in between, connections are refused.
+/// A reserved loopback port. While this value exists, Linux does not assign the port as an
+/// ephemeral port. A server can bind it explicitly any number of times, and connections are refused
+/// while none is listening.
 #[derive(Debug)]
-pub struct KeptPort {
+pub struct ReservedPort {
     address: SocketAddr,
-    _bound: TcpSocket,
+    _socket: TcpSocket,
 }
 
-impl KeptPort {
-    /// Takes a free one.
+impl ReservedPort {
+    /// Reserves a free port.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if no port is available.
     pub fn new() -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
-        // As listeners do: such sockets share a port while no more than one of them listens.
+        // Listeners set `SO_REUSEADDR` too. Such sockets can share a port as long as at most one of
+        // them listens.
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         Ok(Self {
             address: socket.local_addr()?,
-            _bound: socket,
+            _socket: socket,
         })
     }
 
-    /// As `host:port`.
+    /// Returns the address as `host:port`.
     pub fn address(&self) -> String {
         self.address.to_string()
     }

@@ -1,8 +1,9 @@
-//! Who may do what: pure decisions, the same at routers and placement members.
+//! Authentication and authorization, shared by routers and placement members. Performs no I/O.
 //!
-//! [`Table`] is what the placement driver's rules say. A request is matched to a [`Principal`] once ([`Table::admit`]); then
-//! each thing that it asks for is checked ([`Principal::permits`]), before anything is proposed, and never in apply. A
-//! span belongs to a prefix when both its bounds do.
+//! An [`AccessTable`] indexes the access rules published by the placement driver. A request is
+//! mapped to a [`Principal`] once ([`AccessTable::authenticate`]). Each operation in it is then
+//! checked ([`Principal::authorize`]) before anything is proposed, never during apply. A span is
+//! within a prefix if both of its bounds are.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,69 +13,82 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
-use super::tls::{Identity, Kind};
+use super::tls::{CertIdentity, IdentityKind};
 use crate::env::clock;
-use crate::proto::access::{Credential, Proof, Right, Rules};
+use crate::proto::access::{AccessRules, Authenticator, Credential, Permission};
 use crate::rpc::Role;
 use crate::types::key::Span;
 
-/// How a token begins, so that people and scanners of leaked secrets know one when they see it.
+/// Prefix of every token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "hf_";
 
-/// Random bytes of a token.
+/// Number of random bytes in a token.
 pub const TOKEN_BYTES: usize = 32;
 
-/// Longest text that is taken for a token, in bytes.
-const MAX_TOKEN_TEXT: usize = 128;
+/// Maximum length of a bearer token, in bytes.
+const MAX_TOKEN_LEN: usize = 128;
 
-/// A new token: [`TOKEN_PREFIX`] and [`TOKEN_BYTES`] random bytes in URL-safe base64. Whoever makes it shows it once and keeps
-/// its hash.
+/// Generates a token: [`TOKEN_PREFIX`] followed by [`TOKEN_BYTES`] random bytes in URL-safe base64.
+/// The caller displays it once and stores only its hash.
 pub fn new_token() -> String {
     let secret = clock::random_secret::<TOKEN_BYTES>();
     format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(secret))
 }
 
-/// The SHA-256 by which a token is known. It has 256 random bits, so nothing slower is needed.
+/// Returns the SHA-256 hash that identifies a token. Tokens have 256 bits of entropy, so a slow
+/// password hash is unnecessary.
 pub fn hash_token(token: &str) -> [u8; 32] {
     Sha256::digest(token.as_bytes()).into()
 }
 
-/// What stands for a key in the audit log: enough to find it when one knows it, and nothing to read it from.
+/// Returns a short hash that represents a key in the audit log. A known key can be searched for,
+/// but the log does not reveal the key.
 pub fn key_tag(key: &[u8]) -> String {
     let digest = Sha256::digest(key);
-    digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    digest
+        .iter()
+        .take(8)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
-/// Why a request is turned away.
+/// Reason for rejecting a request in authentication or authorization.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
-    /// It carries nothing that proves who makes it.
-    #[error("a credential is needed: send `Authorization: Bearer TOKEN`, or show a client certificate")]
+pub enum AccessDenied {
+    /// The request has no credential.
+    #[error(
+        "a credential is required: send `Authorization: Bearer TOKEN` or present a client \
+         certificate"
+    )]
     Missing,
-    /// It carries something else than a bearer token.
-    #[error("the header Authorization is not `Bearer TOKEN`")]
+    /// The `Authorization` header is not a bearer token.
+    #[error("malformed Authorization header: expected `Bearer TOKEN`")]
     Malformed,
-    /// Its token is not known, or not any more.
-    #[error("the token is not known: it may be mistyped, or revoked")]
+    /// The token is unknown or has been revoked.
+    #[error("unknown token: it may be mistyped or revoked")]
     Unknown,
-    /// Its credential has expired.
+    /// The credential has expired.
     #[error("the credential has expired")]
     Expired,
-    /// Nothing is granted to its certificate.
-    #[error("nothing is granted to this certificate: `holdfast token create --certificate NAME` does")]
+    /// The client certificate has no permissions.
+    #[error(
+        "this certificate has no permissions: grant them with `holdfast token create --certificate \
+         NAME`"
+    )]
     NoGrant,
-    /// The principal is known, and may not do that.
-    #[error("the credential does not allow this")]
+    /// The principal is authenticated but lacks permission for the operation.
+    #[error("the credential does not allow this operation")]
     Forbidden,
 }
 
-impl Denied {
-    /// Whether another credential is what is missing (401), rather than a right (403).
+impl AccessDenied {
+    /// Returns true for an authentication failure (HTTP 401) and false for an authorization failure
+    /// (403).
     pub fn is_unauthenticated(self) -> bool {
         self != Self::Forbidden
     }
 
-    /// For logs and metrics.
+    /// Returns the label used in logs and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Missing => "missing",
@@ -87,187 +101,210 @@ impl Denied {
     }
 }
 
-/// Who makes a request.
+/// The authenticated sender of a request.
 #[derive(Clone, Debug)]
 pub enum Principal {
-    /// Nobody in particular, where nobody has to be.
-    Anyone,
-    /// The owner of a credential.
-    Holder(Arc<Credential>),
-    /// The owner of an admin certificate.
-    Operator(Arc<str>),
+    /// A client without a credential, on a cluster that does not require one.
+    Anonymous,
+    /// The holder of a credential from the access rules.
+    Credential(Arc<Credential>),
+    /// The holder of an admin certificate.
+    Admin(Arc<str>),
 }
 
-/// What a request does.
+/// The kind of operation being authorized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Reads keys, or how they are laid out.
+pub enum AccessAction {
+    /// Reads keys or their range layout.
     Read,
     /// Writes keys.
     Write,
-    /// Looks at what concerns all keys, or changes how the cluster runs.
+    /// Inspects cluster-wide state or changes how the cluster runs.
     Administer,
 }
 
-/// To what it does that.
+/// The resource that an operation accesses.
 #[derive(Clone, Copy, Debug)]
-pub enum Target<'a> {
-    /// One key.
+pub enum AccessTarget<'a> {
+    /// A single key.
     Key(&'a [u8]),
-    /// All keys of a span.
+    /// All keys in a span.
     Span(&'a Span),
-    /// The cluster.
+    /// The whole cluster.
     Cluster,
 }
 
 impl Principal {
-    /// Checks one thing that a request asks for.
+    /// Checks that this principal may perform `action` on `target`.
     ///
     /// # Errors
-    /// [`Denied::Forbidden`].
-    pub fn permits(&self, action: Action, target: Target<'_>) -> Result<(), Denied> {
-        let Self::Holder(credential) = self else {
+    /// Returns [`AccessDenied::Forbidden`] if it may not.
+    pub fn authorize(
+        &self,
+        action: AccessAction,
+        target: AccessTarget<'_>,
+    ) -> Result<(), AccessDenied> {
+        let Self::Credential(credential) = self else {
             return Ok(());
         };
-        let needed = match action {
-            Action::Read => Right::ReadOnly,
-            Action::Write => Right::ReadWrite,
-            Action::Administer => Right::Admin,
+        let required_right = match action {
+            AccessAction::Read => Permission::ReadOnly,
+            AccessAction::Write => Permission::ReadWrite,
+            AccessAction::Administer => Permission::Admin,
         };
-        let within = || {
+        let in_scope = || {
             let prefixes = &credential.prefixes;
-            prefixes.is_empty() || prefixes.iter().any(|prefix| holds(prefix, target))
+            prefixes.is_empty()
+                || prefixes
+                    .iter()
+                    .any(|prefix| prefix_contains(prefix, target))
         };
-        if credential.right >= needed && within() {
+        if credential.permission >= required_right && in_scope() {
             Ok(())
         } else {
-            Err(Denied::Forbidden)
+            Err(AccessDenied::Forbidden)
         }
     }
 
-    /// The credential, if it is one's.
+    /// Returns the principal's credential, if it has one.
     pub fn credential(&self) -> Option<&Arc<Credential>> {
         match self {
-            Self::Holder(credential) => Some(credential),
-            Self::Anyone | Self::Operator(_) => None,
+            Self::Credential(credential) => Some(credential),
+            Self::Anonymous | Self::Admin(_) => None,
         }
     }
 }
 
-/// For logs: `token:NAME`, `certificate:NAME`, `operator:NAME` or `anyone`.
+/// Formats the principal for logs as `token:NAME`, `certificate:NAME`, `operator:NAME` or `anyone`.
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Anyone => f.write_str("anyone"),
-            Self::Operator(name) => write!(f, "operator:{name}"),
-            Self::Holder(credential) => match &credential.proof {
-                Proof::Token(_) => write!(f, "token:{}", credential.name),
-                Proof::Certificate(_) => write!(f, "certificate:{}", credential.name),
+            Self::Anonymous => f.write_str("anyone"),
+            Self::Admin(name) => write!(f, "operator:{name}"),
+            Self::Credential(credential) => match &credential.authenticator {
+                Authenticator::Token(_) => write!(f, "token:{}", credential.name),
+                Authenticator::Certificate(_) => write!(f, "certificate:{}", credential.name),
             },
         }
     }
 }
 
-fn holds(prefix: &[u8], target: Target<'_>) -> bool {
+fn prefix_contains(prefix: &[u8], target: AccessTarget<'_>) -> bool {
     match target {
-        Target::Key(key) => key.starts_with(prefix),
-        Target::Span(span) => Span::prefix(prefix.to_vec()).covers(span),
-        Target::Cluster => false,
+        AccessTarget::Key(key) => key.starts_with(prefix),
+        AccessTarget::Span(span) => Span::prefix(prefix.to_vec()).covers(span),
+        AccessTarget::Cluster => false,
     }
 }
 
-/// The rules, ready to be asked.
+/// Access rules, indexed by token hash and by certificate name.
 #[derive(Debug, Default)]
-pub struct Table {
+pub struct AccessTable {
     required: bool,
     by_token: HashMap<[u8; 32], Arc<Credential>>,
     by_certificate: HashMap<String, Arc<Credential>>,
 }
 
-impl Table {
-    /// What the rules say. With `required` a credential is asked for whatever they say.
-    pub fn new(rules: &Rules, required: bool) -> Self {
+impl AccessTable {
+    /// Builds the table from `rules`. If `required` is true, a credential is required regardless of
+    /// the rules.
+    pub fn new(rules: &AccessRules, required: bool) -> Self {
         let mut table = Self {
-            required: required || rules.required,
+            required: required || rules.auth_required,
             ..Self::default()
         };
         for credential in &rules.credentials {
             let credential = Arc::new(credential.clone());
-            match &credential.proof {
-                Proof::Token(hash) => table.by_token.insert(*hash, credential.clone()),
-                Proof::Certificate(name) => table.by_certificate.insert(name.clone(), credential.clone()),
+            match &credential.authenticator {
+                Authenticator::Token(hash) => table.by_token.insert(*hash, credential.clone()),
+                Authenticator::Certificate(name) => table
+                    .by_certificate
+                    .insert(name.clone(), credential.clone()),
             };
         }
         table
     }
 
-    /// Whether a request without a credential is refused.
+    /// Returns true if requests without a credential are rejected.
     pub fn is_required(&self) -> bool {
         self.required
     }
 
-    /// Who makes a request with this `Authorization` header, over a connection with this certificate. A header counts before
-    /// a certificate, and must be good even where none is asked for. A node's certificate proves nothing about a client.
+    /// Authenticates a request from its `Authorization` header and the connection's client
+    /// certificate.
+    ///
+    /// The header takes precedence over the certificate, and must be valid even if no credential is
+    /// required. The certificate of a store, router or placement member does not authenticate a
+    /// client.
     ///
     /// # Errors
-    /// Why the request is refused.
-    pub fn admit(
+    /// Returns the reason for rejecting the request.
+    pub fn authenticate(
         &self,
         authorization: Option<&str>,
-        identity: Option<&Identity>,
+        identity: Option<&CertIdentity>,
         now_ms: u64,
-    ) -> Result<Principal, Denied> {
+    ) -> Result<Principal, AccessDenied> {
         if let Some(header) = authorization {
-            let token = bearer(header).ok_or(Denied::Malformed)?;
-            let credential = self.by_token.get(&hash_token(token)).ok_or(Denied::Unknown)?;
-            return current(credential, now_ms);
+            let token = parse_bearer(header).ok_or(AccessDenied::Malformed)?;
+            let credential = self
+                .by_token
+                .get(&hash_token(token))
+                .ok_or(AccessDenied::Unknown)?;
+            return check_expiry(credential, now_ms);
         }
         match identity.map(|identity| (identity.kind, &identity.name)) {
-            Some((Kind::Node(Role::Admin), name)) => Ok(Principal::Operator(name.as_str().into())),
-            Some((Kind::Client, name)) => match self.by_certificate.get(name) {
-                Some(credential) => current(credential, now_ms),
-                None if self.required => Err(Denied::NoGrant),
-                None => Ok(Principal::Anyone),
+            Some((IdentityKind::Node(Role::Admin), name)) => {
+                Ok(Principal::Admin(name.as_str().into()))
+            }
+            Some((IdentityKind::Client, name)) => match self.by_certificate.get(name) {
+                Some(credential) => check_expiry(credential, now_ms),
+                None if self.required => Err(AccessDenied::NoGrant),
+                None => Ok(Principal::Anonymous),
             },
-            _ if self.required => Err(Denied::Missing),
-            _ => Ok(Principal::Anyone),
+            _ if self.required => Err(AccessDenied::Missing),
+            _ => Ok(Principal::Anonymous),
         }
     }
 
-    /// Whether a principal that was admitted before would be admitted now: what long requests ask again and again.
+    /// Checks that a previously authenticated principal is still valid. Long-running requests call
+    /// this repeatedly.
     ///
     /// # Errors
-    /// Why not.
-    pub fn reconsider(&self, principal: &Principal, now_ms: u64) -> Result<(), Denied> {
+    /// Fails if the credential was revoked or has expired, or if a credential is now required.
+    pub fn revalidate(&self, principal: &Principal, now_ms: u64) -> Result<(), AccessDenied> {
         match principal {
-            Principal::Operator(_) => Ok(()),
-            Principal::Anyone if self.required => Err(Denied::Missing),
-            Principal::Anyone => Ok(()),
-            Principal::Holder(held) => {
-                let present = match &held.proof {
-                    Proof::Token(hash) => self.by_token.get(hash),
-                    Proof::Certificate(name) => self.by_certificate.get(name),
+            Principal::Admin(_) => Ok(()),
+            Principal::Anonymous if self.required => Err(AccessDenied::Missing),
+            Principal::Anonymous => Ok(()),
+            Principal::Credential(credential) => {
+                let stored = match &credential.authenticator {
+                    Authenticator::Token(hash) => self.by_token.get(hash),
+                    Authenticator::Certificate(name) => self.by_certificate.get(name),
                 };
-                let same = present.filter(|present| present.id == held.id);
-                current(same.ok_or(Denied::Unknown)?, now_ms).map(drop)
+                let matching = stored.filter(|stored| stored.id == credential.id);
+                check_expiry(matching.ok_or(AccessDenied::Unknown)?, now_ms).map(drop)
             }
         }
     }
 }
 
-fn current(credential: &Arc<Credential>, now_ms: u64) -> Result<Principal, Denied> {
-    if credential.expires_ms.is_some_and(|end| end <= now_ms) {
-        Err(Denied::Expired)
+fn check_expiry(credential: &Arc<Credential>, now_ms: u64) -> Result<Principal, AccessDenied> {
+    if credential
+        .expires_ms
+        .is_some_and(|expires_ms| expires_ms <= now_ms)
+    {
+        Err(AccessDenied::Expired)
     } else {
-        Ok(Principal::Holder(credential.clone()))
+        Ok(Principal::Credential(credential.clone()))
     }
 }
 
-fn bearer(header: &str) -> Option<&str> {
+fn parse_bearer(header: &str) -> Option<&str> {
     let (scheme, token) = header.split_once(' ')?;
     let token = token.trim();
-    let fits = (1..=MAX_TOKEN_TEXT).contains(&token.len());
-    (scheme.eq_ignore_ascii_case("bearer") && fits).then_some(token)
+    let valid_len = (1..=MAX_TOKEN_LEN).contains(&token.len());
+    (scheme.eq_ignore_ascii_case("bearer") && valid_len).then_some(token)
 }
 
 #[cfg(test)]
@@ -277,60 +314,78 @@ mod tests {
     use super::*;
     use crate::types::ids::ClusterId;
 
-    fn credential(id: u64, proof: Proof, right: Right, prefixes: &[&str]) -> Credential {
+    fn credential(
+        id: u64,
+        proof: Authenticator,
+        right: Permission,
+        prefixes: &[&str],
+    ) -> Credential {
         Credential {
             id,
             name: format!("c{id}"),
-            proof,
-            right,
-            prefixes: prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect(),
+            authenticator: proof,
+            permission: right,
+            prefixes: prefixes
+                .iter()
+                .map(|prefix| prefix.as_bytes().to_vec())
+                .collect(),
             expires_ms: None,
             created_ms: 0,
             limits: Default::default(),
         }
     }
 
-    fn holder(right: Right, prefixes: &[&str]) -> Principal {
-        let proof = Proof::Token([0; 32]);
-        Principal::Holder(Arc::new(credential(1, proof, right, prefixes)))
+    fn principal_with(right: Permission, prefixes: &[&str]) -> Principal {
+        let proof = Authenticator::Token([0; 32]);
+        Principal::Credential(Arc::new(credential(1, proof, right, prefixes)))
     }
 
-    fn client(name: &str) -> Identity {
-        Identity::new(ClusterId(7), Kind::Client, name).expect("a name")
+    fn client_identity(name: &str) -> CertIdentity {
+        CertIdentity::new(ClusterId(7), IdentityKind::Client, name).expect("valid identity")
     }
 
-    const RIGHTS: [Right; 3] = [Right::ReadOnly, Right::ReadWrite, Right::Admin];
-    const ACTIONS: [Action; 3] = [Action::Read, Action::Write, Action::Administer];
+    const RIGHTS: [Permission; 3] = [
+        Permission::ReadOnly,
+        Permission::ReadWrite,
+        Permission::Admin,
+    ];
+    const ACTIONS: [AccessAction; 3] = [
+        AccessAction::Read,
+        AccessAction::Write,
+        AccessAction::Administer,
+    ];
 
-    /// Which rights allow which actions, written out.
-    fn oracle(right: Right, action: Action) -> bool {
+    /// Reference model of which rights allow which actions.
+    fn oracle(right: Permission, action: AccessAction) -> bool {
         matches!(
             (right, action),
-            (Right::Admin, _) | (_, Action::Read) | (Right::ReadWrite, Action::Write)
+            (Permission::Admin, _)
+                | (_, AccessAction::Read)
+                | (Permission::ReadWrite, AccessAction::Write)
         )
     }
 
     proptest! {
         #[test]
-        fn a_key_is_permitted_as_a_list_of_prefixes_says(
+        fn key_access_matches_prefix_list(
             right in 0usize..3, action in 0usize..3,
             prefixes in prop::collection::vec("[ab]{0,3}", 0..4), key in "[abc]{1,5}",
         ) {
             let list: Vec<&str> = prefixes.iter().map(String::as_str).collect();
             let expected = oracle(RIGHTS[right], ACTIONS[action])
                 && (list.is_empty() || list.iter().any(|prefix| key.starts_with(prefix)));
-            let answer = holder(RIGHTS[right], &list).permits(ACTIONS[action], Target::Key(key.as_bytes()));
-            prop_assert_eq!(answer.is_ok(), expected);
+            let result = principal_with(RIGHTS[right], &list).authorize(ACTIONS[action], AccessTarget::Key(key.as_bytes()));
+            prop_assert_eq!(result.is_ok(), expected);
         }
 
-        /// A span that is permitted has no key that is not: every short key is tried.
+        /// An allowed span contains no forbidden key. Checks all short keys exhaustively.
         #[test]
-        fn a_span_is_permitted_only_with_all_its_keys(
+        fn span_is_allowed_only_if_all_its_keys_are(
             prefix in "[ab]{0,2}", start in "[abc]{0,3}", end in "[abc]{0,3}",
         ) {
             let Ok(span) = Span::new(start, end) else { return Ok(()) };
-            let principal = holder(Right::ReadOnly, &[&prefix]);
-            let permitted = principal.permits(Action::Read, Target::Span(&span)).is_ok();
+            let principal = principal_with(Permission::ReadOnly, &[&prefix]);
+            let permitted = principal.authorize(AccessAction::Read, AccessTarget::Span(&span)).is_ok();
             let alphabet = [b'a', b'b', b'c', 0xff];
             let mut keys: Vec<Vec<u8>> = vec![vec![]];
             for _ in 0..4 {
@@ -341,115 +396,187 @@ mod tests {
                 keys.extend(longer);
             }
             keys.retain(|key| !key.is_empty() && span.contains(key));
-            let all = keys.iter().all(|key| key.starts_with(prefix.as_bytes()));
+            let all_in_prefix = keys.iter().all(|key| key.starts_with(prefix.as_bytes()));
             if permitted {
-                prop_assert!(all);
+                prop_assert!(all_in_prefix);
             }
         }
 
         #[test]
-        fn arbitrary_headers_never_panic_and_never_let_in(header in ".{0,200}") {
-            let rules = Rules { required: true, ..Rules::default() };
-            prop_assert!(Table::new(&rules, false).admit(Some(&header), None, 0).is_err());
+        fn arbitrary_headers_are_rejected_without_panic(header in ".{0,200}") {
+            let rules = AccessRules { auth_required: true, ..AccessRules::default() };
+            prop_assert!(AccessTable::new(&rules, false).authenticate(Some(&header), None, 0).is_err());
         }
     }
 
     #[test]
-    fn one_prefix_is_permitted_whole_and_nothing_beside_it() {
-        let principal = holder(Right::ReadWrite, &["users/"]);
-        let permits = |span: Span| principal.permits(Action::Write, Target::Span(&span)).is_ok();
-        let span = |start: &str, end: &str| Span::new(start.to_owned(), end.to_owned()).expect("a span");
+    fn prefix_grant_covers_exactly_the_prefix() {
+        let principal = principal_with(Permission::ReadWrite, &["users/"]);
+        let permits = |span: Span| {
+            principal
+                .authorize(AccessAction::Write, AccessTarget::Span(&span))
+                .is_ok()
+        };
+        let span = |start: &str, end: &str| {
+            Span::new(start.to_owned(), end.to_owned()).expect("valid span")
+        };
         assert!(permits(Span::prefix("users/")));
         assert!(permits(Span::prefix("users/7/")));
         assert!(permits(span("users/a", "users/b")));
-        assert!(!permits(Span::prefix("users")), "it has keys outside");
-        assert!(!permits(span("users/a", "")), "it has no end");
+        assert!(
+            !permits(Span::prefix("users")),
+            "the span has keys outside the prefix"
+        );
+        assert!(!permits(span("users/a", "")), "the span is unbounded");
         assert!(!permits(span("users/a", "userz")));
         assert!(!permits(Span::everything()));
         assert_eq!(
-            principal.permits(Action::Administer, Target::Cluster),
-            Err(Denied::Forbidden)
+            principal.authorize(AccessAction::Administer, AccessTarget::Cluster),
+            Err(AccessDenied::Forbidden)
         );
     }
 
     #[test]
-    fn who_is_let_in() {
+    fn authenticates_tokens_and_certificates() {
         let token = "hf_secret";
-        let rules = Rules {
+        let rules = AccessRules {
             version: 1,
-            required: true,
+            auth_required: true,
             credentials: vec![
-                credential(1, Proof::Token(hash_token(token)), Right::Admin, &[]),
+                credential(
+                    1,
+                    Authenticator::Token(hash_token(token)),
+                    Permission::Admin,
+                    &[],
+                ),
                 Credential {
                     expires_ms: Some(100),
-                    ..credential(2, Proof::Token(hash_token("hf_old")), Right::Admin, &[])
+                    ..credential(
+                        2,
+                        Authenticator::Token(hash_token("hf_old")),
+                        Permission::Admin,
+                        &[],
+                    )
                 },
-                credential(3, Proof::Certificate("app".into()), Right::ReadOnly, &[]),
+                credential(
+                    3,
+                    Authenticator::Certificate("app".into()),
+                    Permission::ReadOnly,
+                    &[],
+                ),
             ],
         };
-        let table = Table::new(&rules, false);
-        let admit = |header: Option<&str>, identity: Option<&Identity>| {
+        let table = AccessTable::new(&rules, false);
+        let authenticate = |header: Option<&str>, identity: Option<&CertIdentity>| {
             table
-                .admit(header, identity, 100)
+                .authenticate(header, identity, 100)
                 .map(|principal| principal.to_string())
         };
-        assert_eq!(admit(None, None), Err(Denied::Missing));
-        assert_eq!(admit(Some("Bearer hf_secret"), None), Ok("token:c1".into()));
-        assert_eq!(admit(Some("bearer  hf_secret"), None), Ok("token:c1".into()));
-        assert_eq!(admit(Some("Basic hf_secret"), None), Err(Denied::Malformed));
-        assert_eq!(admit(Some("Bearer hf_secre"), None), Err(Denied::Unknown));
-        assert_eq!(admit(Some("Bearer hf_old"), None), Err(Denied::Expired));
-        assert_eq!(admit(None, Some(&client("app"))), Ok("certificate:c3".into()));
-        assert_eq!(admit(None, Some(&client("other"))), Err(Denied::NoGrant));
+        assert_eq!(authenticate(None, None), Err(AccessDenied::Missing));
         assert_eq!(
-            admit(Some("Bearer bad"), Some(&client("app"))),
-            Err(Denied::Unknown),
-            "a bad token is not made good by a certificate"
+            authenticate(Some("Bearer hf_secret"), None),
+            Ok("token:c1".into())
         );
-        let node = |role| Identity::new(ClusterId(7), Kind::Node(role), "n").expect("a name");
-        assert_eq!(admit(None, Some(&node(Role::Admin))), Ok("operator:n".into()));
-        assert_eq!(admit(None, Some(&node(Role::Placement))), Err(Denied::Missing));
+        assert_eq!(
+            authenticate(Some("bearer  hf_secret"), None),
+            Ok("token:c1".into())
+        );
+        assert_eq!(
+            authenticate(Some("Basic hf_secret"), None),
+            Err(AccessDenied::Malformed)
+        );
+        assert_eq!(
+            authenticate(Some("Bearer hf_secre"), None),
+            Err(AccessDenied::Unknown)
+        );
+        assert_eq!(
+            authenticate(Some("Bearer hf_old"), None),
+            Err(AccessDenied::Expired)
+        );
+        assert_eq!(
+            authenticate(None, Some(&client_identity("app"))),
+            Ok("certificate:c3".into())
+        );
+        assert_eq!(
+            authenticate(None, Some(&client_identity("other"))),
+            Err(AccessDenied::NoGrant)
+        );
+        assert_eq!(
+            authenticate(Some("Bearer bad"), Some(&client_identity("app"))),
+            Err(AccessDenied::Unknown),
+            "a valid certificate must not override an invalid token"
+        );
+        let node = |role| {
+            CertIdentity::new(ClusterId(7), IdentityKind::Node(role), "n").expect("valid identity")
+        };
+        assert_eq!(
+            authenticate(None, Some(&node(Role::Admin))),
+            Ok("operator:n".into())
+        );
+        assert_eq!(
+            authenticate(None, Some(&node(Role::Placement))),
+            Err(AccessDenied::Missing)
+        );
     }
 
     #[test]
-    fn what_was_let_in_is_let_in_no_more_once_revoked() {
-        let rules = Rules {
-            required: true,
-            credentials: vec![credential(1, Proof::Token(hash_token("t")), Right::Admin, &[])],
-            ..Rules::default()
+    fn revoked_credential_fails_revalidation() {
+        let rules = AccessRules {
+            auth_required: true,
+            credentials: vec![credential(
+                1,
+                Authenticator::Token(hash_token("t")),
+                Permission::Admin,
+                &[],
+            )],
+            ..AccessRules::default()
         };
-        let table = Table::new(&rules, false);
-        let principal = table.admit(Some("Bearer t"), None, 0).expect("let in");
-        assert_eq!(table.reconsider(&principal, 0), Ok(()));
+        let table = AccessTable::new(&rules, false);
+        let principal = table
+            .authenticate(Some("Bearer t"), None, 0)
+            .expect("authenticate");
+        assert_eq!(table.revalidate(&principal, 0), Ok(()));
         let mut renewed = rules.clone();
         renewed.credentials[0].id = 2;
         assert_eq!(
-            Table::new(&renewed, false).reconsider(&principal, 0),
-            Err(Denied::Unknown)
+            AccessTable::new(&renewed, false).revalidate(&principal, 0),
+            Err(AccessDenied::Unknown)
         );
-        let none = Rules {
+        let no_credentials = AccessRules {
             credentials: Vec::new(),
             ..rules
         };
         assert_eq!(
-            Table::new(&none, false).reconsider(&principal, 0),
-            Err(Denied::Unknown)
+            AccessTable::new(&no_credentials, false).revalidate(&principal, 0),
+            Err(AccessDenied::Unknown)
         );
     }
 
     #[test]
-    fn an_open_cluster_lets_anyone_in_but_no_bad_token() {
-        let open = Table::new(&Rules::default(), false);
-        assert!(matches!(open.admit(None, None, 0), Ok(Principal::Anyone)));
-        assert_eq!(open.admit(Some("Bearer x"), None, 0).err(), Some(Denied::Unknown));
-        let closed = Table::new(&Rules::default(), true);
-        assert_eq!(closed.admit(None, None, 0).err(), Some(Denied::Missing));
-        assert_eq!(closed.reconsider(&Principal::Anyone, 0), Err(Denied::Missing));
+    fn open_cluster_allows_anonymous_but_rejects_bad_tokens() {
+        let open = AccessTable::new(&AccessRules::default(), false);
+        assert!(matches!(
+            open.authenticate(None, None, 0),
+            Ok(Principal::Anonymous)
+        ));
+        assert_eq!(
+            open.authenticate(Some("Bearer x"), None, 0).err(),
+            Some(AccessDenied::Unknown)
+        );
+        let closed = AccessTable::new(&AccessRules::default(), true);
+        assert_eq!(
+            closed.authenticate(None, None, 0).err(),
+            Some(AccessDenied::Missing)
+        );
+        assert_eq!(
+            closed.revalidate(&Principal::Anonymous, 0),
+            Err(AccessDenied::Missing)
+        );
     }
 
     #[test]
-    fn nothing_that_is_shown_of_a_credential_is_its_proof() {
-        let shown = format!("{:?}", holder(Right::Admin, &[]));
-        assert!(!shown.contains('0'), "{shown}");
+    fn debug_output_hides_the_token_hash() {
+        let debug_output = format!("{:?}", principal_with(Permission::Admin, &[]));
+        assert!(!debug_output.contains('0'), "{debug_output}");
     }
 }

@@ -1,5 +1,6 @@
-//! Histograms that count as they record. The exporter's own keep every value and its time until somebody folds them: new memory with each
-//! call, and every few seconds a moment in which a thread does nothing else.
+//! Histograms that increment a bucket counter on each observation. The exporter's own histograms
+//! store every value with a timestamp until they are aggregated, which uses new memory on every
+//! call and occupies a thread every few seconds.
 
 use std::sync::atomic::Ordering;
 
@@ -8,18 +9,18 @@ use metrics::{GaugeFn, HistogramFn};
 use metrics_exporter_prometheus::LabelSet;
 use metrics_exporter_prometheus::formatting::write_metric_line;
 
-/// Upper bounds of the buckets of every `_seconds` histogram: 0.1 ms to 10 s in 16 steps.
+/// Bucket upper bounds for `_seconds` histograms: 0.1 ms to 10 s in 16 steps.
 const SECONDS_BUCKETS: [f64; 16] = [
-    0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 3.2,
-    10.0,
+    0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512,
+    1.0, 3.2, 10.0,
 ];
 
-/// Upper bounds of the buckets of every histogram that counts things.
+/// Bucket upper bounds for histograms of counts.
 const COUNT_BUCKETS: [f64; 12] = [
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 1024.0, 4096.0, 16384.0,
 ];
 
-/// Upper bounds of the buckets of every histogram that measures bytes.
+/// Bucket upper bounds for `_bytes` histograms.
 const BYTES_BUCKETS: [f64; 12] = [
     256.0,
     1024.0,
@@ -35,20 +36,20 @@ const BYTES_BUCKETS: [f64; 12] = [
     1_073_741_824.0,
 ];
 
-/// Upper bounds of the buckets of what takes seconds to minutes: operators and snapshots.
+/// Bucket upper bounds for operations that take seconds to minutes: operators and snapshots.
 const LONG_BUCKETS: [f64; 12] = [
     0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3_600.0,
 ];
 
-/// What takes that long.
-const LONG: [&str; 2] = [
+/// The metrics that use `LONG_BUCKETS`.
+const LONG_RUNNING_METRICS: [&str; 2] = [
     "holdfast_placement_operator_duration_seconds",
     "holdfast_raft_snapshot_duration_seconds",
 ];
 
-/// Upper bounds of the buckets of the histogram of this name, ascending. A value that is equal to one is within it.
+/// Returns the inclusive bucket upper bounds of the named histogram, in ascending order.
 pub(super) fn bounds(name: &str) -> &'static [f64] {
-    if LONG.contains(&name) {
+    if LONG_RUNNING_METRICS.contains(&name) {
         &LONG_BUCKETS
     } else if name.ends_with("_seconds") {
         &SECONDS_BUCKETS
@@ -59,17 +60,18 @@ pub(super) fn bounds(name: &str) -> &'static [f64] {
     }
 }
 
-/// What one series of a histogram has counted.
-pub(super) struct Buckets {
+/// The counters of one histogram series.
+pub(super) struct BucketHistogram {
     bounds: &'static [f64],
-    /// Values by the first bound that they are within; behind them those that are above all.
+    /// Non-cumulative count per bucket. The last entry counts values above the highest bound.
     counts: Box<[AtomicU64]>,
-    /// Sum of the values: the bits of an `f64`. A whole number of nanoseconds would overflow within months where thousands wait at a time.
+    /// Sum of the values, as the bits of an `f64`. Integer nanoseconds would overflow within months
+    /// with thousands of concurrent waiters.
     sum: AtomicU64,
 }
 
-impl Buckets {
-    /// Empty ones for a series of the histogram of this name.
+impl BucketHistogram {
+    /// Creates an empty series for the named histogram.
     pub(super) fn new(name: &str) -> Self {
         let bounds = bounds(name);
         Self {
@@ -79,10 +81,14 @@ impl Buckets {
         }
     }
 
-    /// Writes the series' lines in Prometheus' text format. A value that is recorded meanwhile may be in the count and not yet in the sum, or
-    /// the other way round.
+    /// Writes the series in the Prometheus text format. A value recorded concurrently may appear in
+    /// the count but not in the sum, or vice versa.
     pub(super) fn write(&self, text: &mut String, name: &str, labels: &LabelSet) {
-        let bounds = self.bounds.iter().map(f64::to_string).chain(["+Inf".into()]);
+        let bounds = self
+            .bounds
+            .iter()
+            .map(f64::to_string)
+            .chain(["+Inf".into()]);
         let mut count = 0;
         for (bound, bucket) in bounds.zip(self.counts.iter()) {
             count += bucket.load(Ordering::Relaxed);
@@ -95,7 +101,7 @@ impl Buckets {
     }
 }
 
-impl HistogramFn for Buckets {
+impl HistogramFn for BucketHistogram {
     fn record(&self, value: f64) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
@@ -108,14 +114,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_ascend_and_go_by_the_unit() {
+    fn bounds_are_sorted_and_chosen_by_unit() {
         let last = |name| {
             let bounds = bounds(name);
             assert!(bounds.is_sorted(), "{name}");
             bounds.last().copied()
         };
         assert_eq!(last("holdfast_raft_apply_seconds"), Some(10.0));
-        assert_eq!(last("holdfast_raft_snapshot_duration_seconds"), Some(3_600.0));
+        assert_eq!(
+            last("holdfast_raft_snapshot_duration_seconds"),
+            Some(3_600.0)
+        );
         assert_eq!(last("holdfast_raft_proposal_entries"), Some(16_384.0));
         assert_eq!(last("holdfast_range_size_bytes"), Some(1_073_741_824.0));
     }

@@ -1,22 +1,23 @@
-//! What a metric is, said once: the tables made of these describe each metric to Prometheus, make `docs/reference/metrics.md`, and
-//! are what the tests hold a process's exposition to.
+//! Metric definitions. Each metric is declared once, in a table that provides its Prometheus
+//! description, generates `docs/reference/metrics.md`, and lets tests verify a process's `/metrics`
+//! output.
 
 use std::fmt;
 
 use metrics::Unit;
 
-/// What a metric's value does.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// It only grows, until the process ends.
+pub enum MetricKind {
+    /// Increases monotonically until the process exits.
     Counter,
-    /// It goes up and down.
+    /// Can increase and decrease.
     Gauge,
-    /// Observations, counted in buckets.
+    /// Counts observations in buckets.
     Histogram,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for MetricKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Counter => "counter",
@@ -26,68 +27,78 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The values that a label takes.
+/// The possible values of a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Values {
-    /// These; there is a series for each of them from the start.
+pub enum LabelValues {
+    /// A fixed set. A series exists for each value from startup.
     OneOf(&'static [&'static str]),
-    /// What is known only while the process runs, as described; a series begins when it is.
-    Each(&'static str),
+    /// Values known only at run time, with a description. A series is created when its value first
+    /// occurs.
+    Dynamic(&'static str),
 }
 
-/// A label.
+/// The definition of a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Label {
-    /// Its name.
+    /// The label's name.
     pub name: &'static str,
-    /// Its values.
-    pub values: Values,
+    /// The label's possible values.
+    pub values: LabelValues,
 }
 
 impl Label {
-    /// A label with a closed set of values.
+    /// Defines a label with a fixed set of values.
     pub const fn one_of(name: &'static str, values: &'static [&'static str]) -> Self {
-        let values = Values::OneOf(values);
+        let values = LabelValues::OneOf(values);
         Self { name, values }
     }
 
-    /// A label whose values come up while the process runs.
-    pub const fn each(name: &'static str, what: &'static str) -> Self {
-        let values = Values::Each(what);
+    /// Defines a label whose values are known only at run time.
+    pub const fn dynamic(name: &'static str, description: &'static str) -> Self {
+        let values = LabelValues::Dynamic(description);
         Self { name, values }
     }
 }
 
-/// A metric.
+/// The definition of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// Its name, which ends in its unit, and for a counter in `_total`.
+    /// The metric's name. It ends in the unit, followed by `_total` for a counter.
     pub name: &'static str,
-    /// What its value does.
-    pub kind: Kind,
-    /// Its labels; a series for each combination of their values.
+    /// The metric's type.
+    pub kind: MetricKind,
+    /// The metric's labels. Each combination of values is one series.
     pub labels: &'static [Label],
-    /// What it means, in one sentence or two.
+    /// Help text of one or two sentences.
     pub help: &'static str,
 }
 
 impl Metric {
-    /// A counter.
+    /// Defines a counter.
     pub const fn counter(name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
-        Self::new(Kind::Counter, name, labels, help)
+        Self::new(MetricKind::Counter, name, labels, help)
     }
 
-    /// A gauge.
+    /// Defines a gauge.
     pub const fn gauge(name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
-        Self::new(Kind::Gauge, name, labels, help)
+        Self::new(MetricKind::Gauge, name, labels, help)
     }
 
-    /// A histogram.
-    pub const fn histogram(name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
-        Self::new(Kind::Histogram, name, labels, help)
+    /// Defines a histogram.
+    pub const fn histogram(
+        name: &'static str,
+        labels: &'static [Label],
+        help: &'static str,
+    ) -> Self {
+        Self::new(MetricKind::Histogram, name, labels, help)
     }
 
-    const fn new(kind: Kind, name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
+    const fn new(
+        kind: MetricKind,
+        name: &'static str,
+        labels: &'static [Label],
+        help: &'static str,
+    ) -> Self {
         Self {
             name,
             kind,
@@ -96,7 +107,7 @@ impl Metric {
         }
     }
 
-    /// The unit, by the name's ending.
+    /// Returns the unit, derived from the name's suffix.
     pub fn unit(&self) -> Unit {
         let name = self.name.strip_suffix("_total").unwrap_or(self.name);
         if name.ends_with("_seconds") {
@@ -110,7 +121,7 @@ impl Metric {
         }
     }
 
-    /// The unit, for people.
+    /// Returns the unit as human-readable text.
     pub fn unit_name(&self) -> &'static str {
         match self.unit() {
             Unit::Seconds => "seconds",
@@ -120,70 +131,74 @@ impl Metric {
         }
     }
 
-    /// Whether each of its series exists from the start.
-    pub fn is_closed(&self) -> bool {
-        let closed = |label: &Label| matches!(label.values, Values::OneOf(_));
-        self.labels.iter().all(closed)
+    /// Returns true if all labels have fixed values, so that every series exists from startup.
+    pub fn has_fixed_labels(&self) -> bool {
+        let is_fixed = |label: &Label| matches!(label.values, LabelValues::OneOf(_));
+        self.labels.iter().all(is_fixed)
     }
 }
 
-/// Tells the recorder that is installed what each metric means.
+/// Registers the unit and help text of each metric with the installed recorder.
 pub fn describe(metrics: &[Metric]) {
     for metric in metrics {
         let (name, unit, help) = (metric.name, metric.unit(), metric.help);
         match metric.kind {
-            Kind::Counter => metrics::describe_counter!(name, unit, help),
-            Kind::Gauge => metrics::describe_gauge!(name, unit, help),
-            Kind::Histogram => metrics::describe_histogram!(name, unit, help),
+            MetricKind::Counter => metrics::describe_counter!(name, unit, help),
+            MetricKind::Gauge => metrics::describe_gauge!(name, unit, help),
+            MetricKind::Histogram => metrics::describe_histogram!(name, unit, help),
         }
     }
 }
 
-/// What every process has.
-pub const EVERY_PROCESS: &[Metric] = &[
+/// Metrics exported by every process.
+pub const COMMON_METRICS: &[Metric] = &[
     Metric::gauge(
         "holdfast_wall_clock_seconds",
         &[],
-        "The process's wall clock when it was scraped, seconds since the Unix epoch. Less the sample's `timestamp()`: how far it is off.",
+        "Wall-clock time of the process when scraped, in seconds since the Unix epoch. Subtract \
+         the sample's `timestamp()` to get the clock skew.",
     ),
     Metric::gauge(
         "holdfast_build_info",
         &[
-            Label::each("version", "the version of the build"),
-            Label::each("commit", "the commit that it was made of, or `unknown`"),
-            Label::each("role", "`placement`, `store` or `router`"),
+            Label::dynamic("version", "the build version"),
+            Label::dynamic("commit", "the commit that was built, or `unknown`"),
+            Label::dynamic("role", "`placement`, `store` or `router`"),
         ],
-        "The build that runs: always 1.",
+        "Build information. The value is always 1.",
     ),
     Metric::gauge(
         "holdfast_insecure",
         &[],
-        "Whether the process was started with `--insecure`, so that what it is sent and sends may be read and forged: 1 or 0.",
+        "1 if the process was started with `--insecure`, so that its traffic can be read and \
+         forged; otherwise 0.",
     ),
     Metric::counter(
         "holdfast_access_decisions_total",
-        &[Label::one_of("decision", &DECISIONS)],
-        "Requests that were refused for who sent them, and why; and changes that placement members allowed.",
+        &[Label::one_of("decision", &ACCESS_DECISIONS)],
+        "Access control decisions: rejected requests by reason, and changes allowed by placement \
+         members.",
     ),
     Metric::counter(
         "holdfast_tls_reloads_total",
-        &[Label::one_of("result", &RELOADS)],
-        "New certificate files that were taken into use, or could not be.",
+        &[Label::one_of("result", &RELOAD_RESULTS)],
+        "Attempts to reload changed TLS certificate files, by result.",
     ),
     Metric::gauge(
         "holdfast_tls_certificate_not_after_seconds",
         &[],
-        "When the process's certificate ends, seconds since the Unix epoch; 0 without one.",
+        "Expiry time of the process's certificate, in seconds since the Unix epoch; 0 without a \
+         certificate.",
     ),
     Metric::counter(
-        "holdfast_log_lines_lost_total",
+        "holdfast_log_lines_dropped_total",
         &[],
-        "Log lines that were lost because standard error was not read in time.",
+        "Log lines dropped because standard error was not read fast enough.",
     ),
 ];
 
-/// How access is decided.
-const DECISIONS: [&str; 7] = [
+/// Values of the `decision` label.
+const ACCESS_DECISIONS: [&str; 7] = [
     "allowed",
     "missing",
     "malformed",
@@ -193,43 +208,53 @@ const DECISIONS: [&str; 7] = [
     "forbidden",
 ];
 
-/// What becomes of new certificate files.
-const RELOADS: [&str; 2] = ["ok", "failed"];
+/// Values of the `result` label for certificate reloads.
+const RELOAD_RESULTS: [&str; 2] = ["ok", "failed"];
 
-/// Makes the series of access, encryption and logs exist before anything happens.
-pub(super) fn begin_at_zero() {
-    for decision in DECISIONS {
+/// Initializes the access, TLS and logging series to zero, so that they exist before the first
+/// event.
+pub(super) fn init_series() {
+    for decision in ACCESS_DECISIONS {
         metrics::counter!("holdfast_access_decisions_total", "decision" => decision).absolute(0);
     }
-    for result in RELOADS {
+    for result in RELOAD_RESULTS {
         metrics::counter!("holdfast_tls_reloads_total", "result" => result).absolute(0);
     }
-    metrics::counter!("holdfast_log_lines_lost_total").absolute(0);
+    metrics::counter!("holdfast_log_lines_dropped_total").absolute(0);
     metrics::gauge!("holdfast_insecure").set(0.0);
     metrics::gauge!("holdfast_tls_certificate_not_after_seconds").set(0.0);
 }
 
-/// What the operating system tells of a process, in the words of the Prometheus client libraries.
-pub const OF_THE_PROCESS: &[Metric] = &[
+/// Operating system statistics for the process, under the standard names of the Prometheus client
+/// libraries.
+pub const PROCESS_METRICS: &[Metric] = &[
     Metric::counter(
         "process_cpu_seconds_total",
         &[],
-        "Processor time spent, in the system and outside.",
+        "Total user and system CPU time.",
     ),
-    Metric::gauge("process_max_fds", &[], "File descriptors that may be open."),
-    Metric::gauge("process_open_fds", &[], "File descriptors that are open."),
-    Metric::gauge("process_resident_memory_bytes", &[], "Memory that is resident."),
+    Metric::gauge(
+        "process_max_fds",
+        &[],
+        "Maximum number of open file descriptors.",
+    ),
+    Metric::gauge("process_open_fds", &[], "Number of open file descriptors."),
+    Metric::gauge(
+        "process_resident_memory_bytes",
+        &[],
+        "Resident memory size.",
+    ),
     Metric::gauge(
         "process_start_time_seconds",
         &[],
-        "When the process started, seconds since the Unix epoch.",
+        "Start time of the process, in seconds since the Unix epoch.",
     ),
-    Metric::gauge("process_threads", &[], "Threads."),
-    Metric::gauge("process_virtual_memory_bytes", &[], "Address space in use."),
+    Metric::gauge("process_threads", &[], "Number of threads."),
+    Metric::gauge("process_virtual_memory_bytes", &[], "Virtual memory size."),
     Metric::gauge(
         "process_virtual_memory_max_bytes",
         &[],
-        "Address space that may be used.",
+        "Maximum virtual memory size.",
     ),
 ];
 
@@ -238,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_end_in_their_units() {
+    fn unit_is_derived_from_the_name() {
         let metric = |name| Metric::counter(name, &[], "");
         assert_eq!(metric("holdfast_a_seconds").unit(), Unit::Seconds);
         assert_eq!(metric("holdfast_a_bytes_total").unit(), Unit::Bytes);
@@ -247,8 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn a_metric_with_a_label_that_comes_up_later_is_not_closed() {
-        assert!(!EVERY_PROCESS[1].is_closed());
-        assert!(OF_THE_PROCESS.iter().all(Metric::is_closed));
+    fn dynamic_label_is_not_fixed() {
+        assert!(!COMMON_METRICS[1].has_fixed_labels());
+        assert!(PROCESS_METRICS.iter().all(Metric::has_fixed_labels));
     }
 }

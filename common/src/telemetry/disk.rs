@@ -1,4 +1,4 @@
-//! Bytes that the process reads from its files and writes to them, by what for.
+//! Disk I/O metrics: bytes read and written, by purpose.
 
 use std::sync::LazyLock;
 
@@ -6,49 +6,53 @@ use metrics::{Counter, counter};
 
 use super::catalogue::{Label, Metric};
 
-/// The counters of this module.
+/// The metrics defined by this module.
 pub const METRICS: &[Metric] = &[Metric::counter(
     NAME,
-    &[Label::one_of("dir", &DIRS), Label::one_of("kind", &KINDS)],
-    "Bytes read from files and written to them. `wal`: the Raft log's journal and that of the data; `flush`: tables that \
-     memtables, and snapshots that are installed, became; `compaction`: tables that were merged, and what they were merged \
-     into; `snapshot`: the files in which snapshots travel; `foreground`: blocks of tables that a read needed and the cache \
-     did not have. What the system's page cache answers is counted too.",
+    &[
+        Label::one_of("dir", &DIRECTIONS),
+        Label::one_of("kind", &KINDS),
+    ],
+    "Bytes read from and written to files, including page cache hits. `wal`: the WALs of the Raft \
+     log and of the data; `flush`: SSTs written by memtable flushes and snapshot ingestion; \
+     `compaction`: input and output SSTs of compactions; `snapshot`: snapshot transfer files; \
+     `foreground`: SST blocks read for requests on a block cache miss.",
 )];
 
 const NAME: &str = "holdfast_disk_io_bytes_total";
-const DIRS: [&str; 2] = ["read", "write"];
+const DIRECTIONS: [&str; 2] = ["read", "write"];
 const KINDS: [&str; 5] = ["wal", "flush", "compaction", "snapshot", "foreground"];
 
-/// What is read or written.
+/// The purpose of a disk read or write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Journals.
+pub enum DiskIoKind {
+    /// Write-ahead logs.
     Wal,
-    /// Tables that memtables became.
+    /// SSTs written by memtable flushes.
     Flush,
-    /// Tables that were merged, or came of merging.
+    /// Input and output SSTs of compactions.
     Compaction,
-    /// Snapshots in transit.
+    /// Snapshot transfer files.
     Snapshot,
-    /// What a request waits for.
+    /// Reads that a request waits for.
     Foreground,
 }
 
-static HANDLES: LazyLock<[[Counter; 5]; 2]> =
-    LazyLock::new(|| DIRS.map(|dir| KINDS.map(|kind| counter!(NAME, "dir" => dir, "kind" => kind))));
+static HANDLES: LazyLock<[[Counter; 5]; 2]> = LazyLock::new(|| {
+    DIRECTIONS.map(|dir| KINDS.map(|kind| counter!(NAME, "dir" => dir, "kind" => kind)))
+});
 
-/// Makes every series exist, at zero.
+/// Initializes every series to zero.
 pub fn init() {
     LazyLock::force(&HANDLES);
 }
 
-/// So many bytes were read.
-pub fn read(kind: Kind, bytes: u64) {
+/// Records that `bytes` were read.
+pub fn record_read(kind: DiskIoKind, bytes: u64) {
     HANDLES[0][kind as usize].increment(bytes);
 }
 
-/// So many bytes were written.
-pub fn written(kind: Kind, bytes: u64) {
+/// Records that `bytes` were written.
+pub fn record_write(kind: DiskIoKind, bytes: u64) {
     HANDLES[1][kind as usize].increment(bytes);
 }

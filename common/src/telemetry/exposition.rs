@@ -1,46 +1,48 @@
-//! Holds what a process exposes to the tables that describe it.
+//! Checks a process's Prometheus exposition against its metric definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalogue::{Label, Metric, Values};
+use super::catalogue::{Label, LabelValues, Metric};
 
-/// Most series that a process may expose: what Prometheus keeps, and a scrape takes, grows with them.
+/// Maximum number of series that a process may expose. Prometheus storage and scrape time grow with
+/// this number.
 pub const MAX_SERIES: usize = 3_000;
 
-/// The labels of a series, without the one that names a bucket.
+/// The labels of a series, excluding the bucket label `le`.
 type Labels = BTreeMap<String, String>;
 
-/// What an exposition in Prometheus' text format says.
+/// A parsed exposition in the Prometheus text format.
 #[derive(Debug, Default)]
 pub struct Exposition {
     kinds: BTreeMap<String, String>,
     helps: BTreeMap<String, String>,
-    /// By the name of the metric, that of a histogram without `_bucket`, `_sum` or `_count`.
+    /// Series by metric name. Histogram names have no `_bucket`, `_sum` or `_count` suffix.
     series: BTreeMap<String, BTreeSet<Labels>>,
     samples: usize,
 }
 
 impl Exposition {
-    /// Reads an exposition. What is no line of the format is left out, and so missed later.
+    /// Parses an exposition. Malformed lines are skipped, so their metrics are later reported as
+    /// missing.
     pub fn parse(text: &str) -> Self {
         let mut parsed = Self::default();
         for line in text.lines().filter(|line| !line.is_empty()) {
             if let Some(comment) = line.strip_prefix("# ") {
-                parsed.comment(comment);
+                parsed.parse_comment(comment);
             } else {
-                parsed.sample(line);
+                parsed.parse_sample(line);
             }
         }
         parsed
     }
 
-    fn comment(&mut self, comment: &str) {
+    fn parse_comment(&mut self, comment: &str) {
         let mut words = comment.splitn(3, ' ');
-        let (what, name, text) = (words.next(), words.next(), words.next());
+        let (keyword, name, text) = (words.next(), words.next(), words.next());
         let (Some(name), Some(text)) = (name, text) else {
             return;
         };
-        let entries = match what {
+        let entries = match keyword {
             Some("TYPE") => &mut self.kinds,
             Some("HELP") => &mut self.helps,
             _ => return,
@@ -48,13 +50,13 @@ impl Exposition {
         entries.insert(name.to_owned(), text.to_owned());
     }
 
-    fn sample(&mut self, line: &str) {
+    fn parse_sample(&mut self, line: &str) {
         let Some((series, _value)) = line.rsplit_once(' ') else {
             return;
         };
-        let (name, labels) = series
-            .split_once('{')
-            .map_or((series, ""), |(name, rest)| (name, rest.trim_end_matches('}')));
+        let (name, labels) = series.split_once('{').map_or((series, ""), |(name, rest)| {
+            (name, rest.trim_end_matches('}'))
+        });
         let mut labels: Labels = labels
             .split(',')
             .filter_map(|label| label.split_once('='))
@@ -62,27 +64,32 @@ impl Exposition {
             .collect();
         labels.remove("le");
         self.samples += 1;
-        let name = self.metric_of(name).to_owned();
+        let name = self.metric_name(name).to_owned();
         self.series.entry(name).or_default().insert(labels);
     }
 
-    fn metric_of<'a>(&self, sample: &'a str) -> &'a str {
+    fn metric_name<'a>(&self, sample: &'a str) -> &'a str {
         ["_bucket", "_sum", "_count"]
             .iter()
             .filter_map(|suffix| sample.strip_suffix(suffix))
-            .find(|name| self.kinds.get(*name).is_some_and(|kind| kind == "histogram"))
+            .find(|name| {
+                self.kinds
+                    .get(*name)
+                    .is_some_and(|kind| kind == "histogram")
+            })
             .unwrap_or(sample)
     }
 
-    /// Lines with a value: what Prometheus makes a series of.
+    /// Returns the number of samples, each of which is one series in Prometheus.
     pub fn samples(&self) -> usize {
         self.samples
     }
 
-    /// Everything in which the process and the tables differ; nothing when all is as it should be. A metric whose labels
-    /// come up later may be absent; what is there has to be described, and closed labels take the values that they may.
+    /// Returns every mismatch between the exposition and `tables`. A metric with dynamic labels may
+    /// be absent. Every exposed metric must be defined, and fixed labels must use their declared
+    /// values.
     pub fn differences(&self, tables: &[&[Metric]]) -> Vec<String> {
-        let described: BTreeMap<_, _> = tables
+        let definitions: BTreeMap<_, _> = tables
             .iter()
             .flat_map(|table| table.iter())
             .map(|metric| (metric.name, metric))
@@ -90,36 +97,43 @@ impl Exposition {
         let unknown = self
             .series
             .keys()
-            .filter(|name| !described.contains_key(name.as_str()));
-        let mut found: Vec<_> = unknown.map(|name| format!("{name} is not described")).collect();
-        for metric in described.values() {
+            .filter(|name| !definitions.contains_key(name.as_str()));
+        let mut problems: Vec<_> = unknown
+            .map(|name| format!("{name} is not described"))
+            .collect();
+        for metric in definitions.values() {
             match self.series.get(metric.name) {
-                Some(series) => self.compare(metric, series, &mut found),
-                None if metric.is_closed() => found.push(format!("{} is missing", metric.name)),
+                Some(series) => self.compare(metric, series, &mut problems),
+                None if metric.has_fixed_labels() => {
+                    problems.push(format!("{} is missing", metric.name))
+                }
                 None => {}
             }
         }
         if self.samples > MAX_SERIES {
-            found.push(format!("{} series, more than {MAX_SERIES}", self.samples));
+            problems.push(format!("{} series, more than {MAX_SERIES}", self.samples));
         }
-        found
+        problems
     }
 
-    fn compare(&self, metric: &Metric, series: &BTreeSet<Labels>, found: &mut Vec<String>) {
+    fn compare(&self, metric: &Metric, series: &BTreeSet<Labels>, problems: &mut Vec<String>) {
         let name = metric.name;
         let kind = self.kinds.get(name).map(String::as_str);
         if kind != Some(metric.kind.to_string().as_str()) {
-            found.push(format!("{name} is a {kind:?}, not a {}", metric.kind));
+            problems.push(format!(
+                "{name} has type {kind:?}, expected {}",
+                metric.kind
+            ));
         }
         if !self.helps.contains_key(name) {
-            found.push(format!("{name} has no help"));
+            problems.push(format!("{name} has no help"));
         }
         for labels in series.iter().filter(|labels| !allows(metric, labels)) {
-            found.push(format!("{name} has the labels {labels:?}"));
+            problems.push(format!("{name} has unexpected labels {labels:?}"));
         }
         let expected = combinations(metric);
-        if metric.is_closed() && series.len() < expected {
-            found.push(format!("{name} has {} of {expected} series", series.len()));
+        if metric.has_fixed_labels() && series.len() < expected {
+            problems.push(format!("{name} has {} of {expected} series", series.len()));
         }
     }
 }
@@ -127,16 +141,16 @@ impl Exposition {
 fn allows(metric: &Metric, labels: &Labels) -> bool {
     let allowed = |label: &Label| match (labels.get(label.name), label.values) {
         (None, _) => false,
-        (Some(value), Values::OneOf(values)) => values.contains(&value.as_str()),
-        (Some(_), Values::Each(_)) => true,
+        (Some(value), LabelValues::OneOf(values)) => values.contains(&value.as_str()),
+        (Some(_), LabelValues::Dynamic(_)) => true,
     };
     labels.len() == metric.labels.len() && metric.labels.iter().all(allowed)
 }
 
 fn combinations(metric: &Metric) -> usize {
     let values = metric.labels.iter().map(|label| match label.values {
-        Values::OneOf(values) => values.len(),
-        Values::Each(_) => 1,
+        LabelValues::OneOf(values) => values.len(),
+        LabelValues::Dynamic(_) => 1,
     });
     values.product()
 }
@@ -148,18 +162,19 @@ mod tests {
     const TABLE: &[Metric] = &[
         Metric::counter("a_total", &[Label::one_of("way", &["in", "out"])], "A."),
         Metric::histogram("b_seconds", &[], "B."),
-        Metric::gauge("c", &[Label::each("store", "a store")], "C."),
+        Metric::gauge("c", &[Label::dynamic("store", "a store")], "C."),
     ];
 
-    const GOOD: &str = "# HELP a_total A.\n# TYPE a_total counter\na_total{way=\"in\"} 1\na_total{way=\"out\"} 0\n\n\
-        # HELP b_seconds B.\n# TYPE b_seconds histogram\nb_seconds_bucket{le=\"+Inf\"} 0\nb_seconds_sum 0\nb_seconds_count 0\n";
+    const GOOD: &str = "# HELP a_total A.\n# TYPE a_total counter\na_total{way=\"in\"} \
+        1\na_total{way=\"out\"} 0\n\n# HELP b_seconds B.\n# TYPE b_seconds \
+        histogram\nb_seconds_bucket{le=\"+Inf\"} 0\nb_seconds_sum 0\nb_seconds_count 0\n";
 
     fn differences(text: &str) -> Vec<String> {
         Exposition::parse(text).differences(&[TABLE])
     }
 
     #[test]
-    fn what_is_as_described_differs_in_nothing() {
+    fn matching_exposition_has_no_differences() {
         assert_eq!(differences(GOOD), Vec::<String>::new());
         assert_eq!(Exposition::parse(GOOD).samples(), 5);
         let with_more = format!("{GOOD}# HELP c C.\n# TYPE c gauge\nc{{store=\"7\"}} 1\n");
@@ -167,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_too_much_is_found() {
+    fn missing_and_unexpected_series_are_reported() {
         assert_eq!(
             differences(&GOOD.replace("a_total{way=\"out\"} 0\n", "")),
             ["a_total has 1 of 2 series"]
@@ -180,8 +195,8 @@ mod tests {
             differences(&GOOD.replace("# HELP b_seconds B.\n", "")),
             ["b_seconds has no help"]
         );
-        let sideways = GOOD.replace("way=\"out\"", "way=\"sideways\"");
-        assert_eq!(differences(&sideways).len(), 1);
+        let bad_label = GOOD.replace("way=\"out\"", "way=\"sideways\"");
+        assert_eq!(differences(&bad_label).len(), 1);
         let gauge = GOOD.replace("# TYPE a_total counter", "# TYPE a_total gauge");
         assert_eq!(differences(&gauge).len(), 1);
     }

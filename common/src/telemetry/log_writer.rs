@@ -1,7 +1,8 @@
-//! Log lines on their way to standard error.
+//! Non-blocking log writer for standard error.
 //!
-//! Whoever reads them may be slow, or have stopped (`| less`). Threads that serve must not wait for that: they leave their lines here, and
-//! a thread of its own writes them. Beyond a bound they are lost, and counted.
+//! The reader of standard error may be slow or stopped (`| less`), and serving threads must not
+//! block on it. They append lines to a buffer that a dedicated thread writes out. When the buffer
+//! is full, lines are dropped and counted.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -9,98 +10,100 @@ use std::time::Duration;
 use metrics::counter;
 use parking_lot::{Condvar, Mutex};
 
-/// Most bytes that wait to be written. As many again may be on their way.
-const MAX_WAITING_BYTES: usize = 4 << 20;
+/// Maximum size of the buffer, in bytes. The writer thread may hold as much again.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
-/// How long whoever ends the process waits for what is still to be written.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the final flush before the process exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This process's.
-pub(super) static LINES: Lines = Lines::new();
+/// The process-wide log writer.
+pub(super) static LOG_WRITER: LogWriter = LogWriter::new();
 
-/// Lines between those who log and the thread that writes.
-pub(super) struct Lines {
-    waiting: Mutex<Waiting>,
-    /// Wakes the thread that writes.
-    came: Condvar,
-    /// Wakes whoever waits until all is written.
+/// A bounded buffer between logging threads and the writer thread.
+pub(super) struct LogWriter {
+    buffer: Mutex<LogBuffer>,
+    /// Wakes the writer thread.
+    has_data: Condvar,
+    /// Wakes threads that are waiting for a flush.
     written: Condvar,
 }
 
-struct Waiting {
+struct LogBuffer {
     text: Vec<u8>,
-    /// Lines that were lost since the last that was taken to be written.
-    lost: u64,
-    /// Whether some are on their way.
+    /// Number of lines dropped since the writer thread last took the buffer.
+    dropped: u64,
+    /// True while the writer thread is writing.
     writing: bool,
 }
 
-impl Lines {
+impl LogWriter {
     const fn new() -> Self {
         Self {
-            waiting: Mutex::new(Waiting {
+            buffer: Mutex::new(LogBuffer {
                 text: Vec::new(),
-                lost: 0,
+                dropped: 0,
                 writing: false,
             }),
-            came: Condvar::new(),
+            has_data: Condvar::new(),
             written: Condvar::new(),
         }
     }
 
-    /// Writes what comes, for as long as the process lives.
+    /// Writes buffered lines to `output`. Never returns.
     pub(super) fn write_to(&self, mut output: impl Write) {
         loop {
-            let (text, lost) = self.take();
-            // That nobody reads any more is no reason to end.
+            let (text, dropped) = self.take_buffer();
+            // A closed output is no reason to stop.
             let _ = output.write_all(&text);
-            if lost > 0 {
+            if dropped > 0 {
                 tracing::warn!(
-                    lines = lost,
-                    "log lines were lost: standard error was not read in time"
+                    lines = dropped,
+                    "dropped log lines: standard error was not read fast enough"
                 );
             }
         }
     }
 
-    fn take(&self) -> (Vec<u8>, u64) {
-        let mut waiting = self.waiting.lock();
-        waiting.writing = false;
+    fn take_buffer(&self) -> (Vec<u8>, u64) {
+        let mut buffer = self.buffer.lock();
+        buffer.writing = false;
         self.written.notify_all();
-        while waiting.text.is_empty() {
-            self.came.wait(&mut waiting);
+        while buffer.text.is_empty() {
+            self.has_data.wait(&mut buffer);
         }
-        waiting.writing = true;
+        buffer.writing = true;
         (
-            std::mem::take(&mut waiting.text),
-            std::mem::take(&mut waiting.lost),
+            std::mem::take(&mut buffer.text),
+            std::mem::take(&mut buffer.dropped),
         )
     }
 
-    /// Adds to what waits, however much that is, and returns when all of it is written; where nobody reads, after [`FAREWELL`].
-    pub(super) fn last_words(&self, words: &str) {
-        let mut waiting = self.waiting.lock();
-        waiting.text.extend_from_slice(words.as_bytes());
-        self.came.notify_one();
-        let unwritten = |waiting: &mut Waiting| waiting.writing || !waiting.text.is_empty();
-        self.written.wait_while_for(&mut waiting, unwritten, FAREWELL);
+    /// Appends `message`, ignoring the size limit, and waits until everything is written or
+    /// [`FLUSH_TIMEOUT`] elapses.
+    pub(super) fn flush_with(&self, message: &str) {
+        let mut buffer = self.buffer.lock();
+        buffer.text.extend_from_slice(message.as_bytes());
+        self.has_data.notify_one();
+        let unwritten = |buffer: &mut LogBuffer| buffer.writing || !buffer.text.is_empty();
+        self.written
+            .wait_while_for(&mut buffer, unwritten, FLUSH_TIMEOUT);
     }
 }
 
-impl Write for &Lines {
-    /// Takes a line, or loses it. Never waits for whoever reads.
+impl Write for &LogWriter {
+    /// Buffers a line, or drops it if the buffer is full. Never waits for the output.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut waiting = self.waiting.lock();
-        let fits = waiting.text.len() + line.len() <= MAX_WAITING_BYTES;
+        let mut buffer = self.buffer.lock();
+        let fits = buffer.text.len() + line.len() <= MAX_BUFFERED_BYTES;
         if fits {
-            waiting.text.extend_from_slice(line);
-            self.came.notify_one();
+            buffer.text.extend_from_slice(line);
+            self.has_data.notify_one();
         } else {
-            waiting.lost += 1;
+            buffer.dropped += 1;
         }
-        drop(waiting);
+        drop(buffer);
         if !fits {
-            counter!("holdfast_log_lines_lost_total").increment(1);
+            counter!("holdfast_log_lines_dropped_total").increment(1);
         }
         Ok(line.len())
     }
@@ -116,17 +119,17 @@ mod tests {
 
     use super::*;
 
-    /// An output that shows what it is given, and takes it once it may.
-    struct Slow {
-        shown: Sender<Vec<u8>>,
-        may_go_on: Receiver<()>,
+    /// An output that reports each write to the test and then blocks until it is resumed.
+    struct SlowOutput {
+        written: Sender<Vec<u8>>,
+        resume: Receiver<()>,
     }
 
-    impl Write for Slow {
+    impl Write for SlowOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             // The test may have ended.
-            let _ = self.shown.send(bytes.to_vec());
-            let _ = self.may_go_on.recv();
+            let _ = self.written.send(bytes.to_vec());
+            let _ = self.resume.recv();
             Ok(bytes.len())
         }
 
@@ -136,26 +139,26 @@ mod tests {
     }
 
     #[test]
-    fn who_logs_does_not_wait_for_who_reads_and_last_words_come_out() {
-        let lines: &'static Lines = Box::leak(Box::new(Lines::new()));
-        let ((shown, seen), (go_on, may_go_on)) = (channel(), channel());
-        std::thread::spawn(move || lines.write_to(Slow { shown, may_go_on }));
+    fn logging_never_blocks_and_final_flush_completes() {
+        let writer: &'static LogWriter = Box::leak(Box::new(LogWriter::new()));
+        let ((written, received), (resume_sender, resume)) = (channel(), channel());
+        std::thread::spawn(move || writer.write_to(SlowOutput { written, resume }));
         let log = |line: &[u8]| {
-            let mut lines = lines;
-            lines.write_all(line).expect("it is taken, or lost");
+            let mut writer = writer;
+            writer.write_all(line).expect("logging never fails");
         };
         log(b"first\n");
-        assert_eq!(seen.recv().expect("it is written"), b"first\n");
-        // Nobody reads from here on.
-        let quarter = vec![b'.'; MAX_WAITING_BYTES / 4];
+        assert_eq!(received.recv().expect("receive the first line"), b"first\n");
+        // The output is blocked from here on.
+        let quarter = vec![b'.'; MAX_BUFFERED_BYTES / 4];
         (0..4).for_each(|_| log(&quarter));
         (0..3).for_each(|_| log(b"too much\n"));
-        assert_eq!(lines.waiting.lock().lost, 3);
+        assert_eq!(writer.buffer.lock().dropped, 3);
 
-        drop(go_on);
-        lines.last_words("the end\n");
-        let rest: Vec<u8> = seen.try_iter().flatten().collect();
-        assert_eq!(rest.len(), MAX_WAITING_BYTES + "the end\n".len());
+        drop(resume_sender);
+        writer.flush_with("the end\n");
+        let rest: Vec<u8> = received.try_iter().flatten().collect();
+        assert_eq!(rest.len(), MAX_BUFFERED_BYTES + "the end\n".len());
         assert!(rest.ends_with(b"the end\n"));
     }
 }

@@ -1,5 +1,5 @@
-//! The label that names another store. Stores come and go over the years, and each leaves its series behind: so only the
-//! first that a process meets get their own.
+//! Limits the cardinality of the `peer_store` label. Stores are replaced over time and their series
+//! are never removed, so only the first peers that a process sees get their own label value.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +7,18 @@ use parking_lot::Mutex;
 
 use crate::types::ids::StoreId;
 
-/// Peers with series of their own.
+/// Maximum number of peers with their own label value.
 const MAX_PEERS: usize = 64;
 
 static PEERS: Mutex<BTreeSet<StoreId>> = Mutex::new(BTreeSet::new());
 
-/// The value of a label `peer_store`: the store's id, or `other` when there are too many already.
+/// Returns the `peer_store` label value: the store's ID, or `other` once the limit is reached.
 pub fn peer_label(store: StoreId) -> String {
     label(&mut PEERS.lock(), store)
 }
 
-fn label(known: &mut BTreeSet<StoreId>, store: StoreId) -> String {
-    if known.contains(&store) || (known.len() < MAX_PEERS && known.insert(store)) {
+fn label(labelled: &mut BTreeSet<StoreId>, store: StoreId) -> String {
+    if labelled.contains(&store) || (labelled.len() < MAX_PEERS && labelled.insert(store)) {
         store.to_string()
     } else {
         "other".to_owned()
@@ -30,13 +30,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_beyond_the_bound_share_a_label() {
-        let mut known = BTreeSet::new();
+    fn peers_over_the_limit_share_a_label() {
+        let mut labelled = BTreeSet::new();
         for store in 1..=MAX_PEERS as u64 {
-            assert_eq!(label(&mut known, StoreId(store)), store.to_string());
+            assert_eq!(label(&mut labelled, StoreId(store)), store.to_string());
         }
-        assert_eq!(label(&mut known, StoreId(1_000)), "other");
-        assert_eq!(label(&mut known, StoreId(1)), "1");
-        assert_eq!(known.len(), MAX_PEERS);
+        assert_eq!(label(&mut labelled, StoreId(1_000)), "other");
+        assert_eq!(label(&mut labelled, StoreId(1)), "1");
+        assert_eq!(labelled.len(), MAX_PEERS);
     }
 }

@@ -1,4 +1,5 @@
-//! Where the process's metrics are kept, and what they read like: counters and gauges are the exporter's, histograms are [`Buckets`].
+//! The metrics recorder. Counters and gauges use the Prometheus exporter, and histograms use
+//! [`BucketHistogram`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,20 +9,20 @@ use metrics_exporter_prometheus::formatting::{write_help_line, write_type_line};
 use metrics_exporter_prometheus::{LabelSet, PrometheusBuilder, PrometheusRecorder};
 use parking_lot::Mutex;
 
-use super::buckets::Buckets;
+use super::buckets::BucketHistogram;
 
 /// All metrics of a process.
 pub(super) struct Recorder {
     exporter: PrometheusRecorder,
-    /// By name. Locked to look a handle up and to tell them all, not to record.
-    histograms: Mutex<BTreeMap<String, Family>>,
+    /// Histograms by name. Locked to look up a handle and to render, but not to record a value.
+    histograms: Mutex<BTreeMap<String, HistogramFamily>>,
 }
 
 /// A histogram with all its series.
 #[derive(Default)]
-struct Family {
+struct HistogramFamily {
     help: Option<SharedString>,
-    series: Vec<(Key, Arc<Buckets>)>,
+    series: Vec<(Key, Arc<BucketHistogram>)>,
 }
 
 impl Recorder {
@@ -32,7 +33,7 @@ impl Recorder {
         }
     }
 
-    /// Prometheus' text exposition of everything.
+    /// Renders all metrics in the Prometheus text format.
     pub(super) fn render(&self) -> String {
         let mut text = self.exporter.handle().render();
         for (name, family) in self.histograms.lock().iter() {
@@ -42,19 +43,20 @@ impl Recorder {
     }
 }
 
-impl Family {
-    /// Of equal keys there is one series, whatever the order of their labels.
-    fn series(&mut self, key: &Key) -> Arc<Buckets> {
-        let known = self.series.iter().find(|(known, _)| known == key);
-        let known = known.map(|(_, buckets)| buckets.clone());
-        known.unwrap_or_else(|| {
-            let buckets = Arc::new(Buckets::new(key.name()));
+impl HistogramFamily {
+    /// Returns the series for `key`, creating it if needed. Equal keys share a series, regardless
+    /// of label order.
+    fn series(&mut self, key: &Key) -> Arc<BucketHistogram> {
+        let existing = self.series.iter().find(|(existing, _)| existing == key);
+        let existing = existing.map(|(_, buckets)| buckets.clone());
+        existing.unwrap_or_else(|| {
+            let buckets = Arc::new(BucketHistogram::new(key.name()));
             self.series.push((key.clone(), buckets.clone()));
             buckets
         })
     }
 
-    /// Writes what the exporter would, had it kept the values.
+    /// Writes the same text that the exporter would produce for these values.
     fn write(&self, text: &mut String, name: &str) {
         if self.series.is_empty() {
             return;
@@ -109,36 +111,44 @@ mod tests {
     use super::*;
     use crate::telemetry::buckets::bounds;
 
-    /// Values whose sum is exact, so that it does not matter in which order they are added.
-    fn measure() {
-        describe_histogram!("holdfast_example_seconds", Unit::Seconds, "An \"example\"\n\\.");
-        let measured = histogram!("holdfast_example_seconds", "op" => "a \"b\"", "path" => "c\\d");
+    /// Records values whose sum is exact, so that the order of addition does not matter.
+    fn record_values() {
+        describe_histogram!(
+            "holdfast_example_seconds",
+            Unit::Seconds,
+            "An \"example\"\n\\."
+        );
+        let example = histogram!("holdfast_example_seconds", "op" => "a \"b\"", "path" => "c\\d");
         for value in [0.0, 0.25, 0.5, 1.0, 1.0, 20.0] {
-            measured.record(value);
+            example.record(value);
         }
     }
 
     #[test]
-    fn a_histogram_reads_like_the_exporters_own() {
+    fn histogram_output_matches_the_exporter() {
         let builder = PrometheusBuilder::new().set_buckets(bounds("_seconds"));
-        let exporter = builder.expect("there are buckets").build_recorder();
+        let exporter = builder.expect("set the buckets").build_recorder();
         let recorder = Recorder::new();
-        with_local_recorder(&exporter, measure);
-        with_local_recorder(&recorder, measure);
+        with_local_recorder(&exporter, record_values);
+        with_local_recorder(&recorder, record_values);
         let text = recorder.render();
         assert!(text.contains("le=\"1\"} 5\n"), "{text}");
         assert_eq!(text, exporter.handle().render());
     }
 
     #[test]
-    fn a_family_is_told_once_and_in_one_block() {
+    fn family_is_rendered_once_in_one_block() {
         let recorder = Recorder::new();
         with_local_recorder(&recorder, || {
-            describe_histogram!("holdfast_unused_seconds", "Without a series, and so not told.");
-            let begin = |name: &'static str, op: &'static str| histogram!(name, "op" => op).record(1.0);
-            begin("holdfast_a_seconds", "put");
-            begin("holdfast_b_seconds", "put");
-            begin("holdfast_a_seconds", "get");
+            describe_histogram!(
+                "holdfast_unused_seconds",
+                "Has no series, so it is not rendered."
+            );
+            let record =
+                |name: &'static str, op: &'static str| histogram!(name, "op" => op).record(1.0);
+            record("holdfast_a_seconds", "put");
+            record("holdfast_b_seconds", "put");
+            record("holdfast_a_seconds", "get");
         });
         let text = recorder.render();
         let blocks: Vec<_> = text.split_terminator("\n\n").collect();
@@ -152,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn handles_of_a_series_share_it_and_threads_lose_nothing() {
+    fn handles_share_a_series_and_lose_no_updates() {
         let recorder = Recorder::new();
         let handle = || with_local_recorder(&recorder, || histogram!("holdfast_example_entries"));
         thread::scope(|scope| {
@@ -162,8 +172,8 @@ mod tests {
             }
         });
         let text = recorder.render();
-        for told in ["bucket{le=\"4\"} 40000", "sum 120000", "count 40000"] {
-            let line = format!("holdfast_example_entries_{told}\n");
+        for suffix in ["bucket{le=\"4\"} 40000", "sum 120000", "count 40000"] {
+            let line = format!("holdfast_example_entries_{suffix}\n");
             assert!(text.contains(&line), "{text}");
         }
     }

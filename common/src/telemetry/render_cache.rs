@@ -1,4 +1,4 @@
-//! The texts that whoever asks for the metrics is given.
+//! Cache of rendered `/metrics` responses.
 
 use std::time::Duration;
 
@@ -6,31 +6,36 @@ use bytes::Bytes;
 
 use crate::env::clock::Instant;
 
-/// How long a text is shared. Short beside the pause between two scrapes, and beside the half second by which a clock that is told in it may
-/// be off before there is an alert.
-const SHARED_FOR: Duration = Duration::from_millis(250);
+/// Time for which a rendered response is reused. It is short compared with the scrape interval, and
+/// with the 500 ms of skew in the exported wall clock that triggers an alert.
+const CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// The latest text, and those before it that somebody is still being sent.
+/// The latest response, and earlier ones that are still being sent to clients.
 #[derive(Debug, Default)]
-pub(super) struct Texts {
+pub(super) struct RenderCache {
     latest: Option<(Instant, Bytes)>,
-    earlier: Vec<Bytes>,
+    in_use: Vec<Bytes>,
 }
 
-impl Texts {
-    /// The latest text, or a new one when that is too old. Each one that a client takes its time to read has all share the next ones for
-    /// longer, so that many slow clients do not hold as many texts.
-    pub(super) fn share(&mut self, now: Instant, render: impl FnOnce() -> String) -> Bytes {
-        self.earlier.retain(|text| !text.is_unique());
-        let shared_for = SHARED_FOR * (1 + self.earlier.len() as u32);
-        if let Some((at, text)) = &self.latest
-            && now.saturating_duration_since(*at) < shared_for
+impl RenderCache {
+    /// Returns the cached response, or renders a new one if it has expired. Each earlier response
+    /// that a client is still reading extends the TTL, so that many slow clients do not each pin
+    /// their own copy.
+    pub(super) fn get_or_render(&mut self, now: Instant, render: impl FnOnce() -> String) -> Bytes {
+        self.in_use.retain(|text| !text.is_unique());
+        let ttl = CACHE_TTL * (1 + self.in_use.len() as u32);
+        if let Some((rendered_at, text)) = &self.latest
+            && now.saturating_duration_since(*rendered_at) < ttl
         {
             return text.clone();
         }
         let text = Bytes::from(render());
-        let before = self.latest.replace((now, text.clone())).map(|(_, text)| text);
-        self.earlier.extend(before.filter(|text| !text.is_unique()));
+        let previous = self
+            .latest
+            .replace((now, text.clone()))
+            .map(|(_, text)| text);
+        self.in_use
+            .extend(previous.filter(|text| !text.is_unique()));
         text
     }
 }
@@ -41,10 +46,10 @@ mod tests {
     use crate::env::clock;
 
     #[test]
-    fn a_text_is_shared_for_a_while_and_longer_while_others_are_read() {
-        let (mut texts, mut rendered, begun) = (Texts::default(), 0, clock::now());
+    fn slow_readers_extend_the_cache_ttl() {
+        let (mut cache, mut rendered, started) = (RenderCache::default(), 0, clock::now());
         let mut at = |periods: u32| {
-            texts.share(begun + SHARED_FOR * periods, || {
+            cache.get_or_render(started + CACHE_TTL * periods, || {
                 rendered += 1;
                 format!("text {rendered}")
             })
@@ -52,7 +57,11 @@ mod tests {
         let slow = at(0);
         assert_eq!([at(0), at(0)], ["text 1", "text 1"]);
         assert_eq!(at(1), "text 2");
-        assert_eq!(at(2), "text 2", "somebody still reads the first");
+        assert_eq!(
+            at(2),
+            "text 2",
+            "a client is still reading the first response"
+        );
         assert_eq!(at(3), "text 3");
         drop(slow);
         assert_eq!(at(4), "text 4");

@@ -1,12 +1,16 @@
-//! Steps between two of which a process may end, and bugs that tests plant. Builds without the feature `failpoints` have none of it.
+//! Failpoints: crash points and injected faults for tests. They are compiled out unless the
+//! `failpoints` feature is enabled.
 //!
-//! A test has a process end where it reaches a step: one of a simulated machine by the world's [`Falls`](crate::testing::simulation::crash_points::Falls), a real one by the
-//! rules of the crate `fail` in its environment. With `FAILPOINTS="step:split-applied=1%return"` it aborts at one of a hundred.
+//! A test can crash a process at any crash point ([`Step`]). In a simulation, the
+//! [`CrashInjector`](crate::testing::simulation::crash_points::CrashInjector) decides when. A real
+//! process uses the `fail` crate's environment variable: with
+//! `FAILPOINTS="step:split-applied=1%return"` it aborts at 1% of splits.
 
-/// Defines [`Step`] with its names.
+/// Defines [`Step`] and the failpoint name of each variant.
 macro_rules! steps {
     ($($(#[$doc:meta])* $step:ident = $name:literal,)*) => {
-        /// A step that has just been done.
+        /// A crash point: a protocol step that has just completed, after which a test can crash the
+        /// process.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Step {
             $($(#[$doc])* $step,)*
@@ -14,10 +18,10 @@ macro_rules! steps {
 
         #[cfg(feature = "failpoints")]
         impl Step {
-            /// All of them.
+            /// All crash points.
             pub const ALL: &[Self] = &[$(Self::$step,)*];
 
-            /// What tests call it.
+            /// Returns the name used in `FAILPOINTS`.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$step => concat!("step:", $name),)*
@@ -28,95 +32,98 @@ macro_rules! steps {
 }
 
 steps! {
-    /// A batch of the Raft log is written, and not synced.
+    /// A Raft log batch is written but not synced.
     LogWritten = "log-written",
-    /// A batch of the Raft log is synced, and nobody was told.
+    /// A Raft log batch is synced, but no waiter has been notified.
     LogSynced = "log-synced",
-    /// A batch of the data is written, and not synced.
+    /// A data batch is written but not synced.
     DataWritten = "data-written",
-    /// The data is synced, and nobody was told.
+    /// The data is synced, but no waiter has been notified.
     DataSynced = "data-synced",
-    /// An entry is applied, or a run of them, and its proposer was not answered.
+    /// An entry or a batch of entries is applied, but the proposer has no response yet.
     EntryApplied = "entry-applied",
-    /// A child's place is free, and nothing of the split is written.
+    /// The store has made way for the child of a split, but nothing of the split is written.
     SplitPrepared = "split-prepared",
-    /// A split is written, and the child does not run.
+    /// A split is written, but the child range has not started.
     SplitApplied = "split-applied",
-    /// The child of a split runs, and has not campaigned.
+    /// The child of a split has started but has not campaigned.
     ChildStarted = "child-started",
-    /// A step of a merge (freezing, thawing) is applied, and nobody was told.
+    /// A merge step (freeze or unfreeze) is applied, but the result has not been reported.
     MergeApplied = "merge-applied",
-    /// The replica of a range that was merged away has ended, and is noted as about to be taken over, or to give way to a snapshot.
-    TakeoverBegun = "takeover-begun",
-    /// A neighbour's rows are this range's, and its replica is not buried.
-    TakenOver = "taken-over",
-    /// A replica that was taken over is about to be buried.
-    Burying = "burying",
-    /// A replica has its tombstone, and all its rows.
-    DestroyBegun = "destroy-begun",
-    /// A replica's rows are gone, and its log is not.
-    RowsGone = "rows-gone",
-    /// A replica's log is gone, and the intent is not.
-    LogGone = "log-gone",
-    /// A replica is noted as created, and does not run.
-    ReplicaNoted = "replica-noted",
-    /// The row of a range that begins is written, and the range does not run.
-    RangeFounded = "range-founded",
-    /// A snapshot is taken, and the data under it is not synced.
+    /// The source replica of a merge has stopped, and the intent to subsume it, or to replace it
+    /// with a snapshot, is recorded.
+    MergeCleanupStarted = "merge-cleanup-started",
+    /// The target of a merge owns the source's rows, but the source replica is not tombstoned.
+    MergeCommitted = "merge-committed",
+    /// The source replica of a committed merge is about to be destroyed.
+    MergeSourceDestroying = "merge-source-destroying",
+    /// A replica's tombstone is written, but none of its rows are deleted.
+    DestroyStarted = "destroy-started",
+    /// A replica's rows are deleted, but its Raft log is not.
+    RowsDeleted = "rows-deleted",
+    /// A replica's Raft log is deleted, but the destroy intent remains.
+    LogDeleted = "log-deleted",
+    /// A replica's creation is recorded, but the replica has not started.
+    ReplicaRecorded = "replica-recorded",
+    /// The initial state row of a bootstrapped range is written, but the range has not started.
+    RangeBootstrapped = "range-bootstrapped",
+    /// A snapshot is taken, but the data it covers is not synced.
     SnapshotTaken = "snapshot-taken",
-    /// A snapshot has arrived whole, and nothing of it is installed.
+    /// A snapshot is fully received, but none of it is installed.
     SnapshotReceived = "snapshot-received",
-    /// A snapshot's rows are in tables that no manifest knows.
+    /// A snapshot's rows are in SSTs that no manifest references yet.
     SnapshotStaged = "snapshot-staged",
-    /// A snapshot is installed, and its file is there yet.
+    /// A snapshot is installed, but its file is not deleted.
     SnapshotInstalled = "snapshot-installed",
-    /// A change of members is applied, and nobody was told.
-    MembersApplied = "members-applied",
-    /// A change of members is committed, and the driver was not told.
-    MembersChanged = "members-changed",
-    /// The driver has applied a command, and its proposer was not answered.
+    /// A membership change is applied, but the result has not been reported.
+    ConfChangeApplied = "conf-change-applied",
+    /// A membership change is committed, but the placement driver has not been notified.
+    ConfChangeCommitted = "conf-change-committed",
+    /// The placement driver has applied a command, but the proposer has no response yet.
     CommandApplied = "command-applied",
-    /// The driver's snapshot is written, and the log before it is there yet.
-    DriverSaved = "driver-saved",
-    /// A scheduler's operator is begun, and no store was told.
-    OperatorBegun = "operator-begun",
-    /// A store has done what an operator asked, and the driver has not taken note.
-    StepTold = "step-told",
-    /// An operator is a step further, and nobody was told.
+    /// The placement driver's snapshot is written, but the log before it is not truncated.
+    PlacementSnapshotSaved = "placement-snapshot-saved",
+    /// A scheduler's operator has started, but no step has been sent to a store.
+    OperatorStarted = "operator-started",
+    /// A store has executed an operator step, but the placement driver has not recorded it.
+    OperatorStepDone = "operator-step-done",
+    /// An operator has advanced by one step, but this has not been reported.
     OperatorAdvanced = "operator-advanced",
-    /// A store is registered, and was not answered.
+    /// A store is registered but has no response yet.
     StoreRegistered = "store-registered",
-    /// A store knows who it is, and its directory does not say so.
-    StoreNamed = "store-named",
-    /// A router has locked what a transaction has in other ranges, and has not asked for the commit.
+    /// A store has received its ID but has not written it to its data directory.
+    StoreIdAssigned = "store-id-assigned",
+    /// A router has locked a transaction's keys in the other ranges but has not requested the
+    /// commit.
     KeysLocked = "keys-locked",
-    /// A transaction has committed, and its router has finished none of the locked keys.
+    /// A transaction has committed, but its router has not resolved any of its locks.
     TxnDecided = "txn-decided",
-    /// Every locked key is finished, and the transaction is still remembered.
+    /// All of a transaction's locks are resolved, but its record still exists.
     TxnFinished = "txn-finished",
 }
 
-/// A step has been done: here the process ends, if a test would have it so.
+/// Marks a crash point. Crashes the process if a test has armed it.
 #[inline]
 pub fn reached(step: Step) {
     #[cfg(feature = "failpoints")]
-    fall_at(step);
+    maybe_crash(step);
     #[cfg(not(feature = "failpoints"))]
     let _ = step;
 }
 
 #[cfg(feature = "failpoints")]
-fn fall_at(step: Step) {
+fn maybe_crash(step: Step) {
     #[cfg(feature = "simulation")]
-    if let Some(here) = crate::testing::simulation::here() {
-        return here.world.reached(here.machine, step);
+    if let Some(current) = crate::testing::simulation::current_machine() {
+        return current.world.reached(current.machine, step);
     }
     if fail::eval(step.name(), |_| ()).is_some() {
         std::process::abort();
     }
 }
 
-/// Whether a test has something go wrong here: `FAILPOINTS="answer-lost=5%return"` has one answer of twenty lost.
+/// Returns true if a test injects the fault `name` here. For example,
+/// `FAILPOINTS="answer-lost=5%return"` drops 5% of responses.
 #[inline]
 pub fn fires(name: &'static str) -> bool {
     #[cfg(feature = "failpoints")]

@@ -1,5 +1,6 @@
-//! Identities. Each is minted once by the placement driver and never reused, so that a message or a directory that
-//! outlived its owner can always be told from the present one. Zero is never minted: it stands for "not known yet".
+//! ID types. The placement driver allocates each ID once and never reuses it, so a stale message or
+//! data directory can always be distinguished from a current one. Zero is never allocated and means
+//! "not known yet".
 
 use std::fmt;
 use std::hash::{BuildHasher, Hasher};
@@ -14,10 +15,10 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The value that no process is ever given.
+            /// The unset ID, which is never allocated.
             pub const NONE: Self = Self(0);
 
-            /// Whether this is a minted id.
+            /// Returns true if this is an allocated ID.
             pub fn is_some(self) -> bool {
                 self.0 != 0
             }
@@ -44,40 +45,44 @@ macro_rules! id {
 }
 
 id!(
-    /// A cluster. Random, minted by the placement member that is told to bootstrap, carried by every message and every
-    /// data directory.
+    /// Identifies a cluster. Generated at random by the placement member that bootstraps the
+    /// cluster, and included in every message and every data directory.
     ClusterId
 );
 id!(
-    /// A store process and its data directory. A wiped directory comes back under a new id.
+    /// Identifies a store process and its data directory. A store with a wiped directory gets a new
+    /// ID.
     StoreId
 );
 id!(
-    /// A range: one contiguous part of the key space and the Raft group that replicates it.
+    /// Identifies a range: a contiguous part of the key space and the Raft group that replicates
+    /// it.
     RangeId
 );
 id!(
-    /// One replica of one range on one store, for one stay there: a replica that leaves and returns is another replica.
-    /// This is openraft's node id.
+    /// Identifies one replica of a range on a store. A replica that is removed and later added back
+    /// gets a new ID. This is openraft's node ID.
     ReplicaId
 );
 id!(
-    /// A member of the placement driver.
+    /// Identifies a member of the placement driver.
     MemberId
 );
 id!(
-    /// A planned change to a range.
+    /// Identifies an operator: a planned change to a range.
     OperatorId
 );
 id!(
-    /// One run of a client of the stores (a router process), random. With a sequence number it names a write.
+    /// Identifies one run of a store client (a router process). Generated at random. A session ID
+    /// and a sequence number together identify a write.
     SessionId
 );
-/// The hash of ids, for tables that are looked at for each message. Nobody outside chooses an id, so that a cheap one does.
+/// A fast hash for ID-keyed maps on the per-message path. Clients cannot choose IDs, so it need not
+/// resist collision attacks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdHash;
 
-/// The state of [`IdHash`].
+/// The hasher built by [`IdHash`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdHasher(u64);
 
@@ -90,7 +95,8 @@ impl BuildHasher for IdHash {
 }
 
 impl Hasher for IdHasher {
-    /// A product's halves, one over the other: tables use the highest bits and the lowest.
+    /// Folded multiply: XORs the two halves of the product, because hash tables use both the
+    /// highest and the lowest bits.
     fn write_u64(&mut self, id: u64) {
         let product = u128::from(self.0 ^ id) * 0x9e37_79b9_7f4a_7c15;
         self.0 = (product >> 64) as u64 ^ product as u64;

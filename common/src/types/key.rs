@@ -1,8 +1,8 @@
-//! User keys and spans of them.
+//! User keys and key spans.
 //!
-//! A [`Key`] is 1 to [`MAX_KEY_BYTES`] arbitrary bytes, ordered bytewise. Bounds of ranges and scans are wider: the empty
-//! string is the start of the key space as a start and the end of it as an end, so bounds are plain [`Bytes`] inside a
-//! [`Span`], which never lets the two meanings mix.
+//! A [`Key`] is 1 to [`MAX_KEY_BYTES`] arbitrary bytes, ordered bytewise. Range and scan bounds may
+//! also be empty: an empty start is the beginning of the key space and an empty end is its end.
+//! Bounds are therefore plain [`Bytes`] inside a [`Span`], which keeps the two meanings apart.
 
 use std::fmt;
 
@@ -11,20 +11,20 @@ use serde::{Deserialize, Serialize};
 
 use super::limits::MAX_KEY_BYTES;
 
-/// Why bytes are not a key or a span.
+/// An invalid key or span.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A key has at least one byte.
-    #[error("the key is empty; a key has 1 to {MAX_KEY_BYTES} bytes")]
+    /// The key is empty.
+    #[error("key is empty: keys must be 1 to {MAX_KEY_BYTES} bytes long")]
     Empty,
-    /// A key has at most [`MAX_KEY_BYTES`].
-    #[error("the key has {0} bytes; a key has 1 to {MAX_KEY_BYTES} bytes")]
+    /// The key is longer than [`MAX_KEY_BYTES`].
+    #[error("key is too long ({0} bytes): keys must be 1 to {MAX_KEY_BYTES} bytes long")]
     TooLong(usize),
-    /// The start of a span lies before its end.
-    #[error("the start of the span is not before its end")]
+    /// The span's start is not less than its end.
+    #[error("span is empty: its start must be less than its end")]
     EmptySpan,
-    /// A bound of a span has at most [`MAX_BOUND_BYTES`].
-    #[error("a bound of {0} bytes; a bound has at most {MAX_BOUND_BYTES}")]
+    /// A span bound is longer than [`MAX_BOUND_BYTES`].
+    #[error("span bound is too long ({0} bytes): the limit is {MAX_BOUND_BYTES} bytes")]
     BoundTooLong(usize),
 }
 
@@ -34,7 +34,7 @@ pub enum Error {
 pub struct Key(Bytes);
 
 impl Key {
-    /// Checks the length and takes the bytes.
+    /// Creates a key. Fails if the length is out of bounds.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         match bytes.len() {
@@ -44,18 +44,19 @@ impl Key {
         }
     }
 
-    /// The bytes.
+    /// Returns the key's bytes.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The same with memory of its own: what is kept for long must not keep the message or entry that it came in.
+    /// Returns a copy with its own allocation. Use it for long-lived keys, which would otherwise
+    /// pin the buffer of the message or log entry they came from.
     #[must_use]
     pub fn copied(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
-    /// The bytes, without the promise.
+    /// Converts the key into plain bytes.
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
@@ -99,14 +100,15 @@ impl fmt::Display for Key {
     }
 }
 
-/// Shows bytes as ASCII where they are, escaped where they are not, cut after 64 bytes: for logs and errors.
+/// Formats bytes for logs and errors: escapes anything but printable ASCII and truncates after 64
+/// bytes.
 pub struct Printable<'a>(pub &'a [u8]);
 
 impl fmt::Display for Printable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = &self.0[..self.0.len().min(64)];
-        write!(f, "{}", shown.escape_ascii())?;
-        if shown.len() < self.0.len() {
+        let prefix = &self.0[..self.0.len().min(64)];
+        write!(f, "{}", prefix.escape_ascii())?;
+        if prefix.len() < self.0.len() {
             f.write_str("…")
         } else {
             Ok(())
@@ -114,29 +116,30 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
-/// Longest bound of a span: the place right behind the longest key takes one byte more than that.
+/// Maximum length of a span bound, in bytes. The successor of the longest key is one byte longer
+/// than that key.
 pub const MAX_BOUND_BYTES: usize = MAX_KEY_BYTES + 1;
 
-/// A half-open span `[start, end)` of the key space. An empty `start` is its beginning, an empty `end` its end.
+/// A half-open interval `[start, end)` of the key space. An empty `start` or `end` is unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Bounds")]
+#[serde(try_from = "UncheckedSpan")]
 pub struct Span {
     start: Bytes,
     end: Bytes,
 }
 
-/// A span as it comes from outside: nothing of it is known to hold. What walks the keys between bounds that are the wrong way
-/// round panics.
+/// A deserialized span before validation. Validation is required because iterating over inverted
+/// bounds panics.
 #[derive(Deserialize)]
-struct Bounds {
+struct UncheckedSpan {
     start: Bytes,
     end: Bytes,
 }
 
-impl TryFrom<Bounds> for Span {
+impl TryFrom<UncheckedSpan> for Span {
     type Error = Error;
 
-    fn try_from(Bounds { start, end }: Bounds) -> Result<Self, Error> {
+    fn try_from(UncheckedSpan { start, end }: UncheckedSpan) -> Result<Self, Error> {
         match start.len().max(end.len()) {
             0..=MAX_BOUND_BYTES => Self::new(start, end),
             longest => Err(Error::BoundTooLong(longest)),
@@ -145,7 +148,7 @@ impl TryFrom<Bounds> for Span {
 }
 
 impl Span {
-    /// The span `[start, end)`; refused when nothing lies in it.
+    /// Creates the span `[start, end)`. Fails if it would be empty.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<Self, Error> {
         let (start, end) = (start.into(), end.into());
         if !end.is_empty() && start >= end {
@@ -154,7 +157,7 @@ impl Span {
         Ok(Self { start, end })
     }
 
-    /// The whole key space.
+    /// Returns the span of the whole key space.
     pub fn everything() -> Self {
         Self {
             start: Bytes::new(),
@@ -162,37 +165,37 @@ impl Span {
         }
     }
 
-    /// Every key that begins with `prefix`; an empty prefix is everything.
+    /// Returns the span of all keys that start with `prefix`. An empty prefix matches every key.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
         let end = prefix_end(&start);
         Self { start, end }
     }
 
-    /// Where it begins, inclusive; empty for the beginning of the key space.
+    /// Returns the inclusive start; empty means the beginning of the key space.
     pub fn start(&self) -> &Bytes {
         &self.start
     }
 
-    /// Where it ends, exclusive; empty for the end of the key space.
+    /// Returns the exclusive end; empty means the end of the key space.
     pub fn end(&self) -> &Bytes {
         &self.end
     }
 
-    /// Whether `key` lies in it.
+    /// Returns true if `key` is in the span.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 
-    /// Whether all of `other` lies in it.
+    /// Returns true if `other` is entirely within this span.
     pub fn covers(&self, other: &Span) -> bool {
-        self.start <= other.start && ends_no_later(&other.end, &self.end)
+        self.start <= other.start && end_at_or_before(&other.end, &self.end)
     }
 
-    /// What both have in common, if anything.
+    /// Returns the intersection of the two spans, or `None` if they are disjoint.
     pub fn intersection(&self, other: &Span) -> Option<Span> {
         let start = (&self.start).max(&other.start).clone();
-        let end = if ends_no_later(&self.end, &other.end) {
+        let end = if end_at_or_before(&self.end, &other.end) {
             &self.end
         } else {
             &other.end
@@ -201,12 +204,12 @@ impl Span {
         Span::new(start, end).ok()
     }
 
-    /// Whether the two share a key.
+    /// Returns true if the two spans share a key.
     pub fn overlaps(&self, other: &Span) -> bool {
         self.intersection(other).is_some()
     }
 
-    /// Cuts it at `key`, which must lie strictly inside.
+    /// Splits the span at `key`. Returns `None` unless `key` is strictly inside it.
     pub fn split_at(&self, key: &Key) -> Option<(Span, Span)> {
         let at = key.as_bytes();
         if !self.contains(at) || *at == self.start {
@@ -224,10 +227,10 @@ impl Span {
         ))
     }
 
-    /// Both spans as one, if `right` begins where this one ends.
+    /// Joins two adjacent spans. Returns `None` unless `right` starts where this span ends.
     pub fn join(&self, right: &Span) -> Option<Span> {
-        let touch = !self.end.is_empty() && self.end == right.start;
-        touch.then(|| Span {
+        let adjacent = !self.end.is_empty() && self.end == right.start;
+        adjacent.then(|| Span {
             start: self.start.clone(),
             end: right.end.clone(),
         })
@@ -251,12 +254,13 @@ impl fmt::Display for Span {
     }
 }
 
-/// Whether the end bound `a` is at or before the end bound `b`, where empty is after all.
-fn ends_no_later(a: &[u8], b: &[u8]) -> bool {
+/// Returns true if end bound `a` is at or before end bound `b`. An empty bound sorts last.
+fn end_at_or_before(a: &[u8], b: &[u8]) -> bool {
     b.is_empty() || (!a.is_empty() && a <= b)
 }
 
-/// The smallest bound after every key that begins with `prefix`; empty when there is none.
+/// Returns the smallest bound greater than every key that starts with `prefix`, or an empty bound
+/// if there is none.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|&byte| byte != 0xff) {
         None => Bytes::new(),
@@ -284,41 +288,45 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_end_is_after_everything() {
+    fn empty_end_is_unbounded() {
         assert!(Span::everything().contains(&[0xff; 10]));
         assert!(span("b", "").covers(&span("c", "")));
         assert!(!span("b", "z").covers(&span("c", "")));
-        assert_eq!(span("b", "").intersection(&span("a", "c")), Some(span("b", "c")));
+        assert_eq!(
+            span("b", "").intersection(&span("a", "c")),
+            Some(span("b", "c"))
+        );
         assert_eq!(span("a", "b").intersection(&span("b", "c")), None);
         assert_eq!(Span::new("b", "b"), Err(Error::EmptySpan));
     }
 
-    /// Bounds the wrong way round reached a tree's `range`, which panics on them.
+    /// Inverted bounds must not reach a tree's `range` method, which panics on them.
     #[test]
-    fn a_span_from_outside_is_one() {
-        let read = |start: &[u8], end: &[u8]| {
-            let sent = postcard::to_stdvec(&(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)));
-            postcard::from_bytes::<Span>(&sent.unwrap()).ok()
+    fn deserialization_validates_bounds() {
+        let decode = |start: &[u8], end: &[u8]| {
+            let encoded =
+                postcard::to_stdvec(&(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)));
+            postcard::from_bytes::<Span>(&encoded.unwrap()).ok()
         };
-        assert_eq!(read(b"a", b"b"), Some(span("a", "b")));
-        assert_eq!(read(b"b", b""), Some(span("b", "")));
-        assert_eq!(read(b"b", b"a"), None);
-        assert_eq!(read(b"b", b"b"), None);
+        assert_eq!(decode(b"a", b"b"), Some(span("a", "b")));
+        assert_eq!(decode(b"b", b""), Some(span("b", "")));
+        assert_eq!(decode(b"b", b"a"), None);
+        assert_eq!(decode(b"b", b"b"), None);
         let longest = [b'k'; MAX_BOUND_BYTES + 1];
-        assert!(read(&longest[1..], b"").is_some());
-        assert_eq!(read(&longest, b""), None);
-        assert_eq!(read(b"", &longest), None);
+        assert!(decode(&longest[1..], b"").is_some());
+        assert_eq!(decode(&longest, b""), None);
+        assert_eq!(decode(b"", &longest), None);
     }
 
     #[test]
-    fn a_prefix_of_ff_reaches_to_the_end() {
+    fn prefix_of_0xff_is_unbounded() {
         assert_eq!(Span::prefix(&b"a\xff"[..]).end(), &Bytes::from_static(b"b"));
         assert!(Span::prefix(&b"\xff\xff"[..]).end().is_empty());
         assert!(Span::prefix(Bytes::new()) == Span::everything());
     }
 
     #[test]
-    fn a_span_is_cut_strictly_inside() {
+    fn split_key_must_be_strictly_inside() {
         let (left, right) = span("a", "m").split_at(&Key::new("c").unwrap()).unwrap();
         assert_eq!((left, right), (span("a", "c"), span("c", "m")));
         assert!(span("a", "m").split_at(&Key::new("a").unwrap()).is_none());

@@ -1,70 +1,74 @@
-//! Bounds on everything that comes from outside, checked where it enters and relied upon behind that.
+//! Limits on external input. They are checked where the input enters the system, and inner layers
+//! rely on them.
 
 use std::time::Duration;
 
-/// Longest user key, bytes. The shortest is one byte.
+/// Maximum length of a user key, in bytes. The minimum is one byte.
 pub const MAX_KEY_BYTES: usize = 4096;
 
-/// Longest value, bytes.
+/// Maximum length of a value, in bytes.
 pub const MAX_VALUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Most bytes of commands that one Raft entry carries; a single larger write travels alone.
+/// Maximum total size of the commands in one Raft entry, in bytes. A larger write gets an entry of
+/// its own.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 
-/// Most writes that one Raft entry carries.
+/// Maximum number of writes in one Raft entry.
 pub const MAX_ENTRY_WRITES: usize = 1024;
 
-/// Longest name that a client may give a write, with what the router adds to it, bytes.
-pub const MAX_TOKEN_BYTES: usize = 256;
+/// Maximum length of an idempotency key in bytes, including the part that the router adds.
+pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
 
-/// Most operations of one batch.
+/// Maximum number of operations in a batch.
 pub const MAX_BATCH_OPS: usize = 1_024;
 
-/// Most conditions and actions of one transaction.
+/// Maximum number of conditions and actions in a transaction.
 pub const MAX_TXN_ITEMS: usize = 256;
 
-/// Most bytes of keys and values in one transaction, and most that it may read.
+/// Maximum total size of the keys and values in a transaction, in bytes. Also limits how much it
+/// may read.
 pub const MAX_TXN_BYTES: usize = MAX_VALUE_BYTES;
 
-/// Most bytes of keys and values in one page of a scan between router and store.
+/// Maximum total size of the keys and values in one scan page between router and store, in bytes.
 pub const MAX_SCAN_PAGE_BYTES: usize = 1024 * 1024;
 
-/// Most rows in one page of a scan between router and store.
+/// Maximum number of rows in one scan page between router and store.
 pub const MAX_SCAN_PAGE_ROWS: usize = 10_000;
 
-/// Most rows that one scan request of a client may ask for.
+/// Maximum number of rows that a client may request in one scan.
 pub const MAX_SCAN_LIMIT: usize = 1_000_000;
 
-/// Rows that a scan answers when the client names no limit.
+/// Number of rows that a scan returns if the client sets no limit.
 pub const DEFAULT_SCAN_LIMIT: usize = 1_000;
 
-/// Longest time a client may give an operation.
+/// Maximum timeout that a client may set for an operation.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time an operation has when the client names none.
+/// Timeout of an operation if the client sets none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 
-// A value, its key and the envelope around them must fit a frame and an entry of their own.
+// A value, its key and their envelope must fit in one frame and one Raft entry.
 const _: () = assert!(MAX_VALUE_BYTES + MAX_KEY_BYTES + 4096 < 16 * 1024 * 1024);
 
-/// Entries of a log that something waits for, or keeps; other ones in a simulation, whose plays are short.
-pub const fn log_entries(entries: u64, simulated: u64) -> LogEntries {
-    LogEntries { entries, simulated }
+/// Defines a threshold counted in log entries, with a separate value for simulation runs, which are
+/// short.
+pub const fn log_entries(entries: u64, simulated: u64) -> LogEntryCount {
+    LogEntryCount { entries, simulated }
 }
 
-/// See [`log_entries`].
+/// A threshold counted in log entries. See [`log_entries`].
 #[derive(Clone, Copy, Debug)]
-pub struct LogEntries {
+pub struct LogEntryCount {
     entries: u64,
     #[cfg_attr(not(feature = "simulation"), expect(dead_code))]
     simulated: u64,
 }
 
-impl LogEntries {
-    /// How many.
+impl LogEntryCount {
+    /// Returns the threshold: the simulation value in a simulation, otherwise the production value.
     pub fn get(self) -> u64 {
         #[cfg(feature = "simulation")]
-        if crate::testing::simulation::is_on() {
+        if crate::testing::simulation::is_active() {
             return self.simulated;
         }
         self.entries

@@ -1,56 +1,60 @@
-//! How much work a range's requests are, as one number: what stores sample by and what the placement driver balances by.
+//! The load metric: the cost of a range's requests as one number. Stores use it for sampling and
+//! the placement driver uses it for balancing.
 //!
-//! Work is counted in *units*: a read is one, a write is two (it is appended, replicated and applied), and so is every
-//! 4 KiB read or written on top. A range's *load* is its units a second.
+//! Cost is counted in *units*. A read costs one and a write costs two, because it is appended,
+//! replicated and applied. Every 4 KiB read or written adds one more. A range's *load* is its units
+//! per second.
 
 use serde::{Deserialize, Serialize};
 
-/// Units of a read.
+/// Cost of a read, in units.
 const READ_UNITS: u64 = 1;
 
-/// Units of a write.
+/// Cost of a write, in units.
 const WRITE_UNITS: u64 = 2;
 
-/// Bytes that are worth a unit.
+/// Number of bytes that cost one unit.
 pub const UNIT_BYTES: u64 = 4 << 10;
 
-/// Units of `reads` reads of `bytes` bytes together.
+/// Returns the cost in units of `reads` reads totalling `bytes` bytes.
 pub fn read_units(reads: u64, bytes: u64) -> u64 {
     reads * READ_UNITS + bytes / UNIT_BYTES
 }
 
-/// Units of `writes` writes of `bytes` bytes together.
+/// Returns the cost in units of `writes` writes totalling `bytes` bytes.
 pub fn write_units(writes: u64, bytes: u64) -> u64 {
     writes * WRITE_UNITS + bytes / UNIT_BYTES
 }
 
-/// What is asked of a range, or of a store, a second.
+/// Request rates of a range or a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// Reads; a page of a scan is one.
+    /// Reads per second. Each scan page counts as one read.
     pub reads: f64,
-    /// Writes.
+    /// Writes per second.
     pub writes: f64,
-    /// Bytes of keys and values that reads were answered with.
+    /// Bytes of keys and values returned by reads, per second.
     pub read_bytes: f64,
-    /// Bytes of keys and values written.
+    /// Bytes of keys and values written per second.
     pub written_bytes: f64,
 }
 
 impl Load {
-    /// Reads and writes a second.
+    /// Returns the number of reads and writes per second.
     pub fn operations(&self) -> f64 {
         self.reads + self.writes
     }
 
-    /// Bytes a second, both ways.
+    /// Returns the number of bytes read and written per second.
     pub fn bytes(&self) -> f64 {
         self.read_bytes + self.written_bytes
     }
 
-    /// Units a second.
+    /// Returns the load in units per second.
     pub fn units(&self) -> f64 {
-        self.reads * READ_UNITS as f64 + self.writes * WRITE_UNITS as f64 + self.bytes() / UNIT_BYTES as f64
+        self.reads * READ_UNITS as f64
+            + self.writes * WRITE_UNITS as f64
+            + self.bytes() / UNIT_BYTES as f64
     }
 }
 
@@ -59,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_of_requests_weighs_what_they_weigh() {
+    fn load_equals_the_sum_of_request_costs() {
         let load = Load {
             reads: 10.0,
             writes: 5.0,

@@ -1,4 +1,4 @@
-//! Ranges: what the map says about one, and how old that is.
+//! Range descriptors, replicas and epochs.
 
 use std::fmt;
 
@@ -7,47 +7,51 @@ use serde::{Deserialize, Serialize};
 use super::ids::{RangeId, ReplicaId, StoreId};
 use super::key::Span;
 
-/// Log indices of one generation of a range: 2^40 entries, which take years at any rate that a disk can sync.
+/// Bits of log index available to one generation of a range. Writing 2^40 entries takes years at
+/// any rate that a disk can sync.
 const GENERATION_BITS: u32 = 40;
 
-/// Splits and merges in a row that lost replicas may have seen and the survivor has not: far more than there can be.
-const UNSEEN_SPLITS: u64 = 1 << 20;
+/// A generous upper bound on the splits and merges that lost replicas may have applied and the
+/// survivor has not.
+const MAX_UNSEEN_BOUNDS_CHANGES: u64 = 1 << 20;
 
-/// How often a range has changed. Both parts only grow; a holder of a larger epoch knows better.
+/// The version of a range's bounds and membership, like TiKV's `RegionEpoch`. Both counters only
+/// increase, and a larger value is more recent.
 ///
-/// The parts grow independently, so epochs are only partially ordered: compare with [`Epoch::is_newer_than`], which the
-/// derived order would get wrong.
+/// The counters increase independently, so epochs are only partially ordered. Compare them with
+/// [`Epoch::is_newer_than`]; a derived `Ord` would be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Epoch {
-    /// Raised by every split and merge.
+    /// Increased by every split and merge.
     pub bounds: u64,
-    /// Raised by every change of membership: the index of the Raft entry that made it.
+    /// Increased by every membership change: the index of the Raft entry that made the change.
     pub membership: u64,
 }
 
 impl Epoch {
-    /// Whether something in `self` is newer than in `other`.
+    /// Returns true if either counter in `self` is greater than in `other`.
     pub fn is_newer_than(self, other: Epoch) -> bool {
         self.bounds > other.bounds || self.membership > other.membership
     }
 
-    /// How often the range was brought back from a single survivor after it had lost its majority. Replicas of an earlier
-    /// generation belong to a group that was given up: they must neither vote nor serve.
+    /// Returns the number of times the range was rebuilt from a single survivor after losing its
+    /// quorum (unsafe recovery). Replicas of an earlier generation belong to an abandoned Raft
+    /// group and must neither vote nor serve requests.
     pub fn generation(self) -> u64 {
         self.membership >> GENERATION_BITS
     }
 
-    /// The epoch of a range that is brought back from a survivor: newer in both parts than anything that the lost replicas
-    /// can have reached, whatever they did that nobody saw.
+    /// Returns the epoch of a range rebuilt from a survivor. Both counters exceed any value that
+    /// the lost replicas can have reached, even through changes that were never observed.
     #[must_use]
-    pub fn after_loss(self) -> Self {
+    pub fn after_unsafe_recovery(self) -> Self {
         Self {
-            bounds: self.bounds.saturating_add(UNSEEN_SPLITS),
+            bounds: self.bounds.saturating_add(MAX_UNSEEN_BOUNDS_CHANGES),
             membership: (self.generation() + 1) << GENERATION_BITS,
         }
     }
 
-    /// The larger of each part.
+    /// Returns the maximum of each counter.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -56,7 +60,7 @@ impl Epoch {
         }
     }
 
-    /// Whether nothing in `self` is older than in `other`.
+    /// Returns true if neither counter in `self` is less than in `other`.
     pub fn is_at_least(self, other: Epoch) -> bool {
         self.bounds >= other.bounds && self.membership >= other.membership
     }
@@ -68,44 +72,46 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// What a replica may do in its group.
+/// A replica's role in its Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Counts in elections and commits.
+    /// Counts towards the quorum for elections and commits.
     Voter,
-    /// Receives the log, counts in nothing.
+    /// Receives the log but does not count towards any quorum.
     Learner,
-    /// A voter that a change under way is removing: it counts until the joint configuration ends.
+    /// A voter that is being removed. It counts towards the quorum until the joint configuration
+    /// ends.
     Outgoing,
 }
 
-/// One replica, as its group's membership has it.
+/// A member of a range's Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Replica {
-    /// The replica.
+    /// The replica's ID.
     pub id: ReplicaId,
-    /// The store it lives on.
+    /// The store that hosts the replica.
     pub store: StoreId,
-    /// What it may do.
+    /// The replica's role.
     pub role: Role,
 }
 
-/// A range at one epoch: where it lies and who holds it.
+/// A range descriptor: the range's span and replicas at one epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Descriptor {
-    /// The range.
+    /// The range's ID.
     pub id: RangeId,
-    /// Its part of the key space.
+    /// The part of the key space that the range owns.
     pub span: Span,
-    /// How new this description is.
+    /// The version of this descriptor.
     pub epoch: Epoch,
-    /// Its replicas, ordered by id.
+    /// The range's replicas, sorted by ID.
     pub replicas: Vec<Replica>,
 }
 
 impl Descriptor {
-    /// What a replica says that waits for its first snapshot: no voters, and an epoch that any other supersedes.
+    /// Returns the descriptor of an uninitialized replica that is waiting for its first snapshot.
+    /// It has no voters, and any other epoch supersedes its epoch.
     pub fn unknown(id: RangeId) -> Self {
         Self {
             id,
@@ -115,26 +121,28 @@ impl Descriptor {
         }
     }
 
-    /// The replica on `store`, if it has one.
+    /// Returns the replica on `store`, if any.
     pub fn replica_on(&self, store: StoreId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.store == store)
     }
 
-    /// The replica with this id, if it has it.
+    /// Returns the replica with this ID, if any.
     pub fn replica(&self, id: ReplicaId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// The replicas that count in elections and commits.
+    /// Returns the replicas that count towards the quorum, including outgoing voters.
     pub fn voters(&self) -> impl Iterator<Item = &Replica> {
         self.replicas
             .iter()
             .filter(|replica| replica.role != Role::Learner)
     }
 
-    /// Whether a change of membership is half done.
+    /// Returns true if the range is in a joint configuration that removes a voter.
     pub fn is_joint(&self) -> bool {
-        self.replicas.iter().any(|replica| replica.role == Role::Outgoing)
+        self.replicas
+            .iter()
+            .any(|replica| replica.role == Role::Outgoing)
     }
 }
 
@@ -160,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_was_brought_back_is_newer_than_what_was_lost() {
+    fn recovered_epoch_supersedes_lost_replicas() {
         let seen = Epoch {
             bounds: 3,
             membership: 900,
@@ -169,14 +177,14 @@ mod tests {
             bounds: 700,
             membership: 4_000_000_000,
         };
-        let back = seen.after_loss();
-        assert!(back.is_newer_than(unseen) && back.is_at_least(unseen));
-        assert_eq!((seen.generation(), back.generation()), (0, 1));
-        let again = Epoch {
-            membership: back.membership + 5,
-            ..back
+        let recovered = seen.after_unsafe_recovery();
+        assert!(recovered.is_newer_than(unseen) && recovered.is_at_least(unseen));
+        assert_eq!((seen.generation(), recovered.generation()), (0, 1));
+        let later = Epoch {
+            membership: recovered.membership + 5,
+            ..recovered
         };
-        assert_eq!(again.after_loss().generation(), 2);
-        assert!(again.after_loss().is_at_least(again));
+        assert_eq!(later.after_unsafe_recovery().generation(), 2);
+        assert!(later.after_unsafe_recovery().is_at_least(later));
     }
 }

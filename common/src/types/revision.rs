@@ -1,8 +1,9 @@
-//! Revisions: hybrid logical timestamps.
+//! Revisions: hybrid logical clock (HLC) timestamps.
 //!
-//! A revision is 64 bits: milliseconds of the Unix epoch in the upper 44 and a counter in the lower 20. A leader stamps a
-//! batch with the wall clock; apply then makes it larger than any revision that the range has given, so revisions grow
-//! even when clocks step back and across leaders (Kulkarni et al., "Logical Physical Clocks", 2014).
+//! A revision has 64 bits: milliseconds since the Unix epoch in the upper 44 and a counter in the
+//! lower 20. The leader stamps each batch with its wall clock, and apply raises the stamp above
+//! every revision that the range has assigned. Revisions therefore increase across backward clock
+//! jumps and leader changes (Kulkarni et al., "Logical Physical Clocks", 2014).
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -10,34 +11,35 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Bits of the counter below the milliseconds.
+/// Number of low bits used by the logical counter.
 const COUNTER_BITS: u32 = 20;
 
-/// A hybrid logical timestamp; see the module.
+/// A hybrid logical timestamp. See the module documentation for its layout.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// Before every revision that is given.
+    /// Less than every assigned revision.
     pub const ZERO: Self = Self(0);
 
-    /// The smallest revision of a millisecond since the Unix epoch.
+    /// Returns the smallest revision in the given millisecond since the Unix epoch.
     pub fn at_millis(unix_ms: u64) -> Self {
         Self(unix_ms << COUNTER_BITS)
     }
 
-    /// Milliseconds since the Unix epoch: the wall clock's, or ahead of it where the counter carried.
+    /// Returns the physical part, in milliseconds since the Unix epoch. It can be ahead of the wall
+    /// clock if the counter carried.
     pub fn millis(self) -> u64 {
         self.0 >> COUNTER_BITS
     }
 
-    /// The next one.
+    /// Returns the next revision.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The smallest revision that is at least `proposed` and larger than `self`.
+    /// Returns the smallest revision that is at least `proposed` and greater than `self`.
     pub fn advance_to(self, proposed: Revision) -> Self {
         proposed.max(self.next())
     }
@@ -73,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revisions_grow_when_the_clock_steps_back() {
+    fn revisions_increase_when_the_clock_goes_back() {
         let last = Revision::at_millis(2_000);
         assert_eq!(last.advance_to(Revision::at_millis(1_000)), last.next());
         assert_eq!(
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decimal_string_is_the_outside_form() {
+    fn decimal_string_round_trips() {
         let revision = Revision::at_millis(1_790_000_000_000).next();
         assert_eq!(revision.to_string().parse(), Ok(revision));
         assert_eq!(revision.millis(), 1_790_000_000_000);

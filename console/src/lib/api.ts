@@ -1,6 +1,7 @@
-// Requests to the member that served this page. What goes wrong is a `Problem`, in the cluster's own words.
+// HTTP client for the placement member that served this page. Failures are thrown as `ApiError`,
+// which carries the server's problem details (RFC 9457).
 
-export interface Document {
+export interface ProblemDetails {
   title: string;
   status: number;
   detail: string;
@@ -9,63 +10,68 @@ export interface Document {
   request_id?: string;
 }
 
-export class Problem extends Error {
-  readonly document: Document;
+export class ApiError extends Error {
+  readonly problem: ProblemDetails;
 
-  constructor(document: Document) {
-    super(document.detail || document.title);
-    this.document = document;
+  constructor(problem: ProblemDetails) {
+    super(problem.detail || problem.title);
+    this.problem = problem;
   }
 }
 
-const UNREACHABLE: Document = {
-  title: 'No answer',
+const UNREACHABLE: ProblemDetails = {
+  title: 'No response',
   status: 0,
-  detail: 'The placement member that served this page does not answer.',
+  detail: 'The placement member that served this page is unreachable.',
   code: 'unreachable',
   retryable: true,
 };
 
-/** Told when an answer says that whoever asks is not known (any more). */
-let stranger = (): void => undefined;
+/** Called on a 401 response: the session is missing or has ended. */
+let unauthorizedHandler = (): void => undefined;
 
-export function whenStranger(act: () => void): void {
-  stranger = act;
+export function onUnauthorized(handler: () => void): void {
+  unauthorizedHandler = handler;
 }
 
-/** The answer, if it is one of success or of the `expected` statuses. */
-export async function request(path: string, init: RequestInit = {}, expected: number[] = []): Promise<Response> {
+/** Returns the response if its status is 2xx or in `expected`. Otherwise throws an `ApiError`. */
+export async function request(
+  path: string,
+  init: RequestInit = {},
+  expected: number[] = [],
+): Promise<Response> {
   let response: Response;
   try {
     const headers = new Headers(init.headers);
-    // A session's cookie counts with this alone: the page of another site can't send it.
+    // CSRF protection: the session cookie is accepted only with this header, which a cross-site
+    // page cannot send.
     headers.set('x-holdfast-console', '1');
     response = await fetch(path, { ...init, headers });
   } catch (error) {
     if (error instanceof DOMException && error.name === 'AbortError') throw error;
-    throw new Problem(UNREACHABLE);
+    throw new ApiError(UNREACHABLE);
   }
   if (response.ok || expected.includes(response.status)) return response;
-  if (response.status === 401 && path !== '/v1/session') stranger();
-  throw new Problem(await documentOf(response));
+  if (response.status === 401 && path !== '/v1/session') unauthorizedHandler();
+  throw new ApiError(await toProblem(response));
 }
 
-async function documentOf(response: Response): Promise<Document> {
+async function toProblem(response: Response): Promise<ProblemDetails> {
   const text = await response.text();
-  const plain: Document = {
-    title: response.statusText || 'The request failed',
+  const fallback: ProblemDetails = {
+    title: response.statusText || 'Request failed',
     status: response.status,
     detail: text.slice(0, 400),
     code: `status_${response.status}`,
     retryable: false,
   };
   try {
-    const said: unknown = JSON.parse(text);
-    if (typeof said !== 'object' || said === null) return plain;
-    const { error, ...rest } = said as Partial<Document> & { error?: string };
-    return { ...plain, detail: error ?? plain.detail, ...rest };
+    const parsed: unknown = JSON.parse(text);
+    if (typeof parsed !== 'object' || parsed === null) return fallback;
+    const { error, ...rest } = parsed as Partial<ProblemDetails> & { error?: string };
+    return { ...fallback, detail: error ?? fallback.detail, ...rest };
   } catch {
-    return plain;
+    return fallback;
   }
 }
 
@@ -84,7 +90,9 @@ export async function post<T>(path: string, body?: unknown): Promise<T> {
 
 export async function patch<T>(path: string, body: unknown): Promise<T> {
   const headers = { 'content-type': 'application/merge-patch+json' };
-  return (await (await request(path, { method: 'PATCH', headers, body: JSON.stringify(body) })).json()) as T;
+  return (await (
+    await request(path, { method: 'PATCH', headers, body: JSON.stringify(body) })
+  ).json()) as T;
 }
 
 export async function remove<T>(path: string): Promise<T> {

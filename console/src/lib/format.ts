@@ -1,4 +1,4 @@
-// Numbers, sizes and times, as people read them.
+// Human-readable formatting of numbers, sizes and times.
 
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 
@@ -15,7 +15,7 @@ export function count(n: number): string {
   return Math.round(n).toLocaleString('en-US');
 }
 
-/** A rate: few digits, and none where there is none. */
+/** Formats a rate compactly: 0, 4.2, 1,234, 12.3k, 1.2M. */
 export function rate(n: number): string {
   if (n === 0) return '0';
   if (n < 10) return n.toFixed(1);
@@ -41,17 +41,18 @@ export function duration(ms: number): string {
   return `${Math.round(s / 86_400)} days`;
 }
 
-export function ago(ms: number, now: number): string {
-  const past = now - ms;
-  return past < 2_000 ? 'just now' : `${duration(past)} ago`;
+export function timeAgo(ms: number, now: number): string {
+  const elapsed = now - ms;
+  return elapsed < 2_000 ? 'just now' : `${duration(elapsed)} ago`;
 }
 
-export function clock(ms: number): string {
+export function timeOfDay(ms: number): string {
   return new Date(ms).toLocaleTimeString('en-GB');
 }
 
-export function percent(share: number): string {
-  return `${share > 0 && share < 0.1 ? (share * 100).toFixed(1) : Math.round(share * 100)} %`;
+export function percent(fraction: number): string {
+  const value = fraction * 100;
+  return `${fraction > 0 && fraction < 0.1 ? value.toFixed(1) : Math.round(value)}%`;
 }
 
 export function plural(n: number, one: string, many = `${one}s`): string {
@@ -59,6 +60,6 @@ export function plural(n: number, one: string, many = `${one}s`): string {
 }
 
 /** `transfer_leader` → `transfer leader` */
-export function words(name: string): string {
+export function humanize(name: string): string {
   return name.replaceAll('_', ' ');
 }

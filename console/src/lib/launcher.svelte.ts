@@ -1,4 +1,4 @@
-// The processes, where a launcher runs them: `holdfast up`.
+// Client for the control API of the launcher (`holdfast up`), which runs the cluster's processes.
 
 import { get, post } from './api.ts';
 import { live } from './live.svelte.ts';
@@ -18,29 +18,30 @@ export interface Node {
 class Launcher {
   nodes = $state.raw<Node[]>([]);
   error = $state<string | null>(null);
-  #asked = 0;
+  #latestRequest = 0;
 
-  readonly isThere = $derived(live.about?.has_launcher === true);
+  readonly isAvailable = $derived(live.about?.has_launcher === true);
 
   node(name: string): Node | undefined {
     return this.nodes.find((node) => node.node_id === name);
   }
 
   async refresh(): Promise<void> {
-    // Processes are an admin's to see.
-    if (!this.isThere || !session.may.administer) return;
-    const turn = ++this.#asked;
+    // Only admins may list processes.
+    if (!this.isAvailable || !session.may.administer) return;
+    const requestId = ++this.#latestRequest;
     try {
       const { nodes } = await get<{ nodes: Node[] }>('/api/control/nodes');
-      if (turn !== this.#asked) return;
+      if (requestId !== this.#latestRequest) return;
       this.nodes = nodes;
       this.error = null;
     } catch (error) {
-      if (turn === this.#asked) this.error = error instanceof Error ? error.message : String(error);
+      if (requestId === this.#latestRequest)
+        this.error = error instanceof Error ? error.message : String(error);
     }
   }
 
-  async change(action: 'start' | 'stop' | 'delete', name: string): Promise<void> {
+  async control(action: 'start' | 'stop' | 'delete', name: string): Promise<void> {
     try {
       await post(`/api/control/${action}/${encodeURIComponent(name)}`);
     } finally {

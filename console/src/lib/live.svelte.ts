@@ -1,217 +1,247 @@
-// The cluster as it changes. One stream tells everything, then what is new; a line that breaks is taken up again.
+// Live cluster state. One SSE stream sends a full snapshot followed by incremental updates. The
+// client reconnects if the stream fails.
 
-import { bytesOf, compare } from './keys.ts';
-import type { About, Cluster, Config, Decision, Figures, News, Operator, Range, Store } from './types.ts';
+import { toBytes, compareBytes } from './keys.ts';
+import type {
+  ServerInfo,
+  Cluster,
+  Config,
+  Decision,
+  StatsSample,
+  StateUpdate,
+  Operator,
+  Range,
+  Store,
+} from './types.ts';
 
-/** Without a word for this long the line is taken for broken: the stream beats every four seconds. */
-const SILENCE_MS = 10_000;
-const RETRY_MS = [250, 500, 1_000, 2_000];
-/** Samples that the charts show. */
-const MAX_FIGURES = 450;
+/** Idle timeout of the stream. The server sends a heartbeat every four seconds. */
+const IDLE_TIMEOUT_MS = 10_000;
+const RETRY_BACKOFF_MS = [250, 500, 1_000, 2_000];
+/** Number of stats samples retained for the charts. */
+const MAX_SAMPLES = 450;
 
-/** A range with its bounds as bytes, for comparing. */
-export interface Placed extends Range {
-  from: Uint8Array;
-  /** Empty at the end of the key space. */
-  to: Uint8Array;
+/** A range with its bounds decoded to bytes for comparison. */
+export interface DecodedRange extends Range {
+  startKey: Uint8Array;
+  /** Exclusive. Empty at the end of the key space. */
+  endKey: Uint8Array;
 }
 
-interface Things {
+interface Entities {
   stores: Map<number, Store>;
-  ranges: Map<number, Placed>;
+  ranges: Map<number, DecodedRange>;
   operators: Map<number, Operator>;
   decisions: Map<number, Decision>;
 }
 
-const nothing = (): Things => ({ stores: new Map(), ranges: new Map(), operators: new Map(), decisions: new Map() });
+const emptyEntities = (): Entities => ({
+  stores: new Map(),
+  ranges: new Map(),
+  operators: new Map(),
+  decisions: new Map(),
+});
 
-class Live {
-  line = $state<'connecting' | 'open' | 'lost'>('connecting');
-  lostAt = $state(0);
-  /** How often it was lost. */
-  losses = $state(0);
+class LiveState {
+  connection = $state<'connecting' | 'open' | 'lost'>('connecting');
+  disconnectedAt = $state(0);
+  /** Number of times the connection has been lost. */
+  disconnects = $state(0);
   now = $state(Date.now());
-  about = $state.raw<About | null>(null);
+  about = $state.raw<ServerInfo | null>(null);
   cluster = $state.raw<Cluster | null>(null);
   config = $state.raw<Config | null>(null);
-  /** By id; those that were removed are not here. */
+  /** Sorted by ID. Excludes removed stores. */
   stores = $state.raw<Store[]>([]);
-  /** In the order of their keys. */
-  ranges = $state.raw<Placed[]>([]);
-  /** Latest first. */
+  /** Sorted by start key. */
+  ranges = $state.raw<DecodedRange[]>([]);
+  /** Newest first. */
   operators = $state.raw<Operator[]>([]);
   decisions = $state.raw<Decision[]>([]);
-  figures = $state.raw<Figures[]>([]);
+  stats = $state.raw<StatsSample[]>([]);
 
   readonly heartbeatMs = $derived(Number(this.config?.heartbeat_interval_ms ?? 1_000));
 
-  #things = nothing();
-  /** What a new line has told so far, while it has not told everything. */
-  #arriving: Things | null = null;
-  /** Ranges came, went or got other bounds since they were put in order. */
-  #isUnsorted = false;
+  #entities = emptyEntities();
+  /** The snapshot being received on a new connection, until its last chunk arrives. */
+  #pendingSnapshot: Entities | null = null;
+  /** True if ranges were added, removed or given a new start key since the last sort. */
+  #needsSort = false;
   #source: EventSource | null = null;
-  #heard = 0;
+  #lastEventAt = 0;
   #attempts = 0;
-  #retry: ReturnType<typeof setTimeout> | undefined;
+  #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #isPaused = true;
 
-  /** Watches over the line, which `resume` opens. */
+  /** Starts monitoring the connection. Call `resume` to open it. */
   start(): void {
     setInterval(() => {
       this.now = Date.now();
-      if (this.#source && this.now - this.#heard > SILENCE_MS) this.#lose();
+      if (this.#source && this.now - this.#lastEventAt > IDLE_TIMEOUT_MS) this.#onDisconnect();
     }, 1_000);
-    addEventListener('online', () => this.reopen());
+    addEventListener('online', () => this.reconnect());
     document.addEventListener('visibilitychange', () => {
-      if (!document.hidden && this.line === 'lost') this.reopen();
+      if (!document.hidden && this.connection === 'lost') this.reconnect();
     });
   }
 
-  /** Tries again now rather than in a moment. */
-  reopen(): void {
+  /** Reconnects immediately, skipping the backoff. */
+  reconnect(): void {
     if (this.#isPaused) return;
-    clearTimeout(this.#retry);
-    this.#open();
+    clearTimeout(this.#retryTimer);
+    this.#connect();
   }
 
   resume(): void {
     if (!this.#isPaused) return;
     this.#isPaused = false;
-    this.line = 'connecting';
-    this.#open();
+    this.connection = 'connecting';
+    this.#connect();
   }
 
-  /** Hears nothing until it is told to go on, and forgets what it knew: whoever looks next may be somebody else. */
+  /** Disconnects until `resume`, and clears the state because a different user may log in next. */
   pause(): void {
     this.#isPaused = true;
-    clearTimeout(this.#retry);
+    clearTimeout(this.#retryTimer);
     this.#source?.close();
     this.#source = null;
-    this.#things = nothing();
-    this.#arriving = null;
+    this.#entities = emptyEntities();
+    this.#pendingSnapshot = null;
     [this.about, this.cluster, this.config] = [null, null, null];
-    [this.stores, this.ranges, this.operators, this.decisions, this.figures] = [[], [], [], [], []];
+    [this.stores, this.ranges, this.operators, this.decisions, this.stats] = [[], [], [], [], []];
   }
 
   store(id: number | null | undefined): Store | undefined {
-    // What is asked for by id changes with the list.
+    // The map is not reactive, so make callers depend on the list.
     void this.stores;
-    return id === null || id === undefined ? undefined : this.#things.stores.get(id);
+    return id === null || id === undefined ? undefined : this.#entities.stores.get(id);
   }
 
   storeName(id: number | null | undefined): string {
-    return this.store(id)?.name ?? (id === null || id === undefined ? 'nobody' : `store ${id}`);
+    return this.store(id)?.name ?? (id === null || id === undefined ? 'none' : `store ${id}`);
   }
 
-  range(id: number): Placed | undefined {
+  range(id: number): DecodedRange | undefined {
     void this.ranges;
-    return this.#things.ranges.get(id);
+    return this.#entities.ranges.get(id);
   }
 
-  /** The range that holds a key. */
-  rangeAt(key: Uint8Array): Placed | undefined {
+  /** Returns the range that contains `key`. */
+  rangeAt(key: Uint8Array): DecodedRange | undefined {
     let [low, high] = [0, this.ranges.length];
     while (low < high) {
       const middle = (low + high) >> 1;
       const range = this.ranges[middle];
-      if (range && compare(range.from, key) <= 0) low = middle + 1;
+      if (range && compareBytes(range.startKey, key) <= 0) low = middle + 1;
       else high = middle;
     }
     const range = this.ranges[low - 1];
-    return range && (range.to.length === 0 || compare(key, range.to) < 0) ? range : undefined;
+    return range && (range.endKey.length === 0 || compareBytes(key, range.endKey) < 0)
+      ? range
+      : undefined;
   }
 
-  #open(): void {
+  #connect(): void {
     this.#source?.close();
-    this.#heard = Date.now();
+    this.#lastEventAt = Date.now();
     const source = new EventSource('/v1/live');
     this.#source = source;
-    source.addEventListener('state', (event) => this.#hear(source, () => this.#take(JSON.parse(event.data as string) as News)));
-    source.addEventListener('figures', (event) => this.#hear(source, () => this.#sample(JSON.parse(event.data as string) as Figures)));
-    source.addEventListener('beat', () => this.#hear(source, () => undefined));
+    source.addEventListener('state', (event) =>
+      this.#onEvent(source, () => this.#onUpdate(JSON.parse(event.data as string) as StateUpdate)),
+    );
+    source.addEventListener('stats', (event) =>
+      this.#onEvent(source, () => this.#addSample(JSON.parse(event.data as string) as StatsSample)),
+    );
+    source.addEventListener('beat', () => this.#onEvent(source, () => undefined));
     source.addEventListener('error', () => {
-      if (this.#source === source) this.#lose();
+      if (this.#source === source) this.#onDisconnect();
     });
   }
 
-  #hear(source: EventSource, take: () => void): void {
+  #onEvent(source: EventSource, handle: () => void): void {
     if (this.#source !== source) return;
-    this.#heard = Date.now();
-    take();
+    this.#lastEventAt = Date.now();
+    handle();
   }
 
-  #lose(): void {
+  #onDisconnect(): void {
     this.#source?.close();
     this.#source = null;
-    if (this.line !== 'lost') this.lostAt = Date.now();
-    this.line = 'lost';
-    this.losses++;
-    const pause = RETRY_MS[Math.min(this.#attempts++, RETRY_MS.length - 1)];
-    clearTimeout(this.#retry);
-    this.#retry = setTimeout(() => this.#open(), pause);
+    if (this.connection !== 'lost') this.disconnectedAt = Date.now();
+    this.connection = 'lost';
+    this.disconnects++;
+    const delay = RETRY_BACKOFF_MS[Math.min(this.#attempts++, RETRY_BACKOFF_MS.length - 1)];
+    clearTimeout(this.#retryTimer);
+    this.#retryTimer = setTimeout(() => this.#connect(), delay);
   }
 
-  #take(news: News): void {
-    if (news.first) this.#arriving = nothing();
-    const things = this.#arriving ?? this.#things;
-    if (this.#learn(things, news)) this.#isUnsorted = true;
-    if (news.about) this.about = news.about;
-    if (news.config) this.config = news.config;
-    if (news.cluster) this.cluster = news.cluster;
-    if (news.more) return;
-    const isWhole = this.#arriving !== null;
-    if (isWhole) {
-      // What another leading member sampled says nothing of this one's.
-      this.#things = things;
-      this.#arriving = null;
-      this.line = 'open';
+  #onUpdate(update: StateUpdate): void {
+    if (update.first) this.#pendingSnapshot = emptyEntities();
+    const entities = this.#pendingSnapshot ?? this.#entities;
+    if (this.#applyUpdate(entities, update)) this.#needsSort = true;
+    if (update.about) this.about = update.about;
+    if (update.config) this.config = update.config;
+    if (update.cluster) this.cluster = update.cluster;
+    if (update.more) return;
+    const isSnapshot = this.#pendingSnapshot !== null;
+    if (isSnapshot) {
+      // Replace the previous state entirely: it may have come from a different placement leader.
+      this.#entities = entities;
+      this.#pendingSnapshot = null;
+      this.connection = 'open';
       this.#attempts = 0;
     }
-    const { stores, ranges, operators, decisions } = this.#things;
-    if (isWhole || news.stores || news.stores_gone) {
-      this.stores = [...stores.values()].filter((store) => store.state !== 'removed').sort((a, b) => a.id - b.id);
+    const { stores, ranges, operators, decisions } = this.#entities;
+    if (isSnapshot || update.stores || update.removed_stores) {
+      this.stores = [...stores.values()]
+        .filter((store) => store.state !== 'removed')
+        .sort((a, b) => a.id - b.id);
     }
-    if (isWhole || news.ranges || news.ranges_gone) {
-      this.ranges = isWhole || this.#isUnsorted ? [...ranges.values()].sort((a, b) => compare(a.from, b.from)) : this.ranges.map((range) => ranges.get(range.id) ?? range);
-      this.#isUnsorted = false;
+    if (isSnapshot || update.ranges || update.removed_ranges) {
+      this.ranges =
+        isSnapshot || this.#needsSort
+          ? [...ranges.values()].sort((a, b) => compareBytes(a.startKey, b.startKey))
+          : this.ranges.map((range) => ranges.get(range.id) ?? range);
+      this.#needsSort = false;
     }
-    if (isWhole || news.operators || news.operators_gone) {
+    if (isSnapshot || update.operators || update.removed_operators) {
       this.operators = [...operators.values()].sort((a, b) => b.id - a.id);
     }
-    if (isWhole || news.decisions || news.decisions_gone) {
+    if (isSnapshot || update.decisions || update.removed_decisions) {
       this.decisions = [...decisions.values()].sort((a, b) => b.at_ms - a.at_ms || b.id - a.id);
     }
   }
 
-  /** Takes the news; true if ranges came, went or got other bounds. */
-  #learn(things: Things, news: News): boolean {
-    let isUnsorted = (news.ranges_gone?.length ?? 0) > 0;
-    for (const store of news.stores ?? []) things.stores.set(store.id, store);
-    for (const range of news.ranges ?? []) {
-      const known = things.ranges.get(range.id);
+  /** Applies an update. Returns true if the ranges need to be sorted again. */
+  #applyUpdate(entities: Entities, update: StateUpdate): boolean {
+    let needsSort = (update.removed_ranges?.length ?? 0) > 0;
+    for (const store of update.stores ?? []) entities.stores.set(store.id, store);
+    for (const range of update.ranges ?? []) {
+      const previous = entities.ranges.get(range.id);
       const isSame = (bound: 'start' | 'end'): boolean =>
-        known?.[bound] === range[bound] && known[`${bound}_base64`] === range[`${bound}_base64`];
-      const from = known && isSame('start') ? known.from : bytesOf(range.start, range.start_base64);
-      const to = known && isSame('end') ? known.to : bytesOf(range.end, range.end_base64);
-      isUnsorted ||= from !== known?.from;
-      things.ranges.set(range.id, { ...range, from, to });
+        previous?.[bound] === range[bound] &&
+        previous[`${bound}_base64`] === range[`${bound}_base64`];
+      const startKey =
+        previous && isSame('start') ? previous.startKey : toBytes(range.start, range.start_base64);
+      const endKey =
+        previous && isSame('end') ? previous.endKey : toBytes(range.end, range.end_base64);
+      needsSort ||= startKey !== previous?.startKey;
+      entities.ranges.set(range.id, { ...range, startKey, endKey });
     }
-    for (const operator of news.operators ?? []) things.operators.set(operator.id, operator);
-    for (const decision of news.decisions ?? []) things.decisions.set(decision.id, decision);
-    for (const id of news.stores_gone ?? []) things.stores.delete(id);
-    for (const id of news.ranges_gone ?? []) things.ranges.delete(id);
-    for (const id of news.operators_gone ?? []) things.operators.delete(id);
-    for (const id of news.decisions_gone ?? []) things.decisions.delete(id);
-    return isUnsorted;
+    for (const operator of update.operators ?? []) entities.operators.set(operator.id, operator);
+    for (const decision of update.decisions ?? []) entities.decisions.set(decision.id, decision);
+    for (const id of update.removed_stores ?? []) entities.stores.delete(id);
+    for (const id of update.removed_ranges ?? []) entities.ranges.delete(id);
+    for (const id of update.removed_operators ?? []) entities.operators.delete(id);
+    for (const id of update.removed_decisions ?? []) entities.decisions.delete(id);
+    return needsSort;
   }
 
-  #sample(figures: Figures): void {
-    const last = this.figures.at(-1);
-    // A line that was taken up again tells samples that are known.
-    if (last && figures.at_ms <= last.at_ms) return;
-    this.figures = [...this.figures, figures].slice(-MAX_FIGURES);
+  #addSample(sample: StatsSample): void {
+    const last = this.stats.at(-1);
+    // After a reconnect, the server resends samples that the client already has.
+    if (last && sample.at_ms <= last.at_ms) return;
+    this.stats = [...this.stats, sample].slice(-MAX_SAMPLES);
   }
 }
 
-export const live = new Live();
+export const live = new LiveState();

@@ -1,4 +1,4 @@
-// An OpenAPI description as a list of what can be asked. Pure.
+// Flattens an OpenAPI document into a list of endpoints. Performs no I/O.
 
 interface Parameter {
   name?: string;
@@ -31,10 +31,14 @@ interface Operation {
 
 export interface OpenApi {
   paths?: Record<string, Record<string, unknown>>;
-  components?: { parameters?: Record<string, Parameter>; responses?: Record<string, { description?: string }>; schemas?: Record<string, Schema> };
+  components?: {
+    parameters?: Record<string, Parameter>;
+    responses?: Record<string, { description?: string }>;
+    schemas?: Record<string, Schema>;
+  };
 }
 
-export interface Described {
+export interface Endpoint {
   method: string;
   path: string;
   summary: string;
@@ -46,23 +50,31 @@ export interface Described {
 
 const METHODS = ['get', 'head', 'put', 'post', 'patch', 'delete'];
 
-export function operationsOf(document: OpenApi): Described[] {
-  const found: Described[] = [];
-  for (const [path, item] of Object.entries(document.paths ?? {})) {
-    const shared = (item.parameters ?? []) as Parameter[];
+export function listEndpoints(spec: OpenApi): Endpoint[] {
+  const endpoints: Endpoint[] = [];
+  for (const [path, item] of Object.entries(spec.paths ?? {})) {
+    const pathParameters = (item.parameters ?? []) as Parameter[];
     for (const method of METHODS) {
       const operation = item[method] as Operation | undefined;
-      if (operation) found.push(described(document, path, method, operation, shared));
+      if (operation) endpoints.push(toEndpoint(spec, path, method, operation, pathParameters));
     }
   }
-  return found;
+  return endpoints;
 }
 
-const last = (ref: string): string => ref.split('/').at(-1) ?? '';
+const refName = (ref: string): string => ref.split('/').at(-1) ?? '';
 
-function described(document: OpenApi, path: string, method: string, operation: Operation, shared: Parameter[]): Described {
-  const parameters = [...shared, ...(operation.parameters ?? [])].map((one) => {
-    const parameter = one.$ref ? (document.components?.parameters?.[last(one.$ref)] ?? {}) : one;
+function toEndpoint(
+  spec: OpenApi,
+  path: string,
+  method: string,
+  operation: Operation,
+  pathParameters: Parameter[],
+): Endpoint {
+  const parameters = [...pathParameters, ...(operation.parameters ?? [])].map((entry) => {
+    const parameter = entry.$ref
+      ? (spec.components?.parameters?.[refName(entry.$ref)] ?? {})
+      : entry;
     return {
       name: parameter.name ?? '',
       in: parameter.in ?? '',
@@ -73,7 +85,10 @@ function described(document: OpenApi, path: string, method: string, operation: O
   });
   const responses = Object.entries(operation.responses ?? {}).map(([status, response]) => ({
     status,
-    description: (response.$ref ? document.components?.responses?.[last(response.$ref)]?.description : response.description) ?? '',
+    description:
+      (response.$ref
+        ? spec.components?.responses?.[refName(response.$ref)]?.description
+        : response.description) ?? '',
   }));
   return {
     method,
@@ -82,28 +97,42 @@ function described(document: OpenApi, path: string, method: string, operation: O
     description: operation.description ?? '',
     parameters,
     responses,
-    curl: (base) => curl(document, base, path, method, operation),
+    curl: (base) => curl(spec, base, path, method, operation),
   };
 }
 
-/** A body as the description shows it, wherever it does; none if it shows none. */
-function exampleOf(document: OpenApi, { example, examples, schema }: Media): unknown {
-  const own = schema?.$ref ? document.components?.schemas?.[last(schema.$ref)] : schema;
-  return example ?? Object.values(examples ?? {})[0]?.value ?? own?.example ?? own?.examples?.[0];
+/** Returns the example request body from the media type or its schema, if there is one. */
+function exampleBody(spec: OpenApi, { example, examples, schema }: Media): unknown {
+  const resolved = schema?.$ref ? spec.components?.schemas?.[refName(schema.$ref)] : schema;
+  return (
+    example ??
+    Object.values(examples ?? {})[0]?.value ??
+    resolved?.example ??
+    resolved?.examples?.[0]
+  );
 }
 
-function curl(document: OpenApi, base: string, path: string, method: string, operation: Operation): string {
-  const words = ['curl'];
-  // With `-X HEAD` it would wait for a body that never comes.
-  if (method === 'head') words.push('-I');
-  else if (method !== 'get') words.push('-X', method.toUpperCase());
+function curl(
+  spec: OpenApi,
+  base: string,
+  path: string,
+  method: string,
+  operation: Operation,
+): string {
+  const args = ['curl'];
+  // With `-X HEAD`, curl would wait for a body that never arrives.
+  if (method === 'head') args.push('-I');
+  else if (method !== 'get') args.push('-X', method.toUpperCase());
   const [type, media] = Object.entries(operation.requestBody?.content ?? {})[0] ?? [];
   if (media && (type === 'application/json' || type?.endsWith('+json'))) {
-    const example = exampleOf(document, media);
-    const body = example === undefined ? '@body.json' : `'${JSON.stringify(example).replaceAll("'", "'\\''")}'`;
-    words.push(`-H 'content-type: ${type}'`, `-d ${body}`);
+    const example = exampleBody(spec, media);
+    const body =
+      example === undefined
+        ? '@body.json'
+        : `'${JSON.stringify(example).replaceAll("'", "'\\''")}'`;
+    args.push(`-H 'content-type: ${type}'`, `-d ${body}`);
   } else if (type) {
-    words.push("--data-binary 'a value'");
+    args.push("--data-binary 'a value'");
   }
-  return `${words.join(' ')} '${base}${path}'`;
+  return `${args.join(' ')} '${base}${path}'`;
 }

@@ -1,4 +1,4 @@
-// The pages, in the order in which they are listed, each with the key that leads there after a `g`.
+// Pages in navigation order. `key` is the keyboard shortcut that opens the page after `g`.
 
 export const PAGES = [
   { path: '/', name: 'Overview', key: 'o' },

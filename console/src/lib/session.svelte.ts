@@ -1,12 +1,13 @@
-// Who looks at the console, and what that one may do. The token is sent once, for a cookie that no script can read: it is never
-// kept here. What is not permitted is the cluster's to refuse; the page only says so before.
+// The logged-in principal and its permissions. The token is sent once, in exchange for an HttpOnly
+// cookie, and is never stored here. The cluster enforces permissions; the console only reflects
+// them in the UI.
 
-import { get, request, whenStranger } from './api.ts';
+import { get, request, onUnauthorized } from './api.ts';
 
-export interface Who {
-  /** Whether the cluster asks for credentials. */
+export interface Principal {
+  /** True if the cluster requires authentication. */
   required: boolean;
-  /** Whether it was started with `--insecure`. */
+  /** True if the placement member was started with `--insecure`. */
   insecure: boolean;
   name: string | null;
   role: 'admin' | 'read-write' | 'read-only' | null;
@@ -15,43 +16,51 @@ export interface Who {
   may: { read: boolean; write: boolean; administer: boolean };
 }
 
-const EVERYTHING = { read: true, write: true, administer: true };
+const ALL_PERMISSIONS = { read: true, write: true, administer: true };
 
 class Session {
-  who = $state.raw<Who | null>(null);
-  /** Whether the answer to who that is has come, or will not. */
-  isAsked = $state(false);
+  principal = $state.raw<Principal | null>(null);
+  /** True once the first session request has succeeded or failed. */
+  isLoaded = $state(false);
 
-  /** Until it is known, the cluster decides. */
-  readonly may = $derived(this.who?.may ?? EVERYTHING);
-  readonly isNeeded = $derived(this.who !== null && this.who.required && this.who.name === null);
-  /** For buttons of administration. */
-  readonly admin = $derived(this.may.administer ? {} : { disabled: true, title: 'Your credential does not allow this: it takes an admin\u2019s.' });
-  /** Where whoever may not see every key begins to look. */
-  readonly home = $derived(this.may.read ? '' : (this.who?.prefixes[0] ?? ''));
+  /** Allows everything until the principal is known, leaving the decision to the cluster. */
+  readonly may = $derived(this.principal?.may ?? ALL_PERMISSIONS);
+  readonly needsLogin = $derived(
+    this.principal !== null && this.principal.required && this.principal.name === null,
+  );
+  /** Attributes that disable an admin-only button for other roles. */
+  readonly adminAttrs = $derived(
+    this.may.administer ? {} : { disabled: true, title: 'Requires the admin role.' },
+  );
+  /** Initial prefix in the data browser, for principals limited to certain prefixes. */
+  readonly defaultPrefix = $derived(this.may.read ? '' : (this.principal?.prefixes[0] ?? ''));
 
   constructor() {
-    whenStranger(() => void this.refresh());
+    onUnauthorized(() => void this.refresh());
   }
 
   async refresh(): Promise<void> {
     try {
-      this.who = await get<Who>('/v1/session');
+      this.principal = await get<Principal>('/v1/session');
     } catch {
-      // A member that does not answer says nothing about who that is.
+      // A failed request reveals nothing about the session, so keep the current principal.
     }
-    this.isAsked = true;
+    this.isLoaded = true;
   }
 
-  async open(token: string): Promise<void> {
+  async logIn(token: string): Promise<void> {
     const headers = { 'content-type': 'application/json' };
-    const answer = await request('/v1/session', { method: 'POST', headers, body: JSON.stringify({ token }) });
-    this.who = (await answer.json()) as Who;
+    const response = await request('/v1/session', {
+      method: 'POST',
+      headers,
+      body: JSON.stringify({ token }),
+    });
+    this.principal = (await response.json()) as Principal;
   }
 
-  async close(): Promise<void> {
+  async logOut(): Promise<void> {
     await request('/v1/session', { method: 'DELETE' });
-    // Nothing that was shown is kept for whoever comes next.
+    // Reload so that no data remains in the page for the next user.
     location.assign('/');
   }
 }

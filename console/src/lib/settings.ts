@@ -1,18 +1,21 @@
-// Settings as a merge patch. Pure.
+// Builds JSON merge patches for cluster settings. Performs no I/O.
 
-export interface Change {
-  /** The names that lead to the setting. */
+export interface SettingChange {
+  /** Path to the setting in the config object. */
   path: string[];
   value: unknown;
 }
 
-/** One patch for all changes: the cluster judges settings together, and takes them all or none. */
-export function patchOf(changes: Change[]): Record<string, unknown> {
+/**
+ * Combines all changes into one patch, because the cluster validates settings together and applies
+ * them atomically.
+ */
+export function toMergePatch(changes: SettingChange[]): Record<string, unknown> {
   const patch: Record<string, unknown> = {};
   for (const { path, value } of changes) {
-    let within = patch;
-    for (const name of path.slice(0, -1)) within = (within[name] ??= {}) as Record<string, unknown>;
-    within[path.at(-1) ?? ''] = value;
+    let parent = patch;
+    for (const name of path.slice(0, -1)) parent = (parent[name] ??= {}) as Record<string, unknown>;
+    parent[path.at(-1) ?? ''] = value;
   }
   return patch;
 }

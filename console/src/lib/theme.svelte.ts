@@ -1,18 +1,20 @@
-// Light or dark: as the system has it, until somebody says otherwise.
+// Light or dark theme. Follows the system setting until the user chooses one.
 
-export type Choice = 'system' | 'light' | 'dark';
+export type ThemePreference = 'system' | 'light' | 'dark';
 
-const KEY = 'holdfast.theme';
-const system = matchMedia('(prefers-color-scheme: dark)');
+const STORAGE_KEY = 'holdfast.theme';
+const systemDarkQuery = matchMedia('(prefers-color-scheme: dark)');
 
 class Theme {
-  choice = $state<Choice>(read());
-  systemIsDark = $state(system.matches);
-  readonly isDark = $derived(this.choice === 'dark' || (this.choice === 'system' && this.systemIsDark));
+  preference = $state<ThemePreference>(loadPreference());
+  systemIsDark = $state(systemDarkQuery.matches);
+  readonly isDark = $derived(
+    this.preference === 'dark' || (this.preference === 'system' && this.systemIsDark),
+  );
 
   constructor() {
-    system.addEventListener('change', () => {
-      this.systemIsDark = system.matches;
+    systemDarkQuery.addEventListener('change', () => {
+      this.systemIsDark = systemDarkQuery.matches;
       this.apply();
     });
   }
@@ -21,21 +23,28 @@ class Theme {
     document.documentElement.dataset.theme = this.isDark ? 'dark' : 'light';
   }
 
-  next(): void {
-    this.choice = this.choice === 'system' ? (this.systemIsDark ? 'light' : 'dark') : this.choice === 'dark' ? 'light' : 'dark';
+  toggle(): void {
+    this.preference =
+      this.preference === 'system'
+        ? this.systemIsDark
+          ? 'light'
+          : 'dark'
+        : this.preference === 'dark'
+          ? 'light'
+          : 'dark';
     try {
-      localStorage.setItem(KEY, this.choice);
+      localStorage.setItem(STORAGE_KEY, this.preference);
     } catch {
-      // A browser that keeps nothing forgets this too.
+      // Storage is unavailable, so the choice lasts only until the page is reloaded.
     }
     this.apply();
   }
 }
 
-function read(): Choice {
+function loadPreference(): ThemePreference {
   try {
-    const kept = localStorage.getItem(KEY);
-    return kept === 'light' || kept === 'dark' ? kept : 'system';
+    const stored = localStorage.getItem(STORAGE_KEY);
+    return stored === 'light' || stored === 'dark' ? stored : 'system';
   } catch {
     return 'system';
   }
@@ -43,7 +52,7 @@ function read(): Choice {
 
 export const theme = new Theme();
 
-/** A colour of the theme, for what is drawn rather than styled. */
-export function colour(name: string): string {
+/** Resolves a theme color for canvas drawing, where CSS variables do not apply. */
+export function themeColor(name: string): string {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 }

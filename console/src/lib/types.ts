@@ -1,14 +1,15 @@
-// What the placement driver tells, as it tells it.
+// JSON types of the placement driver's API.
 
-export type StoreState = 'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed';
+export type StoreState =
+  'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed';
 export type RangeState = 'ok' | 'over' | 'under' | 'down_replica' | 'no_leader';
 
 export interface Member {
   id: number;
   name: string;
   role: 'leader' | 'follower' | 'learner' | 'joining' | 'leaving';
-  /** Whether it answers the leading member. */
-  answers: boolean;
+  /** True if the member responds to the placement leader. */
+  reachable: boolean;
   rpc: string;
   http: string;
 }
@@ -28,14 +29,14 @@ export interface Cluster {
   settled: boolean;
 }
 
-/** A range whose replicas hold different data. */
+/** A range whose replicas failed a consistency check. */
 export interface Divergence {
   range_id: number;
   index: number;
   replicas: { replica_id: number; store_id: number; suspect: boolean }[];
 }
 
-export interface Leaving {
+export interface DrainProgress {
   leaders_left: number;
   ranges_left: number;
   bytes_left: number;
@@ -54,7 +55,7 @@ export interface Store {
   leaders: number;
   operators: number;
   last_heartbeat_age_ms: number | null;
-  drain: Leaving | null;
+  drain: DrainProgress | null;
 }
 
 export interface Replica {
@@ -97,6 +98,7 @@ export interface Operator {
   change: Record<string, unknown>;
   range_id: number;
   source: string;
+  /** Motivation for the change. `reason` explains a failure or rejection. */
   why: string;
   state: 'running' | 'done' | 'failed' | 'cancelled' | 'timed_out';
   reason: string | null;
@@ -110,11 +112,12 @@ export interface Operator {
 export interface Decision {
   id: number;
   at_ms: number;
-  times: number;
+  count: number;
   scheduler: string;
   range_id: number;
   kind: string | null;
   change: Record<string, unknown> | null;
+  /** Motivation for the change. `reason` explains a failure or rejection. */
   why: string;
   scores: { store_id: number; score: number }[];
   verdict: 'taken' | 'rejected';
@@ -122,7 +125,7 @@ export interface Decision {
   reason: string | null;
 }
 
-export interface Summary {
+export interface LatencySummary {
   count: number;
   mean: number;
   p50: number;
@@ -130,17 +133,24 @@ export interface Summary {
   p99: number;
 }
 
-export interface Figures {
+export interface StatsSample {
   at_ms: number;
   seconds: number;
   routers: number;
-  traffic: { reads: number; writes: number; scans: number; failed: number; bytes_in: number; bytes_out: number };
-  latency: Record<'read' | 'write' | 'scan' | 'other', Summary | null>;
-  stages: Record<string, Summary | null>;
-  stores: { id: number; stages: Record<string, Summary | null> }[];
+  traffic: {
+    reads: number;
+    writes: number;
+    scans: number;
+    failed: number;
+    bytes_in: number;
+    bytes_out: number;
+  };
+  latency: Record<'read' | 'write' | 'scan' | 'other', LatencySummary | null>;
+  stages: Record<string, LatencySummary | null>;
+  stores: { id: number; stages: Record<string, LatencySummary | null> }[];
 }
 
-export interface About {
+export interface ServerInfo {
   version: string;
   has_launcher: boolean;
   routers: string[];
@@ -148,20 +158,20 @@ export interface About {
 
 export type Config = Record<string, unknown>;
 
-/** What a `state` event tells. */
-export interface News {
+/** Payload of a `state` event: a snapshot chunk or an incremental update. */
+export interface StateUpdate {
   first: boolean;
   more: boolean;
   at_ms: number;
-  about?: About;
+  about?: ServerInfo;
   cluster?: Cluster;
   config?: Config;
   stores?: Store[];
-  stores_gone?: number[];
+  removed_stores?: number[];
   ranges?: Range[];
-  ranges_gone?: number[];
+  removed_ranges?: number[];
   operators?: Operator[];
-  operators_gone?: number[];
+  removed_operators?: number[];
   decisions?: Decision[];
-  decisions_gone?: number[];
+  removed_decisions?: number[];
 }

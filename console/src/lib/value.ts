@@ -1,56 +1,57 @@
-// A value as text, as JSON or in hex, and back. Pure.
+// Converts values to and from text, JSON and hex. Performs no I/O.
 
-import { textOf } from './keys.ts';
+import { decodeUtf8 } from './keys.ts';
 
-export type Form = 'text' | 'json' | 'hex';
+export type ValueFormat = 'text' | 'json' | 'hex';
 
-/** A value as it is shown, to be read and edited. */
-export interface Shown {
-  form: Form;
+/** A value formatted for display and editing, with its original bytes. */
+export interface FormattedValue {
+  format: ValueFormat;
   text: string;
   bytes: Uint8Array;
 }
 
 const encoder = new TextEncoder();
-/** Deeper ones are not moved further in: a value may be nothing but brackets. */
+/** Maximum indentation depth. Bounds the output for a value that is only nested brackets. */
 const MAX_INDENT = 40;
 
-/** The form in which a value reads best. */
-export function bestForm(bytes: Uint8Array): Form {
-  const text = textOf(bytes);
+/** Returns the most readable format for a value. */
+export function detectFormat(bytes: Uint8Array): ValueFormat {
+  const text = decodeUtf8(bytes);
   // eslint-disable-next-line no-control-regex
   if (text === null || /[\u0000-\u0008\u000e-\u001f]/.test(text)) return 'hex';
-  const begins = text.trimStart()[0];
-  if ((begins === '{' || begins === '[') && isJson(text)) return 'json';
-  return endOfLines(text) === null ? 'hex' : 'text';
+  const firstChar = text.trimStart()[0];
+  if ((firstChar === '{' || firstChar === '[') && isJson(text)) return 'json';
+  return lineEnding(text) === null ? 'hex' : 'text';
 }
 
-/** The value in a form; none if it has no such form. */
-export function write(bytes: Uint8Array, form: Form): Shown | null {
-  if (form === 'hex') return { form, text: hex(bytes), bytes };
-  const text = textOf(bytes);
+/** Formats a value, or returns null if it cannot be represented in `format`. */
+export function formatValue(bytes: Uint8Array, format: ValueFormat): FormattedValue | null {
+  if (format === 'hex') return { format, text: formatHex(bytes), bytes };
+  const text = decodeUtf8(bytes);
   if (text === null) return null;
-  if (form === 'json') return isJson(text) ? { form, text: indented(text), bytes } : null;
-  return endOfLines(text) === null ? null : { form, text: text.replaceAll('\r\n', '\n'), bytes };
+  if (format === 'json') return isJson(text) ? { format, text: prettyPrint(text), bytes } : null;
+  return lineEnding(text) === null ? null : { format, text: text.replaceAll('\r\n', '\n'), bytes };
 }
 
 /**
- * The bytes that an edited text stands for, or what is wrong with it. Without an edit they are what they were; with one, lines still end as
- * they did, and JSON that had no spaces gets none.
+ * Converts edited text to bytes, or returns an error message. Unedited text yields the original
+ * bytes. An edit preserves the line endings, and minified JSON stays minified.
  */
-export function read(text: string, from: Shown): Uint8Array | string {
-  if (text === from.text) return from.bytes;
-  if (from.form === 'hex') return readHex(text);
-  const before = textOf(from.bytes) ?? '';
-  if (from.form === 'json') {
+export function parseValue(text: string, original: FormattedValue): Uint8Array | string {
+  if (text === original.text) return original.bytes;
+  if (original.format === 'hex') return parseHex(text);
+  const previous = decodeUtf8(original.bytes) ?? '';
+  if (original.format === 'json') {
     try {
       JSON.parse(text);
     } catch (error) {
-      return error instanceof Error ? error.message : 'not JSON';
+      return error instanceof Error ? error.message : 'Invalid JSON';
     }
-    if (before !== '' && tokensOf(before).join('') === before) return encoder.encode(tokensOf(text).join(''));
+    if (previous !== '' && tokenize(previous).join('') === previous)
+      return encoder.encode(tokenize(text).join(''));
   }
-  return encoder.encode(endOfLines(before) === '\r\n' ? text.replaceAll('\n', '\r\n') : text);
+  return encoder.encode(lineEnding(previous) === '\r\n' ? text.replaceAll('\n', '\r\n') : text);
 }
 
 function isJson(text: string): boolean {
@@ -62,30 +63,32 @@ function isJson(text: string): boolean {
   }
 }
 
-/** How all lines end; none if they end in several ways, which a text field would make one. */
-function endOfLines(text: string): '\n' | '\r\n' | null {
+/** Returns the line ending in use, or null for mixed endings, which a textarea would normalize. */
+function lineEnding(text: string): '\n' | '\r\n' | null {
   if (!text.includes('\r')) return '\n';
   return /[\r\n]/.test(text.replaceAll('\r\n', '')) ? null : '\r\n';
 }
 
-/** What JSON consists of, but for the space between. */
-const tokensOf = (json: string): string[] => json.match(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
+/** Splits JSON into tokens, dropping the whitespace between them. */
+const tokenize = (json: string): string[] =>
+  json.match(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g) ?? [];
 
-/** JSON with a line for each member. It is never parsed into numbers: those have fewer digits than JSON allows. */
-function indented(json: string): string {
-  let [shown, depth, before] = ['', 0, ''];
-  for (const token of tokensOf(json)) {
-    const [isFirst, isEnd] = [before === '{' || before === '[', token === '}' || token === ']'];
+/** Pretty-prints JSON token by token. Parsing it would lose precision in large numbers. */
+function prettyPrint(json: string): string {
+  let [output, depth, previous] = ['', 0, ''];
+  for (const token of tokenize(json)) {
+    const [isFirst, isEnd] = [previous === '{' || previous === '[', token === '}' || token === ']'];
     if (isEnd) depth--;
-    if (isFirst !== isEnd || before === ',') shown += `\n${'  '.repeat(Math.min(depth, MAX_INDENT))}`;
-    shown += token === ':' ? ': ' : token;
+    if (isFirst !== isEnd || previous === ',')
+      output += `\n${'  '.repeat(Math.min(depth, MAX_INDENT))}`;
+    output += token === ':' ? ': ' : token;
     if (token === '{' || token === '[') depth++;
-    before = token;
+    previous = token;
   }
-  return shown;
+  return output;
 }
 
-function hex(bytes: Uint8Array): string {
+function formatHex(bytes: Uint8Array): string {
   const lines: string[] = [];
   for (let i = 0; i < bytes.length; i += 16) {
     const line = [...bytes.subarray(i, i + 16)].map((byte) => byte.toString(16).padStart(2, '0'));
@@ -94,8 +97,9 @@ function hex(bytes: Uint8Array): string {
   return lines.join('\n');
 }
 
-function readHex(text: string): Uint8Array | string {
+function parseHex(text: string): Uint8Array | string {
   const digits = text.replace(/\s+/g, '');
-  if (!/^([0-9a-fA-F]{2})*$/.test(digits)) return 'Hex is pairs of the digits 0 to 9 and a to f.';
+  if (!/^([0-9a-fA-F]{2})*$/.test(digits))
+    return 'Invalid hex: expected pairs of digits 0-9 and a-f.';
   return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 }

@@ -1,4 +1,5 @@
-# Three placement members, three stores, two routers. `kubectl apply -k deploy/kubernetes/base`; see deploy/README.md.
+# Three placement members, three stores and two routers. Deploy with `kubectl apply -k
+# deploy/kubernetes/base`; see docs/operations/deployment.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: holdfast
@@ -14,7 +15,8 @@ resources:
   - router.yaml
   - network-policy.yaml
 configMapGenerator:
-  # A change makes a new name, and so new pods; stores and placement members wait for rolling-restart.sh (OnDelete).
+  # A configuration change renames the ConfigMap, which replaces the pods. Stores and placement
+  # members use OnDelete, so they are replaced only by rolling-restart.sh.
   - name: holdfast
     files: [placement.toml, store.toml, router.toml]
 images:

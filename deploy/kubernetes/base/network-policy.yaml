@@ -1,5 +1,6 @@
-# A second wall behind TLS and credentials: RPC among these pods only, HTTP of placement members and stores from this namespace. Routers
-# are open to the cluster.
+# Defense in depth, in addition to TLS and authentication. RPC is allowed only between Holdfast
+# pods, and placement and store HTTP only from this namespace. Routers are open to the whole
+# Kubernetes cluster.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

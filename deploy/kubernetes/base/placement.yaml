@@ -1,4 +1,5 @@
-# The members find each other by name before they are ready: a cluster is founded only when all of them have answered.
+# Members must resolve each other's names before they are ready, because bootstrap needs a response
+# from all of them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +15,7 @@ spec:
     - { name: http, port: 7410 }
     - { name: rpc, port: 7450 }
 ---
-# The admin API and the console, through any member that knows who leads.
+# The admin API and console, served by any member that knows the leader.
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,7 +35,7 @@ kind: PodDisruptionBudget
 metadata:
   name: holdfast-placement
 spec:
-  # Two of three are a majority.
+  # Keeps a quorum of two out of three.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -51,9 +52,10 @@ metadata:
 spec:
   serviceName: holdfast-placement
   replicas: 3
-  # None becomes ready before all run.
+  # No member becomes ready until all are running.
   podManagementPolicy: Parallel
-  # deploy/rolling-restart.sh replaces pods: it waits for more than readiness can tell.
+  # deploy/rolling-restart.sh replaces pods, because readiness alone does not show that it is safe
+  # to restart the next one.
   updateStrategy:
     type: OnDelete
   persistentVolumeClaimRetentionPolicy:
@@ -69,7 +71,8 @@ spec:
         prometheus.io/scheme: https
         prometheus.io/port: "7410"
     spec:
-      # Or the names of services would be taken for settings: HOLDFAST_PLACEMENT_PORT, HOLDFAST_STORE_SERVICE_HOST…
+      # Otherwise Kubernetes injects variables such as HOLDFAST_STORE_PORT and
+      # HOLDFAST_ROUTER_SERVICE_HOST, which Holdfast would parse as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -93,7 +96,7 @@ spec:
       containers:
         - name: placement
           image: holdfast
-          command: [found-or-join, placement]
+          command: [bootstrap-or-join, placement]
           args: [--config, /etc/holdfast/placement.toml, --log-format, json]
           env:
             - name: HOLDFAST_PLACEMENT_NAME
@@ -108,7 +111,7 @@ spec:
               value: /etc/holdfast/tls/ca.pem
             - name: HOLDFAST_PLACEMENT_DATA_DIR
               value: /var/lib/holdfast/data
-            - name: FOUNDER
+            - name: BOOTSTRAP_MEMBER
               value: holdfast-placement-0
             - name: CLUSTER
               value: https://holdfast-admin:7410

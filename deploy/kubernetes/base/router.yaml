@@ -1,4 +1,5 @@
-# What clients talk to. Inside the cluster alone: who is to reach it from outside is for an Ingress or a load balancer to say.
+# The client endpoint, reachable only inside the Kubernetes cluster. Add an Ingress or a load
+# balancer for external access.
 apiVersion: v1
 kind: Service
 metadata:
@@ -44,7 +45,8 @@ spec:
         prometheus.io/scheme: https
         prometheus.io/port: "7400"
     spec:
-      # Or the names of services would be taken for settings: HOLDFAST_ROUTER_PORT, HOLDFAST_ROUTER_SERVICE_HOST…
+      # Otherwise Kubernetes injects variables such as HOLDFAST_STORE_PORT and
+      # HOLDFAST_ROUTER_SERVICE_HOST, which Holdfast would parse as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
@@ -71,7 +73,8 @@ spec:
             - name: HOLDFAST_ROUTER_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
           lifecycle:
-            # A router stops listening when it is told to stop; until then every node has to have heard that it leaves.
+            # A router stops listening on SIGTERM, so first give every node time to remove it from
+            # the Service endpoints.
             preStop: { exec: { command: [sleep, "5"] } }
           ports:
             - { name: http, containerPort: 7400 }
@@ -79,8 +82,9 @@ spec:
             httpGet: { path: /health, port: http, scheme: HTTPS }
             periodSeconds: 1
             failureThreshold: 30
-          # Not by HTTP: a router whose connections are all taken turns the probe away like anybody else, and must not be killed for it, or
-          # all its clients come to the next one. It is not ready meanwhile, so new clients go elsewhere.
+          # Use TCP, not HTTP: a router at its connection limit rejects HTTP probes too, and killing
+          # it would push all its clients onto the next router. It fails the readiness probe in the
+          # meantime, so new clients go elsewhere.
           livenessProbe:
             tcpSocket: { port: http }
             periodSeconds: 30

@@ -18,7 +18,7 @@ kind: PodDisruptionBudget
 metadata:
   name: holdfast-store
 spec:
-  # With three replicas of each range, a second store that is away may take the majority of some.
+  # With three replicas per range, a second unavailable store could cost some ranges their quorum.
   maxUnavailable: 1
   selector:
     matchLabels:
@@ -36,7 +36,8 @@ spec:
   serviceName: holdfast-store
   replicas: 3
   podManagementPolicy: Parallel
-  # deploy/rolling-restart.sh replaces pods: it waits for more than readiness can tell.
+  # deploy/rolling-restart.sh replaces pods, because readiness alone does not show that it is safe
+  # to restart the next one.
   updateStrategy:
     type: OnDelete
   persistentVolumeClaimRetentionPolicy:
@@ -52,10 +53,11 @@ spec:
         prometheus.io/scheme: https
         prometheus.io/port: "7420"
     spec:
-      # Or the names of services would be taken for settings: HOLDFAST_STORE_PORT, HOLDFAST_ROUTER_SERVICE_HOST…
+      # Otherwise Kubernetes injects variables such as HOLDFAST_STORE_PORT and
+      # HOLDFAST_ROUTER_SERVICE_HOST, which Holdfast would parse as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # Half a minute for the drain, then what SIGTERM begins.
+      # 30 seconds for the drain, and the rest for the graceful shutdown after SIGTERM.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
@@ -89,21 +91,21 @@ spec:
               value: /etc/holdfast/tls/ca.pem
             - name: NODE
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            # What others dial: a name, which outlives the pod.
+            # Advertise DNS names, which stay the same when the pod is replaced.
             - name: HOLDFAST_STORE_ADVERTISE_HTTP
               value: $(HOLDFAST_STORE_NAME).holdfast-store:7420
             - name: HOLDFAST_STORE_ADVERTISE
               value: $(HOLDFAST_STORE_NAME).holdfast-store:7460
             - name: HOLDFAST_STORE_LABELS
               value: node=$(NODE)
-            # With which drain-store asks; without the secret a store stops undrained.
+            # The token for drain-store. Without the secret, the store stops without draining.
             - name: HOLDFAST_TOKEN_FILE
               value: /etc/holdfast/operator/token
             - name: PLACEMENT
               value: https://holdfast-admin:7410
           lifecycle:
-            postStart: { exec: { command: [drain-store, back] } }
-            preStop: { exec: { command: [drain-store, away] } }
+            postStart: { exec: { command: [drain-store, post-start] } }
+            preStop: { exec: { command: [drain-store, pre-stop] } }
           ports:
             - { name: http, containerPort: 7420 }
             - { name: rpc, containerPort: 7460 }
@@ -119,7 +121,7 @@ spec:
           readinessProbe:
             httpGet: { path: /ready, port: http, scheme: HTTPS }
             periodSeconds: 2
-          # docs/sizing.md
+          # See docs/operations/sizing.md.
           resources:
             requests: { cpu: "1", memory: 2Gi }
             limits: { memory: 4Gi }

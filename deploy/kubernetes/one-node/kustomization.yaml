@@ -1,4 +1,4 @@
-# The same on a cluster of one node, to try it: pods may share the node, and ask for little.
+# Overlay for trying Holdfast on a single node: no anti-affinity and small resource requests.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

@@ -1,5 +1,6 @@
-# Stores that know their zone, so that no two replicas of a range share one while there are others. Kubernetes copies a node's zone
-# to the labels of its pods since 1.35; before that, run one StatefulSet a zone, with HOLDFAST_STORE_LABELS=zone=NAME.
+# Overlay that labels each store with its zone, so that a range's replicas are placed in different
+# zones where possible. Kubernetes 1.35 and later copy a node's zone to its pods' labels. On older
+# versions, run one StatefulSet per zone with HOLDFAST_STORE_LABELS=zone=NAME.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
@@ -19,7 +20,8 @@ patches:
                   - name: NODE
                     valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
                   - name: ZONE
-                    valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+                    valueFrom:
+                      fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
                   - name: HOLDFAST_STORE_LABELS
                     value: zone=$(ZONE),node=$(NODE)
   - target: { kind: StatefulSet, name: holdfast-store }

@@ -1,4 +1,4 @@
-//! libFuzzer's program: the target that `HOLDFAST_FUZZ` names.
+//! libFuzzer entry point. Runs the fuzz target named by `HOLDFAST_FUZZ`.
 #![no_main]
 #![forbid(unsafe_code)]
 
@@ -9,9 +9,10 @@ use libfuzzer_sys::fuzz_target;
 
 static TARGET: OnceLock<&Target> = OnceLock::new();
 
-fn named() -> &'static Target {
+fn selected_target() -> &'static Target {
     let name = std::env::var("HOLDFAST_FUZZ").unwrap_or_default();
-    target(&name).unwrap_or_else(|| panic!("HOLDFAST_FUZZ={name:?} is no target: see holdfast_fuzz::TARGETS"))
+    target(&name).unwrap_or_else(|| panic!("unknown fuzz target HOLDFAST_FUZZ={name:?}: see \
+        holdfast_fuzz::TARGETS"))
 }
 
-fuzz_target!(|data: &[u8]| run(TARGET.get_or_init(named), data));
+fuzz_target!(|data: &[u8]| run(TARGET.get_or_init(selected_target), data));

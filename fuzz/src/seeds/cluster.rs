@@ -1,15 +1,19 @@
-//! Messages between replicas, stores and the placement driver.
+//! Seeds for messages between replicas, stores and the placement driver.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::access::{Credential, Limits, Proof, Right, Rules, Told};
+use holdfast_common::proto::access::{
+    AccessRules, AccessUpdate, Authenticator, Credential, Permission, RateLimits,
+};
 use holdfast_common::proto::placement::{
-    self, Capacity, Heartbeat, HeartbeatAnswer, HotKey, HotSpot, Join, Leading, LoadCut, MapEvent,
-    MapVersion, PeerProgress, RangeRoute, Register, ReplicaReport, Step, StoreRoute, VoterChange, WatchMap,
+    self, Capacity, HotKey, HotSpot, JoinRequest, LeaderStats, LoadSplit, MapEvent, MapVersion,
+    PeerProgress, RangeRoute, RegisterRequest, ReplicaReport, Step, StoreHeartbeat,
+    StoreHeartbeatResponse, StoreRoute, VoterChange, WatchMapRequest,
 };
 use holdfast_common::proto::raft::{
-    self, Append, Appended, Beat, Entry, LogId, Membership, Payload, Refusal, Route, SnapshotHeader, Vote,
+    self, AppendRequest, AppendResponse, Entry, GroupHeartbeat, LogId, Membership, Payload,
+    RaftRejection, Route, SnapshotHeader, Vote,
 };
 use holdfast_common::proto::{feed, hibernation, merge, recovery};
 use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
@@ -25,7 +29,10 @@ const ROUTE: Route = Route {
     to: ReplicaId(12),
 };
 
-const LAST: LogId = LogId { term: 3, index: 900 };
+const LAST: LogId = LogId {
+    term: 3,
+    index: 900,
+};
 
 fn membership() -> Membership {
     Membership {
@@ -33,14 +40,16 @@ fn membership() -> Membership {
             vec![ReplicaId(11), ReplicaId(12)],
             vec![ReplicaId(11), ReplicaId(13)],
         ],
-        members: (11..=13).map(|id| (ReplicaId(id), StoreId(id - 10))).collect(),
+        members: (11..=13)
+            .map(|id| (ReplicaId(id), StoreId(id - 10)))
+            .collect(),
     }
 }
 
 pub(super) fn seeds() -> Vec<Seed> {
     let mut seeds = raft();
     seeds.extend(snapshots());
-    seeds.extend(driver());
+    seeds.extend(placement_messages());
     seeds.extend(steps());
     seeds.extend(stores());
     seeds
@@ -48,7 +57,7 @@ pub(super) fn seeds() -> Vec<Seed> {
 
 fn raft() -> Vec<Seed> {
     let entry = |payload| Entry { term: 3, payload };
-    let append = Append {
+    let append = AppendRequest {
         route: ROUTE,
         term: 3,
         prev: Some(LAST),
@@ -63,55 +72,63 @@ fn raft() -> Vec<Seed> {
         route: ROUTE,
         term: 4,
         last: Some(LAST),
-        pre: true,
+        pre_vote: true,
         transfer_from: None,
     };
-    let given = Vote {
+    let cast_vote = Vote {
         term: 4,
         replica: ReplicaId(11),
         committed: false,
     };
-    let answer = raft::VoteAnswer {
-        vote: given,
+    let response = raft::VoteReply {
+        vote: cast_vote,
         granted: true,
         last: None,
     };
-    let transfer = raft::Transfer {
+    let transfer = raft::TransferRequest {
         route: ROUTE,
         term: 3,
         target: ReplicaId(12),
         last: Some(LAST),
     };
-    let beat = Beat {
+    let heartbeat = GroupHeartbeat {
         route: ROUTE,
         term: 3,
         prev: Some(LAST),
         commit: None,
     };
-    let answers = vec![
-        Ok(Appended::Success),
-        Ok(Appended::HigherVote(given)),
-        Err(Refusal::UnknownReplica),
+    let responses = vec![
+        Ok(AppendResponse::Success),
+        Ok(AppendResponse::HigherVote(cast_vote)),
+        Err(RaftRejection::UnknownReplica),
     ];
     vec![
         encoded("append", "", &append.encode()),
-        message("appended", "", &Ok::<_, Refusal>(Appended::Conflict(Some(LAST)))),
+        message(
+            "appended",
+            "",
+            &Ok::<_, RaftRejection>(AppendResponse::Conflict(Some(LAST))),
+        ),
         message("vote", "", &vote),
-        message("vote-answer", "", &Ok::<_, Refusal>(answer)),
+        message("vote-answer", "", &Ok::<_, RaftRejection>(response)),
         message("transfer", "", &transfer),
         message(
             "transfer-answer",
             "",
-            &Ok::<_, Refusal>(raft::TransferAnswer::LogBehind(None)),
+            &Ok::<_, RaftRejection>(raft::TransferResponse::LogBehind(None)),
         ),
         message(
             "heartbeats",
             "",
-            &raft::Heartbeats {
-                beats: vec![beat, beat],
+            &raft::HeartbeatBatch {
+                heartbeats: vec![heartbeat, heartbeat],
             },
         ),
-        message("heartbeats-answer", "", &raft::HeartbeatsAnswer { answers }),
+        message(
+            "heartbeats-answer",
+            "",
+            &raft::HeartbeatBatchResponse { responses },
+        ),
     ]
 }
 
@@ -119,7 +136,7 @@ fn snapshots() -> Vec<Seed> {
     let offer = SnapshotHeader {
         route: ROUTE,
         term: 3,
-        transfer: 17,
+        transfer_id: 17,
         last: Some(LAST),
         membership_log_id: Some(LAST),
         membership: membership(),
@@ -128,13 +145,13 @@ fn snapshots() -> Vec<Seed> {
     };
     let chunk = raft::SnapshotChunk {
         route: ROUTE,
-        transfer: 17,
+        transfer_id: 17,
         offset: 4_096,
         data: Bytes::from_static(b"content"),
     };
     let install = raft::SnapshotMessage::Install {
         route: ROUTE,
-        transfer: 17,
+        transfer_id: 17,
     };
     vec![
         message("snapshot", "-offer", &raft::SnapshotMessage::Offer(offer)),
@@ -143,21 +160,21 @@ fn snapshots() -> Vec<Seed> {
         message(
             "snapshot-answer",
             "",
-            &Ok::<_, Refusal>(raft::SnapshotAnswer::Have(4_096)),
+            &Ok::<_, RaftRejection>(raft::SnapshotAck::Received(4_096)),
         ),
         message(
             "snapshot-answer",
             "-refused",
-            &Err::<raft::SnapshotAnswer, _>(Refusal::Snapshot("why".to_owned())),
+            &Err::<raft::SnapshotAck, _>(RaftRejection::Snapshot("why".to_owned())),
         ),
     ]
 }
 
-pub(super) fn heartbeat(sequence: u64) -> Heartbeat {
+pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
     let hot = HotSpot {
-        for_seconds: 12,
+        duration_seconds: 12,
         is_conclusive: true,
-        cut: Some(LoadCut {
+        split: Some(LoadSplit {
             at: key("c"),
             left_percent: 40,
             right_percent: 55,
@@ -167,7 +184,7 @@ pub(super) fn heartbeat(sequence: u64) -> Heartbeat {
             percent: 60,
         }),
     };
-    let leading = Leading {
+    let leader_stats = LeaderStats {
         size_bytes: 1 << 20,
         keys: 1_000,
         reads_per_second: 12.5,
@@ -182,7 +199,7 @@ pub(super) fn heartbeat(sequence: u64) -> Heartbeat {
         is_measured: true,
         hot: Some(Box::new(hot)),
     };
-    Heartbeat {
+    StoreHeartbeat {
         store: StoreId(1),
         incarnation: 77,
         sequence,
@@ -196,29 +213,29 @@ pub(super) fn heartbeat(sequence: u64) -> Heartbeat {
             replica: ReplicaId(11),
             descriptor: descriptor(),
             term: 3,
-            leading: Some(leading),
+            leader_stats: Some(leader_stats),
         }],
-        gone: vec![ReplicaId(9)],
+        removed_replicas: vec![ReplicaId(9)],
     }
 }
 
-pub(super) fn register() -> Register {
-    Register {
+pub(super) fn register() -> RegisterRequest {
+    RegisterRequest {
         name: "s1".to_owned(),
-        known: Some((ClusterId(8), StoreId(1))),
-        directory: 123,
+        identity: Some((ClusterId(8), StoreId(1))),
+        directory_id: 123,
         rpc_address: "10.0.0.1:7420".to_owned(),
         http_address: "10.0.0.1:7421".to_owned(),
         labels: BTreeMap::from([("zone".to_owned(), "a".to_owned())]),
     }
 }
 
-pub(super) fn join() -> Join {
-    Join {
+pub(super) fn join() -> JoinRequest {
+    JoinRequest {
         name: "p1".to_owned(),
         members: vec!["p1".to_owned(), "p2".to_owned()],
-        known: None,
-        directory: 321,
+        identity: None,
+        directory_id: 321,
         rpc_address: "10.0.0.1:7400".to_owned(),
         http_address: "10.0.0.1:7410".to_owned(),
     }
@@ -228,17 +245,20 @@ pub(super) fn credential() -> Credential {
     Credential {
         id: 1,
         name: "reports".to_owned(),
-        proof: Proof::Token([7; 32]),
-        right: Right::Admin,
+        authenticator: Authenticator::Token([7; 32]),
+        permission: Permission::Admin,
         prefixes: Vec::new(),
         expires_ms: None,
         created_ms: 1,
-        limits: Limits::default(),
+        limits: RateLimits::default(),
     }
 }
 
-fn driver() -> Vec<Seed> {
-    let version = MapVersion { stream: 5, number: 6 };
+fn placement_messages() -> Vec<Seed> {
+    let version = MapVersion {
+        stream: 5,
+        number: 6,
+    };
     let event = MapEvent {
         version,
         full: false,
@@ -246,22 +266,22 @@ fn driver() -> Vec<Seed> {
             descriptor: descriptor(),
             leader: Some(StoreId(1)),
         }],
-        gone: vec![RangeId(4)],
+        removed_ranges: vec![RangeId(4)],
         stores: vec![StoreRoute {
             id: StoreId(1),
             rpc_address: "10.0.0.1:7420".to_owned(),
         }],
     };
-    let rules = Rules {
+    let rules = AccessRules {
         version: 3,
-        required: true,
+        auth_required: true,
         credentials: vec![credential()],
     };
-    let registered = placement::Registered {
+    let registered = placement::RegisterResponse {
         cluster: ClusterId(8),
         store: StoreId(1),
     };
-    let joined = placement::Joined {
+    let joined = placement::JoinResponse {
         cluster: ClusterId(8),
         member: MemberId(1),
     };
@@ -278,24 +298,37 @@ fn driver() -> Vec<Seed> {
         message("register", "", &register()),
         message("registered", "", &Ok::<_, placement::Error>(registered)),
         message("heartbeat", "", &heartbeat(1)),
-        message("allocate-ids", "", &placement::AllocateIds { count: 64 }),
+        message(
+            "allocate-ids",
+            "",
+            &placement::AllocateIdsRequest { count: 64 },
+        ),
         message("id-block", "", &Ok::<_, placement::Error>(block)),
-        message("watch-map", "", &WatchMap { from: Some(version) }),
+        message(
+            "watch-map",
+            "",
+            &WatchMapRequest {
+                from: Some(version),
+            },
+        ),
         message("map-event", "", &Ok::<_, placement::Error>(event)),
         message("join", "", &join()),
         message("joined", "", &Ok::<_, placement::Error>(joined)),
         message("member-status", "", &status),
-        message("access", "", &Told::Rules(rules)),
+        message("access", "", &AccessUpdate::Rules(rules)),
     ]
 }
 
 fn steps() -> Vec<Seed> {
     let (range, replica) = (RangeId(5), ReplicaId(14));
-    let recover = recovery::Recover {
+    let recover = recovery::RecoverRequest {
         from: ReplicaId(11),
         to: replica,
-        last: recovery::LogEnd { term: 3, index: 900 },
-        epoch: Epoch::default().after_loss(),
+        log_end: recovery::LogEnd {
+            term: 3,
+            index: 900,
+        },
+        epoch: Epoch::default().after_unsafe_recovery(),
         span: Span::everything(),
     };
     let steps = vec![
@@ -325,21 +358,21 @@ fn steps() -> Vec<Seed> {
         },
         Step::Recover {
             range,
-            order: Box::new(recover),
+            request: Box::new(recover),
         },
     ];
-    let one = message("step", "", &steps[2]);
-    let answer = HeartbeatAnswer {
-        want_full: true,
+    let step = message("step", "", &steps[2]);
+    let response = StoreHeartbeatResponse {
+        needs_full: true,
         interval_ms: 1_000,
         split_bytes: 96 << 20,
         steps,
-        sample_above: 1_000,
+        sample_threshold: 1_000,
         move_bytes_per_second: 64 << 20,
     };
     vec![
-        one,
-        message("heartbeat-answer", "", &Ok::<_, placement::Error>(answer)),
+        step,
+        message("heartbeat-answer", "", &Ok::<_, placement::Error>(response)),
         message(
             "step-answer",
             "",
@@ -349,68 +382,71 @@ fn steps() -> Vec<Seed> {
 }
 
 fn stores() -> Vec<Seed> {
-    let absorb = merge::Absorb {
+    let commit_merge = merge::CommitMergeRequest {
         source: RangeId(6),
         bounds: 9,
         start: Bytes::from_static(b"n"),
         stores: vec![StoreId(1), StoreId(2)],
-        frozen: Some(77),
+        freeze_index: Some(77),
     };
-    let survivor = recovery::Survivor {
+    let survivor = recovery::SurvivingReplica {
         replica: ReplicaId(11),
         descriptor: descriptor(),
-        last: recovery::LogEnd { term: 3, index: 900 },
+        log_end: recovery::LogEnd {
+            term: 3,
+            index: 900,
+        },
         configs: membership().configs,
         members: membership().members,
-        has_majority: false,
+        has_quorum: false,
     };
-    let bedtime = hibernation::Bedtime {
+    let expected_leader = hibernation::ExpectedLeader {
         route: ROUTE,
         term: 3,
     };
-    let sleep = hibernation::Sleep {
+    let hibernate = hibernation::HibernateRequest {
         incarnation: 7,
-        replicas: vec![bedtime; 3],
+        replicas: vec![expected_leader; 3],
     };
-    let answer = hibernation::SleepAnswer {
+    let response = hibernation::HibernateResponse {
         incarnation: 8,
-        asleep: vec![true, false, true],
+        hibernated: vec![true, false, true],
     };
-    let here = hibernation::HereIAm {
+    let ping_response = hibernation::PingResponse {
         store: StoreId(1),
         incarnation: 7,
     };
-    let question = hibernation::AskSupport {
+    let support_request = hibernation::SupportRequest {
         store: StoreId(1),
-        replicas: vec![bedtime; 3],
+        replicas: vec![expected_leader; 3],
     };
-    let supported = hibernation::Supported {
+    let support_response = hibernation::SupportResponse {
         store: StoreId(2),
         epoch: 9,
-        replicas: vec![true, false, true],
+        fortified: vec![true, false, true],
     };
-    let surveyed = recovery::Surveyed {
+    let recovery_status = recovery::RecoveryStatusResponse {
         replicas: vec![survivor],
     };
     vec![
-        message("absorb", "", &absorb),
+        message("absorb", "", &commit_merge),
         message(
             "survey",
             "",
-            &recovery::Survey {
+            &recovery::RecoveryStatusRequest {
                 ranges: vec![RangeId(5)],
             },
         ),
-        message("surveyed", "", &surveyed),
-        message("sleep", "", &sleep),
-        message("sleep-answer", "", &answer),
-        message("here-i-am", "", &here),
-        message("ask-support", "", &question),
-        message("supported", "", &supported),
+        message("surveyed", "", &recovery_status),
+        message("sleep", "", &hibernate),
+        message("sleep-answer", "", &response),
+        message("here-i-am", "", &ping_response),
+        message("ask-support", "", &support_request),
+        message("supported", "", &support_response),
         message(
             "keep",
             "",
-            &feed::Keep {
+            &feed::FeedRetainRequest {
                 ranges: vec![(RangeId(5), 600_000)],
             },
         ),

@@ -1,14 +1,17 @@
-//! Messages about data.
+//! Seeds for key-value and change feed messages.
 
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{Change, FeedRequest, News, Recall, Refused, Told};
-use holdfast_common::proto::kv::{
-    self, Act, Action, Committed, Condition, Consistency, GetAnswer, GetRequest, LeaderHint, Mutation, Once,
-    OnceRequest, ReadPath, Record, Row, ScanAnswer, ScanRequest, Target, Txn, WriteOutcome, WriteRequest,
+use holdfast_common::proto::feed::{
+    Change, ChangeKind, FeedBatch, FeedCatchUpRequest, FeedError, FeedRequest,
 };
-use holdfast_common::proto::txn::{Holder, TxnId};
+use holdfast_common::proto::kv::{
+    self, Action, ActionKind, CommittedTxn, Condition, Consistency, GetRequest, GetResponse,
+    IdempotencyKey, IdempotentWriteRequest, LeaderHint, Mutation, ReadPath, Record, Row,
+    ScanRequest, ScanResponse, TargetRange, Txn, WriteOutcome, WriteRequest,
+};
+use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::proto::{self};
 use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
@@ -19,20 +22,20 @@ use serde::Serialize;
 use super::Seed;
 use crate::messages::MESSAGES;
 
-/// A message, behind the number of its kind.
+/// Builds a seed from the selector byte of `kind` and the encoded message.
 pub(super) fn message<T: Serialize + Debug>(kind: &str, variant: &str, message: &T) -> Seed {
     encoded(kind, variant, &proto::encode(message))
 }
 
 pub(super) fn encoded(kind: &str, variant: &str, body: &[u8]) -> Seed {
-    let number = MESSAGES.iter().position(|(name, _)| *name == kind);
-    let number = number.unwrap_or_else(|| panic!("no message {kind}"));
-    let input = [&[number as u8], body].concat();
+    let selector = MESSAGES.iter().position(|(name, _)| *name == kind);
+    let selector = selector.unwrap_or_else(|| panic!("unknown message type {kind}"));
+    let input = [&[selector as u8], body].concat();
     Seed::new("messages", &format!("{kind}{variant}"), input)
 }
 
 pub(super) fn key(text: &str) -> Key {
-    Key::new(text.to_owned()).expect("a key")
+    Key::new(text.to_owned()).expect("valid key")
 }
 
 pub(super) fn descriptor() -> Descriptor {
@@ -43,7 +46,7 @@ pub(super) fn descriptor() -> Descriptor {
     };
     Descriptor {
         id: RangeId(5),
-        span: Span::new("a", "n").expect("a span"),
+        span: Span::new("a", "n").expect("valid span"),
         epoch: Epoch {
             bounds: 4,
             membership: 70,
@@ -57,7 +60,10 @@ pub(super) fn descriptor() -> Descriptor {
 }
 
 pub(super) fn txn() -> Txn {
-    let action = |name: &str, act| Action { key: key(name), act };
+    let action = |name: &str, kind| Action {
+        key: key(name),
+        kind,
+    };
     let value = Bytes::from_static(b"value");
     Txn {
         conditions: vec![
@@ -67,27 +73,27 @@ pub(super) fn txn() -> Txn {
         then: vec![
             action(
                 "b",
-                Act::Put {
+                ActionKind::Put {
                     value,
                     ttl_ms: 60_000,
                 },
             ),
-            action("c", Act::Delete),
-            action("d", Act::Get),
+            action("c", ActionKind::Delete),
+            action("d", ActionKind::Get),
         ],
-        otherwise: vec![action("d", Act::Get)],
+        otherwise: vec![action("d", ActionKind::Get)],
     }
 }
 
-pub(super) fn once() -> Once {
-    Once {
-        token: Bytes::from_static(b"client/7"),
+pub(super) fn idempotency_key() -> IdempotencyKey {
+    IdempotencyKey {
+        bytes: Bytes::from_static(b"client/7"),
         window_ms: 86_400_000,
-        done: 5,
+        done_below: 5,
     }
 }
 
-const TARGET: Target = Target {
+const TARGET: TargetRange = TargetRange {
     range: RangeId(5),
     bounds: 4,
 };
@@ -126,12 +132,12 @@ fn reads() -> Vec<Seed> {
         consistency: Consistency::Linearizable,
         key: key("b"),
     };
-    let answer = GetAnswer {
+    let response = GetResponse {
         record: Some(record()),
         staleness_ms: 0,
     };
-    let explained = kv::ExplainedGet {
-        answer: answer.clone(),
+    let explained = kv::ExplainGetResponse {
+        response: response.clone(),
         path: ReadPath::Lease,
         replica: ReplicaId(11),
         applied: 900,
@@ -141,7 +147,7 @@ fn reads() -> Vec<Seed> {
     let scan = ScanRequest {
         target: TARGET,
         consistency: Consistency::Stale,
-        span: Span::new("a", "n").expect("a span"),
+        span: Span::new("a", "n").expect("valid span"),
         reverse: true,
         keys_only: false,
         limit: 1_000,
@@ -151,14 +157,14 @@ fn reads() -> Vec<Seed> {
         key: key(name),
         record: record(),
     };
-    let page = ScanAnswer {
+    let page = ScanResponse {
         rows: vec![row("b"), row("c")],
-        resume: Some(Bytes::from_static(b"c\0")),
+        resume_key: Some(Bytes::from_static(b"c\0")),
         staleness_ms: 40,
     };
     vec![
         message("get", "", &get),
-        message("get-answer", "", &Ok::<_, kv::Error>(answer)),
+        message("get-answer", "", &Ok::<_, kv::Error>(response)),
         message("explained-get", "", &Ok::<_, kv::Error>(explained)),
         message("scan", "", &scan),
         message("scan-answer", "", &Ok::<_, kv::Error>(page)),
@@ -172,20 +178,20 @@ fn writes() -> Vec<Seed> {
     };
     let plain = write(Condition::Absent, put);
     let transaction = write(Condition::None, Mutation::Txn(Box::new(txn())));
-    let named = OnceRequest {
+    let idempotent = IdempotentWriteRequest {
         write: plain.clone(),
-        once: once(),
+        idempotency_key: idempotency_key(),
     };
     let explain = kv::ExplainWriteRequest {
         write: plain.clone(),
-        once: Some(once()),
+        idempotency_key: Some(idempotency_key()),
     };
-    let committed = WriteOutcome::Committed(Box::new(Committed {
-        held: true,
+    let committed = WriteOutcome::Committed(Box::new(CommittedTxn {
+        conditions_met: true,
         revision: Revision(8),
         reads: vec![None, Some(record())],
     }));
-    let explained = kv::ExplainedWrite {
+    let explained = kv::ExplainWriteResponse {
         outcome: WriteOutcome::Created(Revision(8)),
         replica: ReplicaId(11),
         writes_in_entry: 3,
@@ -200,7 +206,7 @@ fn writes() -> Vec<Seed> {
             &write(Condition::Revision(Revision(7)), Mutation::Delete),
         ),
         message("write", "-txn", &transaction),
-        message("once", "", &named),
+        message("once", "", &idempotent),
         message("explain-write", "", &explain),
         message("explained-write", "", &Ok::<_, kv::Error>(explained)),
         message("write-answer", "", &Ok::<_, kv::Error>(committed)),
@@ -210,45 +216,49 @@ fn writes() -> Vec<Seed> {
 fn feeds() -> Vec<Seed> {
     let feed = FeedRequest {
         target: TARGET,
-        span: Span::new("a", "n").expect("a span"),
+        span: Span::new("a", "n").expect("valid span"),
         after: Some(Revision(7)),
         keys_only: true,
     };
-    let change = |name, revision, news| Change {
+    let change = |name, revision, kind| Change {
         key: key(name),
         revision: Revision(revision),
-        news,
+        kind,
     };
-    let put = News::Put {
+    let put = ChangeKind::Put {
         value: Bytes::from_static(b"value"),
         expires_ms: 0,
     };
-    let holder = Holder {
+    let lock = LockInfo {
         key: key("e"),
         txn: TxnId {
-            begun: Revision(9),
+            started_at: Revision(9),
             router: 77,
         },
         anchor: key("a"),
     };
-    let told = Told {
+    let batch = FeedBatch {
         changes: vec![
             change("b", 8, put),
-            change("c", 9, News::Deleted),
-            change("d", 9, News::Expired),
+            change("c", 9, ChangeKind::Deleted),
+            change("d", 9, ChangeKind::Expired),
         ],
         through: Revision(10),
-        held: vec![holder],
+        locks: vec![lock],
     };
-    let recall = Recall {
+    let catch_up = FeedCatchUpRequest {
         request: feed.clone(),
         applied: 12,
     };
     vec![
         message("feed", "", &feed),
-        message("recall", "", &recall),
-        message("told", "", &Ok::<_, Refused>(told)),
-        message("told", "-forgotten", &Err::<Told, _>(Refused::Forgotten)),
+        message("recall", "", &catch_up),
+        message("told", "", &Ok::<_, FeedError>(batch)),
+        message(
+            "told",
+            "-forgotten",
+            &Err::<FeedBatch, _>(FeedError::Compacted),
+        ),
     ]
 }
 
@@ -272,7 +282,12 @@ fn errors() -> Vec<Seed> {
                 current: vec![descriptor()],
             },
         ),
-        ("busy", kv::Error::Busy { retry_after_ms: 100 }),
+        (
+            "busy",
+            kv::Error::Busy {
+                retry_after_ms: 100,
+            },
+        ),
         ("invalid", kv::Error::Invalid("why".to_owned())),
     ];
     let seeds = errors.map(|(name, error)| {

@@ -1,4 +1,4 @@
-//! What processes have on disk.
+//! Seeds for on-disk formats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,33 +12,33 @@ use holdfast_common::raft::types::{
 use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
-use holdfast_placement::fsm::command::{Changes, Command as Plan};
+use holdfast_placement::fsm::command::{Command as PlacementCommand, StateChanges};
 use holdfast_placement::fsm::settings::Settings;
-use holdfast_placement::fsm::snapshot::Image;
-use holdfast_placement::fsm::state::{Member, State, StoreIntent};
-use holdfast_placement::operator::{Intent, Kind};
-use holdfast_store::fsm::command::{Absorb, Command, Split, Write};
+use holdfast_placement::fsm::snapshot::StateSnapshot;
+use holdfast_placement::fsm::state::{ClusterState, MemberRecord, StoreIntent};
+use holdfast_placement::operator::{OperatorIntent, OperatorKind};
+use holdfast_store::fsm::command::{Command, CommitMerge, Split, Write};
 use holdfast_store::fsm::range_row::RangeRow;
-use holdfast_store::fsm::sessions::{Floor, Sessions, WriteName};
-use holdfast_store::fsm::state::Merge;
+use holdfast_store::fsm::sessions::{SessionMeta, SessionTable, WriteId};
+use holdfast_store::fsm::state::MergeState;
 use holdfast_store::storage::keys;
 use holdfast_store::storage::record::Header;
 
 use super::Seed;
 use super::cluster::{credential, heartbeat, join, register};
-use super::data::{descriptor, key, once, txn};
-use crate::input::Output;
+use super::data::{descriptor, idempotency_key, key, txn};
+use crate::input::InputBuilder;
 use crate::{log, placement, range, snapshots, store, wal};
 
 pub(super) const NOW: Revision = Revision(1_790_000_000_000 << 20);
 
 pub(super) fn seeds() -> Vec<Seed> {
     let mut seeds = log();
-    seeds.extend(journals());
+    seeds.extend(wal_files());
     seeds.extend(store_rows());
     seeds.extend(ranges());
     seeds.extend(snapshot_files());
-    seeds.extend(driver());
+    seeds.extend(placement_seeds());
     seeds
 }
 
@@ -54,7 +54,7 @@ fn membership() -> Membership {
         })
         .collect();
     let voters = BTreeSet::from([ReplicaId(11), ReplicaId(12), ReplicaId(13)]);
-    Membership::new(vec![voters], nodes).expect("a membership")
+    Membership::new(vec![voters], nodes).expect("valid membership")
 }
 
 fn log() -> Vec<Seed> {
@@ -65,25 +65,36 @@ fn log() -> Vec<Seed> {
         };
         let mut row = Vec::new();
         records::encode_entry(&entry, &mut row);
-        Seed::new("log", name, Output::new(log::ENTRY).number(900).rest(&row))
+        Seed::new(
+            "log",
+            name,
+            InputBuilder::new(log::ENTRY).number(900).rest(&row),
+        )
     };
     let vote = records::encode_vote(&Vote::new_committed(3, ReplicaId(11)));
     let purged = records::encode_purged(Some(LogId::new_term_index(3, 800)));
     vec![
         entry("blank", Payload::Blank),
-        entry("command", Payload::Normal(types::Command(writes().encode()))),
+        entry(
+            "command",
+            Payload::Normal(types::Command(writes().encode())),
+        ),
         entry("membership", Payload::Membership(membership())),
-        Seed::new("log", "vote", Output::new(log::VOTE).rest(&vote)),
-        Seed::new("log", "purged", Output::new(log::PURGED).rest(&purged)),
+        Seed::new("log", "vote", InputBuilder::new(log::VOTE).rest(&vote)),
+        Seed::new(
+            "log",
+            "purged",
+            InputBuilder::new(log::PURGED).rest(&purged),
+        ),
         Seed::new(
             "log",
             "nothing-purged",
-            Output::new(log::PURGED).rest(&records::encode_purged(None)),
+            InputBuilder::new(log::PURGED).rest(&records::encode_purged(None)),
         ),
         Seed::new(
             "log",
             "leaders",
-            Output::new(log::LEADERS).rest(&records::encode_leaders(&[
+            InputBuilder::new(log::LEADERS).rest(&records::encode_term_index(&[
                 LogId::new_term_index(3, 800),
                 LogId::new_term_index(5, 912),
             ])),
@@ -91,10 +102,11 @@ fn log() -> Vec<Seed> {
     ]
 }
 
-/// Batches as [`wal`] makes them: how many rows each has, and marks.
-fn journals() -> Vec<Seed> {
-    let batch = |out: Output, mark: u8, commit: u64| {
-        out.byte(0x11 | mark)
+/// Batch lists in the input format of the WAL target: a row count and flags for each batch.
+fn wal_files() -> Vec<Seed> {
+    let batch = |builder: InputBuilder, flags: u8, commit: u64| {
+        builder
+            .byte(0x11 | flags)
             .byte(3)
             .number(commit)
             .number(commit - 1)
@@ -102,24 +114,26 @@ fn journals() -> Vec<Seed> {
             .section(b"key")
             .section(b"value")
     };
-    let list = |marks: &[u8]| {
-        let out = Output::new(wal::BATCHES).number(100);
-        let out = (1..)
-            .zip(marks)
-            .fold(out, |out, (commit, mark)| batch(out, *mark, commit));
-        out.rest(b"")
+    let list = |batch_flags: &[u8]| {
+        let builder = InputBuilder::new(wal::BATCHES).number(100);
+        let builder = (1..)
+            .zip(batch_flags)
+            .fold(builder, |builder, (commit, flags)| {
+                batch(builder, *flags, commit)
+            });
+        builder.rest(b"")
     };
-    let whole = list(&[0, 0, 0]);
-    let raw = wal::written(&whole[1..]);
+    let intact = list(&[0, 0, 0]);
+    let raw = wal::build_wal(&intact[1..]);
     vec![
         Seed::new("journal", "torn", list(&[0, 0, 0x40])),
         Seed::new("journal", "damaged", list(&[0, 0x20, 0, 0])),
         Seed::new(
             "journal",
             "raw",
-            Output::new(wal::RAW).rest(&[&raw[..], &[0; 64]].concat()),
+            InputBuilder::new(wal::RAW).rest(&[&raw[..], &[0; 64]].concat()),
         ),
-        Seed::new("journal", "batches", whole),
+        Seed::new("journal", "batches", intact),
     ]
 }
 
@@ -131,7 +145,7 @@ pub(super) fn write(sequence: u64, condition: Condition, mutation: Mutation) -> 
         key: key("b"),
         condition,
         mutation,
-        once: None,
+        idempotency_key: None,
     }
 }
 
@@ -143,16 +157,16 @@ fn put() -> Mutation {
 }
 
 fn writes() -> Command {
-    let named = Write {
-        once: Some(once()),
+    let idempotent = Write {
+        idempotency_key: Some(idempotency_key()),
         ..write(2, Condition::None, put())
     };
     let transaction = Mutation::Txn(Box::new(txn()));
     Command::Writes {
-        stamp: NOW,
+        timestamp: NOW,
         writes: vec![
             write(1, Condition::Absent, put()),
-            named,
+            idempotent,
             write(3, Condition::Revision(NOW), Mutation::Delete),
             write(4, Condition::None, transaction),
         ],
@@ -172,12 +186,12 @@ pub(super) fn split() -> Command {
     })
 }
 
-fn absorb() -> Command {
-    Command::Absorb(Absorb {
+fn commit_merge() -> Command {
+    Command::CommitMerge(CommitMerge {
         bounds: 4,
         membership: 70,
         source: RangeId(6),
-        frozen: 77,
+        freeze_index: 77,
     })
 }
 
@@ -187,18 +201,18 @@ pub(super) fn range_row() -> RangeRow {
         applied: Some(LogId::new_term_index(3, 900)),
         membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
         bounds: 4,
-        span: Span::new("a", "n").expect("a span"),
+        span: Span::new("a", "n").expect("valid span"),
         last_revision: NOW,
         size_bytes: 1_000,
         keys: 10,
-        floors: vec![Floor {
+        session_floors: vec![SessionMeta {
             session: SessionId(9),
             floor: 1,
-            since: 600,
-            used_ms: NOW.millis(),
+            first_index: 600,
+            last_used_ms: NOW.millis(),
         }],
-        merge: Merge::No,
-        given_up: Default::default(),
+        merge: MergeState::Normal,
+        txn_watermarks: Default::default(),
     }
 }
 
@@ -213,24 +227,24 @@ fn record() -> Bytes {
     record.freeze()
 }
 
-/// The outcomes of two writes.
+/// Returns the encoded outcomes of two writes.
 fn outcomes() -> Bytes {
-    let mut sessions = Sessions::default();
+    let mut sessions = SessionTable::default();
     for sequence in [7, 8] {
-        let name = WriteName {
+        let name = WriteId {
             session: SessionId(9),
             sequence,
             finished_below: 1,
         };
         let outcome = WriteOutcome::Created(NOW);
         sessions.admit(name, 700, NOW.millis(), &mut Vec::new());
-        sessions.remember(name, 700, outcome, &mut Vec::new());
+        sessions.record(name, 700, outcome, &mut Vec::new());
     }
-    sessions.row(700).expect("it has outcomes")
+    sessions.row(700).expect("entry has outcomes")
 }
 
-/// A token's row, of a client that numbers its names.
-fn token() -> Bytes {
+/// Returns an idempotency row for a client that numbers its idempotency keys.
+fn idempotency_row() -> Bytes {
     let mut row = BytesMut::new();
     row.put_u8(2);
     row.put_u128_le(99);
@@ -243,13 +257,21 @@ fn token() -> Bytes {
 }
 
 fn store_rows() -> Vec<Seed> {
-    let seed = |name, kind, bytes: &[u8]| Seed::new("store", name, Output::new(kind).rest(bytes));
-    let token_key = keys::token(b"b\0c", b"client/7");
-    let session = Output::new(store::OUTCOMES).number(9).number(1).byte(4);
-    let mut destroying = vec![1, 1];
-    let mut recovering = vec![1];
-    recovering.extend([11u64, 14, 9, 80].iter().flat_map(|number| number.to_le_bytes()));
-    for intent in [&mut destroying, &mut recovering] {
+    let seed =
+        |name, kind, bytes: &[u8]| Seed::new("store", name, InputBuilder::new(kind).rest(bytes));
+    let idempotency_row_key = keys::idempotency_key(b"b\0c", b"client/7");
+    let session = InputBuilder::new(store::OUTCOMES)
+        .number(9)
+        .number(1)
+        .byte(4);
+    let mut destroy_intent = vec![1, 1];
+    let mut recovery_intent = vec![1];
+    recovery_intent.extend(
+        [11u64, 14, 9, 80]
+            .iter()
+            .flat_map(|number| number.to_le_bytes()),
+    );
+    for intent in [&mut destroy_intent, &mut recovery_intent] {
         intent.extend(b"\x01\0a\x01\0n");
     }
     let identity =
@@ -257,23 +279,27 @@ fn store_rows() -> Vec<Seed> {
     vec![
         seed("writes", store::COMMAND, &writes().encode()),
         seed("split", store::COMMAND, &split().encode()),
-        seed("absorb", store::COMMAND, &absorb().encode()),
-        seed("freeze", store::COMMAND, &Command::Freeze { bounds: 4 }.encode()),
+        seed("absorb", store::COMMAND, &commit_merge().encode()),
+        seed(
+            "freeze",
+            store::COMMAND,
+            &Command::Freeze { bounds: 4 }.encode(),
+        ),
         seed("range-row", store::RANGE_ROW, &range_row().encode()),
         seed("record", store::RECORD, &record()),
-        seed("key-token", store::KEY, &token_key),
+        seed("key-token", store::KEY, &idempotency_row_key),
         seed("key-range", store::KEY, &keys::range_row(RangeId(5))),
         seed("key-outcomes", store::KEY, &keys::outcomes(RangeId(5), 700)),
-        seed("to-destroy", store::TO_DESTROY, &destroying),
-        seed("to-recover", store::TO_RECOVER, &recovering),
+        seed("to-destroy", store::DESTROY_INTENT, &destroy_intent),
+        seed("to-recover", store::RECOVERY_INTENT, &recovery_intent),
         seed("identity", store::IDENTITY, identity),
         Seed::new("store", "outcomes", session.section(&outcomes()).rest(b"")),
         Seed::new(
             "store",
             "token",
-            Output::new(store::TOKEN)
-                .section(&token_key)
-                .section(&token())
+            InputBuilder::new(store::IDEMPOTENCY_KEY)
+                .section(&idempotency_row_key)
+                .section(&idempotency_row())
                 .rest(b""),
         ),
     ]
@@ -281,37 +307,41 @@ fn store_rows() -> Vec<Seed> {
 
 fn ranges() -> Vec<Seed> {
     let with_rows = |row: RangeRow| {
-        Output::default()
+        InputBuilder::default()
             .section(&row.encode())
             .byte(range::OUTCOMES)
             .number(700)
             .section(&outcomes())
-            .byte(range::TOKEN)
+            .byte(range::IDEMPOTENCY_KEY)
             .section(b"b")
             .section(b"client/6")
-            .section(&token())
+            .section(&idempotency_row())
             .byte(range::RECORD)
             .section(b"b")
             .section(&record())
     };
-    let command = |out: Output, command: Command| out.byte(range::COMMAND).section(&command.encode());
+    let command = |builder: InputBuilder, command: Command| {
+        builder.byte(range::COMMAND).section(&command.encode())
+    };
     let busy = [writes(), writes(), split(), writes()];
     let merging = [
         writes(),
         Command::Freeze { bounds: 4 },
         writes(),
-        Command::Thaw { bounds: 5 },
+        Command::Unfreeze { bounds: 5 },
         Command::Freeze { bounds: 6 },
         Command::Yield { bounds: 7 },
-        absorb(),
+        commit_merge(),
     ];
-    let empty = Output::default().section(&range_row().encode());
+    let empty = InputBuilder::default().section(&range_row().encode());
     vec![
         Seed::new("range", "writes", command(empty, writes()).rest(b"")),
         Seed::new(
             "range",
             "split",
-            busy.into_iter().fold(with_rows(range_row()), command).rest(b""),
+            busy.into_iter()
+                .fold(with_rows(range_row()), command)
+                .rest(b""),
         ),
         Seed::new(
             "range",
@@ -338,7 +368,7 @@ fn snapshot_files() -> Vec<Seed> {
         bytes += (stored.as_ref().len() + record().len()) as u64;
     }
     let end = [count.to_le_bytes(), bytes.to_le_bytes()].concat();
-    let blocks = Output::new(snapshots::BLOCKS)
+    let blocks = InputBuilder::new(snapshots::BLOCKS)
         .byte(1)
         .section(&header)
         .byte(2)
@@ -346,98 +376,111 @@ fn snapshot_files() -> Vec<Seed> {
         .byte(3)
         .section(&end)
         .rest(b"");
-    let raw = snapshots::written(&blocks[1..]);
+    let raw = snapshots::build_file(&blocks[1..]);
     vec![
-        Seed::new("snapshots", "raw", Output::new(snapshots::RAW).rest(&raw)),
+        Seed::new(
+            "snapshots",
+            "raw",
+            InputBuilder::new(snapshots::RAW).rest(&raw),
+        ),
         Seed::new("snapshots", "blocks", blocks),
     ]
 }
 
-fn plans() -> Vec<Plan> {
-    let founder = Member {
+fn placement_commands() -> Vec<PlacementCommand> {
+    let founder = MemberRecord {
         name: "p1".to_owned(),
-        directory: 321,
+        dir_nonce: 321,
         rpc_address: "10.0.0.1:7400".to_owned(),
         http_address: "10.0.0.1:7410".to_owned(),
         is_running: true,
     };
-    let mut newcomer = register();
-    newcomer.known = None;
-    let start = |kind| Plan::Start {
-        intent: Intent {
+    let mut new_store = register();
+    new_store.identity = None;
+    let start = |kind| PlacementCommand::StartOperator {
+        intent: OperatorIntent {
             range: RangeId(1),
             kind,
             source: "admin".to_owned(),
-            why: "asked".to_owned(),
+            reason: "asked".to_owned(),
         },
         now_ms: 5,
     };
-    let mut seen = descriptor();
-    (seen.id, seen.span) = (RangeId(1), Span::everything());
-    for (replica, id) in seen.replicas.iter_mut().zip(2..) {
+    let mut observed = descriptor();
+    (observed.id, observed.span) = (RangeId(1), Span::everything());
+    for (replica, id) in observed.replicas.iter_mut().zip(2..) {
         replica.id = ReplicaId(id);
     }
     vec![
-        Plan::Found {
+        PlacementCommand::Bootstrap {
             cluster: ClusterId(8),
-            number: MemberId(1),
-            founder,
+            member_id: MemberId(1),
+            member: founder,
         },
-        Plan::Register {
-            store: newcomer,
+        PlacementCommand::RegisterStore {
+            store: new_store,
             now_ms: 1,
         },
-        Plan::AdmitMember(join()),
-        Plan::AllocateIds { count: 64 },
-        Plan::Observe(vec![seen]),
-        start(Kind::Split { at: Some(key("c")) }),
-        start(Kind::AddReplica { to: StoreId(1) }),
-        Plan::Retire {
+        PlacementCommand::AdmitMember(join()),
+        PlacementCommand::AllocateIds { count: 64 },
+        PlacementCommand::UpdateRanges(vec![observed]),
+        start(OperatorKind::Split { at: Some(key("c")) }),
+        start(OperatorKind::AddReplica { to: StoreId(1) }),
+        PlacementCommand::SetStoreIntent {
             store: StoreId(1),
             intent: StoreIntent::Draining,
         },
-        Plan::Configure {
-            from: 0,
+        PlacementCommand::UpdateSettings {
+            expected_version: 0,
             settings: Settings::default(),
         },
-        Plan::Grant(Box::new(credential())),
-        Plan::Demand { required: true },
-        Plan::RemoveMember {
+        PlacementCommand::Grant(Box::new(credential())),
+        PlacementCommand::SetAuthRequired { required: true },
+        PlacementCommand::RemoveMember {
             name: "p2".to_owned(),
         },
     ]
 }
 
-fn driver() -> Vec<Seed> {
-    let listed = |out: Output| {
-        let plans = plans().into_iter();
-        plans.fold(out, |out, plan| out.section(&proto::encode(&plan)))
+fn placement_seeds() -> Vec<Seed> {
+    let append_commands = |builder: InputBuilder| {
+        let placement_commands = placement_commands().into_iter();
+        placement_commands.fold(builder, |builder, command| {
+            builder.section(&proto::encode(&command))
+        })
     };
-    let mut state = State::default();
-    for plan in plans().iter().take(9) {
-        state.apply(plan, &mut Changes::default());
+    let mut state = ClusterState::default();
+    for command in placement_commands().iter().take(9) {
+        state.apply(command, &mut StateChanges::default());
     }
     let meta = SnapshotMeta {
         last_log_id: Some(LogId::new_term_index(3, 900)),
         last_membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
     };
-    let file = Image::new(&meta, state).encode();
-    let sealed = Output::new(placement::IMAGE).byte(file[7]).section(&file[24..]);
-    let beats = (1..4).fold(Output::new(placement::HEARTBEATS), |out, sequence| {
-        out.byte(200).section(&proto::encode(&heartbeat(sequence)))
-    });
+    let file = StateSnapshot::new(&meta, state).encode();
+    let checksummed = InputBuilder::new(placement::IMAGE)
+        .byte(file[7])
+        .section(&file[24..]);
+    let heartbeats = (1..4).fold(
+        InputBuilder::new(placement::HEARTBEATS),
+        |builder, sequence| {
+            builder
+                .byte(200)
+                .section(&proto::encode(&heartbeat(sequence)))
+        },
+    );
     vec![
         Seed::new(
             "driver",
             "commands",
-            listed(Output::new(placement::COMMANDS)).rest(b""),
+            append_commands(InputBuilder::new(placement::COMMANDS)).rest(b""),
         ),
         Seed::new(
             "driver",
             "raw-image",
-            Output::new(placement::RAW_IMAGE).rest(&file),
+            InputBuilder::new(placement::RAW_IMAGE).rest(&file),
         ),
-        Seed::new("driver", "image", listed(sealed).rest(b"")),
-        Seed::new("driver", "heartbeats", beats.rest(b"")),
+        Seed::new("driver", "image", append_commands(checksummed).rest(b"")),
+        Seed::new("driver", "heartbeats", heartbeats.rest(b"")),
     ]
 }

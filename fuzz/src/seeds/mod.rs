@@ -1,7 +1,7 @@
-//! Real values, encoded as real processes encode them: what changes of inputs start from.
+//! Seed corpus: valid values in their production encoding, from which mutations start.
 //!
-//! `HOLDFAST_BLESS=1 cargo test -p holdfast-fuzz` writes them to `corpus/` anew. Names of values begin with `seed-`; what was found to do
-//! harm has another name, and stays.
+//! `HOLDFAST_BLESS=1 cargo test -p holdfast-fuzz` regenerates them in `corpus/`. Seed file names
+//! start with `seed-`. Regression inputs have other names and are kept.
 
 mod cluster;
 mod data;
@@ -9,24 +9,28 @@ mod disk;
 mod external;
 mod txn;
 
-/// An input of a target.
+/// One seed input for a fuzz target.
 pub struct Seed {
-    /// The target.
+    /// Name of the target.
     pub target: &'static str,
-    /// The name of its file in the target's corpus.
+    /// File name in the target's corpus directory.
     pub name: String,
-    /// The input.
+    /// The input bytes.
     pub input: Vec<u8>,
 }
 
 impl Seed {
     fn new(target: &'static str, name: &str, input: Vec<u8>) -> Self {
         let name = format!("seed-{name}");
-        Self { target, name, input }
+        Self {
+            target,
+            name,
+            input,
+        }
     }
 }
 
-/// All of them, the same ones each time.
+/// Returns all seeds. The result is deterministic.
 pub fn all() -> Vec<Seed> {
     let mut seeds = external::seeds();
     seeds.extend(data::seeds());

@@ -1,29 +1,31 @@
-//! Transactions over several ranges: messages, entries and rows.
+//! Seeds for cross-range transactions: messages, log entries and rows.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
-use holdfast_common::proto::txn::{Holder, Left, LockKeys, LockedKeys, Prepared, TxnId, TxnStep};
+use holdfast_common::proto::txn::{
+    LockInfo, LockKeys, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep,
+};
 use holdfast_common::types::ids::SessionId;
 use holdfast_store::fsm::command::{Command, Write};
 use holdfast_store::fsm::range_row::RangeRow;
-use holdfast_store::fsm::transactions::Mark;
+use holdfast_store::fsm::transactions::TxnWatermarks;
 use holdfast_store::storage::keys;
 
 use super::data::{key, message, txn};
 use super::disk::{self, NOW, range_row, split};
 use super::{Seed, data};
-use crate::input::Output;
+use crate::input::InputBuilder;
 use crate::{range, store};
 
 const TXN: TxnId = TxnId {
-    begun: NOW,
+    started_at: NOW,
     router: 77,
 };
 
 pub(super) fn seeds() -> Vec<Seed> {
     let mut seeds = messages();
     seeds.extend(rows());
-    seeds.push(a_range());
+    seeds.push(range_seed());
     seeds
 }
 
@@ -37,50 +39,61 @@ fn lock_keys() -> Mutation {
     })))
 }
 
-/// Of its keys those from "d" on are locked.
+/// A prepared transaction whose keys from "d" onward are locked.
 fn prepared() -> Condition {
-    Condition::Prepared(Box::new(Prepared {
+    Condition::Prepared(Box::new(PreparedTxn {
         txn: TXN,
-        from: key("d"),
-        held: true,
+        first_locked_key: key("d"),
+        conditions_met: true,
     }))
 }
 
 fn messages() -> Vec<Seed> {
     let commit = data::write(prepared(), Mutation::Txn(Box::new(txn())));
     let lock = data::write(Condition::None, lock_keys());
-    let keep = data::write(Condition::Locked(TXN), Mutation::Step(TxnStep::Keep));
-    let locked = WriteOutcome::Locked(Box::new(LockedKeys {
-        held: true,
+    let keep = data::write(Condition::Locked(TXN), Mutation::Step(TxnStep::Unlock));
+    let locked = WriteOutcome::Locked(Box::new(LockKeysResponse {
+        conditions_met: true,
         reads: vec![Some(data::record())],
     }));
-    let decided = WriteOutcome::Decided(Some(Box::new(Left { actions: txn().then })));
-    let met = kv::Error::Locked(Box::new(Holder {
+    let decided = WriteOutcome::Decided(Some(Box::new(SecondaryActions {
+        actions: txn().then,
+    })));
+    let lock_conflict = kv::Error::Locked(Box::new(LockInfo {
         key: key("d"),
         txn: TXN,
         anchor: key("a"),
     }));
-    let given_up = kv::Error::GivenUp { floor: NOW };
+    let aborted = kv::Error::TxnAborted { floor: NOW };
     vec![
         message("write", "-commit", &commit),
         message("write", "-lock", &lock),
         message("write", "-keep", &keep),
         message("write-answer", "-locked", &Ok::<_, kv::Error>(locked)),
         message("write-answer", "-decided", &Ok::<_, kv::Error>(decided)),
-        message("write-answer", "-met", &Err::<WriteOutcome, _>(met)),
-        message("write-answer", "-given-up", &Err::<WriteOutcome, _>(given_up)),
+        message(
+            "write-answer",
+            "-met",
+            &Err::<WriteOutcome, _>(lock_conflict),
+        ),
+        message(
+            "write-answer",
+            "-given-up",
+            &Err::<WriteOutcome, _>(aborted),
+        ),
     ]
 }
 
-/// Two keys are locked, and one is let go; a transaction commits that has a key elsewhere, is asked for, and forgotten.
+/// Locks two keys and releases one. Then commits a transaction that has a key in another range,
+/// queries its status and forgets it.
 fn writes() -> Command {
     let step = |mutation| Write {
         session: SessionId::NONE,
         ..disk::write(0, Condition::None, mutation)
     };
-    let keep = Mutation::Step(TxnStep::Keep);
+    let keep = Mutation::Step(TxnStep::Unlock);
     Command::Writes {
-        stamp: NOW,
+        timestamp: NOW,
         writes: vec![
             step(lock_keys()),
             disk::write(5, Condition::Locked(TXN), keep),
@@ -91,18 +104,18 @@ fn writes() -> Command {
     }
 }
 
-/// The row of a key that readers have to wait for.
+/// Returns a lock row that blocks readers.
 fn lock() -> Bytes {
     let mut row = BytesMut::new();
     row.put_u8(1);
-    row.put_u64_le(TXN.begun.0);
+    row.put_u64_le(TXN.started_at.0);
     row.put_u64_le(TXN.router);
     row.put_u8(1);
     row.put_slice(b"\x01\0a");
     row.freeze()
 }
 
-/// The row of a transaction that has a key to delete elsewhere.
+/// Returns the decision row of a transaction that deletes a key in another range.
 fn decision() -> Bytes {
     let mut row = BytesMut::new();
     row.put_u8(1);
@@ -114,26 +127,31 @@ fn decision() -> Bytes {
 }
 
 fn rows() -> Vec<Seed> {
-    let seed = |name, out: Output, bytes: &[u8]| Seed::new("store", name, out.rest(bytes));
-    let mark = Mark {
-        floor: NOW,
-        committed: NOW.next(),
+    let seed =
+        |name, builder: InputBuilder, bytes: &[u8]| Seed::new("store", name, builder.rest(bytes));
+    let watermarks = TxnWatermarks {
+        abort_floor: NOW,
+        max_committed: NOW.next(),
     };
-    let marked = RangeRow {
-        given_up: mark,
+    let row_with_watermarks = RangeRow {
+        txn_watermarks: watermarks,
         ..range_row()
     };
     let (lock_key, decision_key) = (keys::lock(b"b\0c"), keys::decision(b"b\0c", TXN));
-    let stored = |kind, key: &[u8], row: &[u8]| Output::new(kind).section(key).section(row);
+    let stored = |kind, key: &[u8], row: &[u8]| InputBuilder::new(kind).section(key).section(row);
     vec![
-        seed("steps", Output::new(store::COMMAND), &writes().encode()),
+        seed(
+            "steps",
+            InputBuilder::new(store::COMMAND),
+            &writes().encode(),
+        ),
         seed(
             "range-row-marked",
-            Output::new(store::RANGE_ROW),
-            &marked.encode(),
+            InputBuilder::new(store::RANGE_ROW),
+            &row_with_watermarks.encode(),
         ),
-        seed("key-lock", Output::new(store::KEY), &lock_key),
-        seed("key-decision", Output::new(store::KEY), &decision_key),
+        seed("key-lock", InputBuilder::new(store::KEY), &lock_key),
+        seed("key-decision", InputBuilder::new(store::KEY), &decision_key),
         seed("lock", stored(store::LOCK, &lock_key, &lock()), b""),
         seed(
             "decision",
@@ -143,19 +161,22 @@ fn rows() -> Vec<Seed> {
     ]
 }
 
-/// One that begins with a lock and a decision, and is split among more of them.
-fn a_range() -> Seed {
-    let range = Output::default()
+/// A range that starts with a lock and a decision, and is split between further transaction
+/// commands.
+fn range_seed() -> Seed {
+    let range = InputBuilder::default()
         .section(&range_row().encode())
         .byte(range::LOCK)
         .section(b"f")
         .section(&lock())
         .byte(range::DECISION)
         .section(b"b")
-        .number(TXN.begun.0)
+        .number(TXN.started_at.0)
         .number(TXN.router + 1)
         .section(&decision());
-    let command = |out: Output, command: Command| out.byte(range::COMMAND).section(&command.encode());
+    let command = |builder: InputBuilder, command: Command| {
+        builder.byte(range::COMMAND).section(&command.encode())
+    };
     let log = [writes(), split(), writes()];
     Seed::new(
         "range",

@@ -1,4 +1,4 @@
-# Loads every dashboard of the folder that grafana/dashboards is mounted at.
+# Loads every dashboard from the directory where grafana/dashboards is mounted.
 apiVersion: 1
 providers:
   - name: holdfast

@@ -1,4 +1,4 @@
-# Where Grafana finds Prometheus; PROMETHEUS_URL is read from Grafana's environment.
+# The Prometheus data source. PROMETHEUS_URL comes from Grafana's environment.
 apiVersion: 1
 datasources:
   - name: Prometheus
@@ -8,5 +8,5 @@ datasources:
     url: ${PROMETHEUS_URL}
     isDefault: true
     jsonData:
-      # As often as Prometheus scrapes: `$__rate_interval` follows from it.
+      # Must match the scrape interval, because Grafana derives `$__rate_interval` from it.
       timeInterval: 5s

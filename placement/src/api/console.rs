@@ -1,7 +1,8 @@
-//! The console: a few files that a browser runs, built from `console/` and carried in the binary.
+//! Serves the web console: static files built from `console/` and embedded in the binary.
 //!
-//! Every member serves them, and the page asks only the member that it came from. What is not a file and is not the API's is
-//! a page of the console: the browser is given the one document, which looks at the path by itself.
+//! Every member serves them, and the page talks only to the member it was loaded from. A path that
+//! is neither a file nor part of the API is a console route: the browser gets `index.html`, which
+//! does its own routing.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -12,75 +13,99 @@ use super::problem::Problem;
 
 #[derive(RustEmbed)]
 #[folder = "../console/dist"]
-struct Files;
+struct ConsoleAssets;
 
-const PAGE: &str = "index.html";
+const INDEX_FILE: &str = "index.html";
 
-/// Files under this have the hash of their contents in their name.
-const HASHED: &str = "assets/";
+/// Files under this prefix have a content hash in their name.
+const HASHED_ASSET_PREFIX: &str = "assets/";
 
-/// Everything that the page needs comes from this member, and nothing may frame it.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; font-src 'self'; \
-                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// Allows resources only from this member, and forbids framing.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; font-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'";
 
-/// Paths that are an interface of programs: what is not there is not there.
-const INTERFACES: [&str; 3] = ["/v1/", "/api/", "/assets/"];
+/// Prefixes under which an unknown path returns 404 instead of `index.html`.
+const NON_PAGE_PREFIXES: [&str; 3] = ["/v1/", "/api/", "/assets/"];
 
-/// A file of the console, or its page.
+/// Serves a console file, or `index.html` for a console route.
 pub(super) async fn serve(request: Request) -> Response {
     let path = request.uri().path();
     let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
     let name = path.trim_start_matches('/');
-    match Files::get(name).filter(|_| is_read && !name.is_empty()) {
-        Some(file) => deliver(name, file, request.headers()),
-        None if is_read && is_page(path, request.headers()) => match Files::get(PAGE) {
-            Some(page) => deliver(PAGE, page, request.headers()),
-            None => Problem::not_found("this build has no console").into_response(),
-        },
+    match ConsoleAssets::get(name).filter(|_| is_read && !name.is_empty()) {
+        Some(file) => file_response(name, file, request.headers()),
+        None if is_read && is_page_navigation(path, request.headers()) => {
+            match ConsoleAssets::get(INDEX_FILE) {
+                Some(page) => file_response(INDEX_FILE, page, request.headers()),
+                None => Problem::not_found("this build has no console").into_response(),
+            }
+        }
         None => Problem::unknown_path().into_response(),
     }
 }
 
-/// Whether it is a browser that goes to a page, rather than a program that asks for what there is not.
-fn is_page(path: &str, headers: &HeaderMap) -> bool {
+/// Returns true for a browser navigating to a page, as opposed to a program requesting an unknown
+/// path.
+fn is_page_navigation(path: &str, headers: &HeaderMap) -> bool {
     let accepts = headers
         .get(header::ACCEPT)
         .and_then(|accept| accept.to_str().ok());
     let wants_page = accepts.is_some_and(|accepts| accepts.contains("text/html"));
-    path == "/" || (wants_page && !INTERFACES.iter().any(|interface| path.starts_with(interface)))
+    path == "/"
+        || (wants_page
+            && !NON_PAGE_PREFIXES
+                .iter()
+                .any(|prefix| path.starts_with(prefix)))
 }
 
-fn deliver(name: &str, file: EmbeddedFile, asked: &HeaderMap) -> Response {
+fn file_response(name: &str, file: EmbeddedFile, request_headers: &HeaderMap) -> Response {
     let tag = entity_tag(&file.metadata.sha256_hash());
-    let keep = if name.starts_with(HASHED) {
+    let cache_control = if name.starts_with(HASHED_ASSET_PREFIX) {
         "public, max-age=31536000, immutable"
     } else {
         "no-cache"
     };
-    let known = asked
+    let is_cached = request_headers
         .get(header::IF_NONE_MATCH)
-        .is_some_and(|known| *known == tag);
-    let mut response = if known {
+        .is_some_and(|is_cached| *is_cached == tag);
+    let mut response = if is_cached {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         file.data.into_owned().into_response()
     };
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type(name)));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(keep));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static(media_type(name)),
+    );
+    headers.insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static(cache_control),
+    );
     headers.insert(header::ETAG, tag);
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(CONTENT_SECURITY_POLICY),
+    );
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
         HeaderValue::from_static("nosniff"),
     );
-    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    headers.insert(
+        header::REFERRER_POLICY,
+        HeaderValue::from_static("no-referrer"),
+    );
     response
 }
 
 fn entity_tag(hash: &[u8; 32]) -> HeaderValue {
-    let hex: String = hash[..12].iter().map(|byte| format!("{byte:02x}")).collect();
-    HeaderValue::from_str(&format!("\"{hex}\"")).unwrap_or_else(|_| HeaderValue::from_static("\"\""))
+    let hex: String = hash[..12]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    HeaderValue::from_str(&format!("\"{hex}\""))
+        .unwrap_or_else(|_| HeaderValue::from_static("\"\""))
 }
 
 fn media_type(name: &str) -> &'static str {
@@ -111,16 +136,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_page_is_given_wherever_a_browser_goes_and_programs_are_told_that_nothing_is_there() {
+    async fn browsers_get_the_index_and_programs_get_404() {
         let html = (header::ACCEPT, "text/html,*/*");
         for path in ["/", "/stores", "/ranges/12"] {
             let page = get(path, std::slice::from_ref(&html)).await;
             assert_eq!(page.status(), StatusCode::OK, "{path}");
-            assert_eq!(page.headers()[header::CONTENT_TYPE], "text/html; charset=utf-8");
+            assert_eq!(
+                page.headers()[header::CONTENT_TYPE],
+                "text/html; charset=utf-8"
+            );
             assert_eq!(page.headers()[header::CACHE_CONTROL], "no-cache");
         }
-        for (path, headers) in [("/stores", &[][..]), ("/v1/storez", std::slice::from_ref(&html))] {
-            assert_eq!(get(path, headers).await.status(), StatusCode::NOT_FOUND, "{path}");
+        for (path, headers) in [
+            ("/stores", &[][..]),
+            ("/v1/storez", std::slice::from_ref(&html)),
+        ] {
+            assert_eq!(
+                get(path, headers).await.status(),
+                StatusCode::NOT_FOUND,
+                "{path}"
+            );
         }
         assert_eq!(
             get("/assets/../index.html", &[html]).await.status(),
@@ -129,24 +164,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_browser_has_is_not_sent_again_and_hashed_files_are_kept_for_good() {
-        let hashed = Files::iter()
-            .filter(|name| name.starts_with(HASHED))
+    async fn etags_revalidate_and_hashed_assets_are_immutable() {
+        let hashed = ConsoleAssets::iter()
+            .filter(|name| name.starts_with(HASHED_ASSET_PREFIX))
             .map(|name| format!("/{name}"));
         for path in hashed.chain(["/".to_owned()]) {
             let first = get(&path, &[]).await;
             let tag = first.headers()[header::ETAG].to_str().unwrap().to_owned();
-            let again = get(&path, &[(header::IF_NONE_MATCH, &tag)]).await;
+            let revalidated = get(&path, &[(header::IF_NONE_MATCH, &tag)]).await;
             assert_eq!(
-                (first.status(), again.status()),
+                (first.status(), revalidated.status()),
                 (StatusCode::OK, StatusCode::NOT_MODIFIED),
                 "{path}"
             );
-            let is_kept = first.headers()[header::CACHE_CONTROL]
+            let is_immutable = first.headers()[header::CACHE_CONTROL]
                 .to_str()
                 .unwrap()
                 .contains("immutable");
-            assert_eq!(is_kept, path != "/", "{path}");
+            assert_eq!(is_immutable, path != "/", "{path}");
             assert_ne!(
                 first.headers()[header::CONTENT_TYPE],
                 "application/octet-stream",
@@ -156,17 +191,18 @@ mod tests {
     }
 
     #[test]
-    fn the_page_names_only_files_that_are_there() {
-        let page = String::from_utf8(Files::get(PAGE).unwrap().data.into_owned()).unwrap();
-        let named = page
+    fn index_references_only_embedded_files() {
+        let page =
+            String::from_utf8(ConsoleAssets::get(INDEX_FILE).unwrap().data.into_owned()).unwrap();
+        let references = page
             .split('"')
             .filter(|part| part.starts_with('/') && part.contains('.'));
-        let named: Vec<_> = named.collect();
-        assert!(!named.is_empty(), "the page loads nothing");
-        for name in named {
+        let references: Vec<_> = references.collect();
+        assert!(!references.is_empty(), "index.html references no files");
+        for name in references {
             assert!(
-                Files::get(name.trim_start_matches('/')).is_some(),
-                "{name} is not there"
+                ConsoleAssets::get(name.trim_start_matches('/')).is_some(),
+                "{name} is not embedded"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! What a placement member reads of requests, and of the metrics of other processes, before it does anything: the same functions,
-//! without a member behind them. For those who make up input to see whether some of it does harm (`fuzz/`).
+//! Entry points for the fuzz targets in `fuzz/`: the parsers for admin API requests and scraped
+//! metrics, callable without a running member.
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
@@ -12,62 +12,79 @@ use super::problem::Problem;
 use super::query::{self, Query};
 use super::v1::{cluster, plan, ranges, tokens, unsafe_recovery};
 use crate::fsm::settings::Settings;
-use crate::stats::scrape::sample::Counted;
+use crate::stats::scrape::sample::ScrapedMetrics;
 
-/// Reads a body; whether it is taken.
-pub type Body = fn(&Bytes) -> bool;
+/// Parses a request body and returns true if it is valid.
+pub type BodyParser = fn(&Bytes) -> bool;
 
-/// The bodies of the admin API, by the resource that they are for.
-pub const BODIES: [(&str, Body); 11] = [
+/// The body parsers of the admin API, by resource.
+pub const BODY_PARSERS: [(&str, BodyParser); 11] = [
     ("config", |body| {
-        let patched = query::body::<Value>(body).map(|patch| Settings::default().patched(&patch).is_ok());
+        let patched = query::parse_body::<Value>(body)
+            .map(|patch| Settings::default().patched(&patch).is_ok());
         patched.is_ok_and(|is_valid| is_valid)
     }),
     ("tokens", |body| {
-        let wish = query::body(body);
-        wish.and_then(|wish| tokens::credential(wish, Some("token"), 1))
+        let request = query::parse_body(body);
+        request
+            .and_then(|request| tokens::build_credential(request, Some("token"), 1))
             .is_ok()
     }),
-    ("auth", is::<tokens::Demand>),
-    ("session", is::<session::Login>),
+    ("auth", parses_as::<tokens::SetAuthRequest>),
+    ("session", parses_as::<session::LoginRequest>),
     ("split", |body| {
-        let split = query::body::<ranges::Split>(body);
-        split.and_then(|split| split.read()).is_ok()
+        let split = query::parse_body::<ranges::SplitRequest>(body);
+        split.and_then(|split| split.parse_keys()).is_ok()
     }),
-    ("move", is::<ranges::Move>),
-    ("range-leader", is::<ranges::TransferLeader>),
-    ("recover", is::<unsafe_recovery::Lost>),
+    ("move", parses_as::<ranges::MoveReplicaRequest>),
+    (
+        "range-leader",
+        parses_as::<ranges::TransferRangeLeaderRequest>,
+    ),
+    (
+        "recover",
+        parses_as::<unsafe_recovery::UnsafeRecoveryRequest>,
+    ),
     ("plan", |body| {
-        let question = query::body(body);
-        question.and_then(plan::scenario).is_ok()
+        let request = query::parse_body(body);
+        request.and_then(plan::scenario).is_ok()
     }),
-    ("placement-leader", is::<cluster::Transfer>),
-    ("placement-remove", is::<cluster::Remove>),
+    (
+        "placement-leader",
+        parses_as::<cluster::TransferLeaderRequest>,
+    ),
+    (
+        "placement-remove",
+        parses_as::<cluster::RemoveMemberRequest>,
+    ),
 ];
 
-fn is<T: DeserializeOwned>(body: &Bytes) -> bool {
-    query::body::<T>(body).is_ok()
+fn parses_as<T: DeserializeOwned>(body: &Bytes) -> bool {
+    query::parse_body::<T>(body).is_ok()
 }
 
-/// Reads a query, and each parameter as everything that one can be; whether all that is taken.
-pub fn query(raw: &str) -> bool {
-    let read = || -> Result<(), Problem> {
-        let query = Query::parse(Some(raw), &["key", "limit", "wait", "cursor"])?;
+/// Parses a query string with one parameter of each type. Returns true if all are valid.
+pub fn query(raw_query: &str) -> bool {
+    let parse = || -> Result<(), Problem> {
+        let query = Query::parse(Some(raw_query), &["key", "limit", "wait", "cursor"])?;
         query.number("limit")?;
         query.flag("wait")?;
         query.key("key")?;
-        query.bytes("cursor").map(query::position).transpose()?;
+        query
+            .bytes("cursor")
+            .map(query::decode_cursor)
+            .transpose()?;
         Ok(())
     };
-    read().is_ok()
+    parse().is_ok()
 }
 
-/// The session that the headers of a browser's request to `host` name.
+/// Extracts the session cookie from the headers of a request to `host`.
 pub fn session<'a>(headers: &'a HeaderMap, host: &str) -> Option<&'a str> {
     cookie::read(headers, &cookie::name(host, true))
 }
 
-/// Reads what a process says of itself in the text format of metrics.
+/// Parses metrics in the Prometheus text format.
 pub fn metrics(text: &str) {
-    drop(Counted::read(text));
+    drop(ScrapedMetrics::parse(text));
 }

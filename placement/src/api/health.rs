@@ -1,4 +1,5 @@
-//! How this process is, whoever leads.
+//! Handlers that describe the local process: liveness, readiness, metrics and the OpenAPI document.
+//! They are never forwarded.
 
 use axum::Json;
 use axum::extract::State;
@@ -6,24 +7,24 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::{Admin, openapi};
+use super::{AdminState, openapi};
 
-/// Alive.
+/// `GET /health`: liveness.
 pub(super) async fn health() -> Json<Value> {
     Json(json!({"status": "ok"}))
 }
 
-/// Whether the driver can be asked through this member: it is in, and knows who leads.
-pub(super) async fn ready(State(admin): State<Admin>) -> Response {
+/// `GET /ready`: succeeds if this member has joined and knows the leader.
+pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
     let status = match admin.member.get() {
         _ if admin.shutdown.is_cancelled() => "stopping",
-        None => "waiting to be admitted",
-        Some(member) if member.lead().is_ok() => "ready",
+        None => "waiting to join",
+        Some(member) if member.leader_state().is_ok() => "ready",
         Some(member)
             if member
                 .group
                 .leader()
-                .is_some_and(|leader| leader != member.number) =>
+                .is_some_and(|leader| leader != member.id) =>
         {
             "ready"
         }
@@ -37,8 +38,8 @@ pub(super) async fn ready(State(admin): State<Admin>) -> Response {
     (code, Json(json!({"status": status}))).into_response()
 }
 
-/// Prometheus' text format.
-pub(super) async fn metrics(State(admin): State<Admin>) -> Response {
+/// `GET /metrics`, in the Prometheus text format.
+pub(super) async fn metrics(State(admin): State<AdminState>) -> Response {
     (
         [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
         (admin.render)(),
@@ -46,7 +47,11 @@ pub(super) async fn metrics(State(admin): State<Admin>) -> Response {
         .into_response()
 }
 
-/// The description of this API.
+/// `GET /openapi.json`
 pub(super) async fn openapi() -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], openapi::document()).into_response()
+    (
+        [(header::CONTENT_TYPE, "application/json")],
+        openapi::document(),
+    )
+        .into_response()
 }

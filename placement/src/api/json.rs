@@ -1,21 +1,21 @@
-//! How things look in JSON.
+//! JSON representations of ranges, stores, operators and decisions in the admin API.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::proto::placement::{HotKey, Leading as ProtoLeading, LoadCut};
+use holdfast_common::proto::placement::{HotKey, LeaderStats as ProtoLeaderStats, LoadSplit};
 use holdfast_common::types::range::{Descriptor, Role};
 use serde_json::{Map, Value, json};
 
-use crate::cluster::view::View;
-use crate::fsm::state::{Store, StoreIntent};
+use crate::cluster::view::ClusterView;
+use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::metrics::store_state;
-use crate::operator::{Action, Kind, Operator, Status};
-use crate::schedule::decision::{Decision, Verdict};
-use crate::schedule::drain_progress::Estimate;
-use crate::schedule::precheck::departure;
+use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep};
+use crate::schedule::decision::{Decision, DecisionOutcome};
+use crate::schedule::drain_progress::DrainEstimate;
+use crate::schedule::precheck::plan_evacuation;
 
-/// A range, as the view has it.
-pub(super) fn range(range: &Descriptor, view: &View<'_>) -> Value {
+/// Renders a range with its latest reported statistics.
+pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Value {
     let mut json = Map::new();
     let span = view.state.map.effective_span(range);
     json.insert("id".to_owned(), json!(range.id));
@@ -31,41 +31,41 @@ pub(super) fn range(range: &Descriptor, view: &View<'_>) -> Value {
             "live": progress.map(|progress| progress.live),
         })
     });
-    let leading = view.reports.leading(range.id);
-    let load = leading.map(ProtoLeading::load).unwrap_or_default();
-    let hot = leading.and_then(|leading| leading.hot.as_deref());
-    let rest = json!({
+    let stats = view.reports.leader_stats(range.id);
+    let load = stats.map(ProtoLeaderStats::load).unwrap_or_default();
+    let hot = stats.and_then(|stats| stats.hot.as_deref());
+    let fields = json!({
         "epoch": {"bounds": range.epoch.bounds, "membership": range.epoch.membership},
         "replicas": replicas.collect::<Vec<_>>(),
         "leader_store": view.leader(range.id).map(|leader| leader.store),
-        "size_bytes": leading.map_or(0, |leading| leading.size_bytes),
-        "keys": leading.map_or(0, |leading| leading.keys),
+        "size_bytes": stats.map_or(0, |stats| stats.size_bytes),
+        "keys": stats.map_or(0, |stats| stats.keys),
         "reads_per_second": load.reads,
         "writes_per_second": load.writes,
         "read_bytes_per_second": load.read_bytes,
         "written_bytes_per_second": load.written_bytes,
         "load": load.units(),
         "hot_key": hot.and_then(|hot| hot.key.as_ref()).map(hot_key),
-        "load_split": hot.and_then(|hot| hot.cut.as_ref()).map(load_split),
+        "load_split": hot.and_then(|hot| hot.split.as_ref()).map(load_split),
         "state": view.range_health(range).name(),
         "operator_id": view.state.operators.on_range(range.id).map(|operator| operator.id),
     });
-    json.extend(rest.as_object().cloned().unwrap_or_default());
+    json.extend(fields.as_object().cloned().unwrap_or_default());
     Value::Object(json)
 }
 
-/// The one key that draws half of a range's requests or more.
+/// Renders the key that receives at least half of a range's requests.
 fn hot_key(hot: &HotKey) -> Value {
     let mut json = Map::from_iter([("percent".to_owned(), json!(hot.percent))]);
     put_key(&mut json, "key", hot.key.as_bytes());
     Value::Object(json)
 }
 
-/// Where a split would halve a busy range's load.
-fn load_split(cut: &LoadCut) -> Value {
-    let shares = json!({"left_percent": cut.left_percent, "right_percent": cut.right_percent});
+/// Renders the split key that would halve a busy range's load.
+fn load_split(split: &LoadSplit) -> Value {
+    let shares = json!({"left_percent": split.left_percent, "right_percent": split.right_percent});
     let mut json = shares.as_object().cloned().unwrap_or_default();
-    put_key(&mut json, "key", cut.at.as_bytes());
+    put_key(&mut json, "key", split.at.as_bytes());
     Value::Object(json)
 }
 
@@ -77,7 +77,7 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// Text, and its base64 twin when the bytes are not UTF-8.
+/// Inserts a key as text, plus a `_base64` field if it is not valid UTF-8.
 pub(super) fn put_key(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     json.insert(name.to_owned(), String::from_utf8_lossy(bytes).into());
     if str::from_utf8(bytes).is_err() {
@@ -85,13 +85,18 @@ pub(super) fn put_key(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     }
 }
 
-/// A store, as the view has it, with how many ranges it leads and how fast it is emptied.
-pub(super) fn store(store: &Store, leaders: usize, pace: Option<Estimate>, view: &View<'_>) -> Value {
+/// Renders a store with its leader count and drain progress.
+pub(super) fn store(
+    store: &StoreRecord,
+    leaders: usize,
+    estimate: Option<DrainEstimate>,
+    view: &ClusterView<'_>,
+) -> Value {
     let report = view.reports.store(store.id);
     json!({
         "id": store.id,
         "name": store.name,
-        "state": store_state(store.intent, view.health(store.id)),
+        "state": store_state(store.intent, view.store_health(store.id)),
         "labels": store.labels,
         "rpc": store.rpc_address,
         "http": store.http_address,
@@ -102,35 +107,39 @@ pub(super) fn store(store: &Store, leaders: usize, pace: Option<Estimate>, view:
         })),
         "ranges": report.map_or(0, |report| report.replicas.len()),
         "leaders": leaders,
-        "operators": view.moving_on(store.id),
-        "last_heartbeat_age_ms": report.map(|_| view.silence(store.id)),
-        "drain": leaving(store, pace, view),
+        "operators": view.move_count(store.id),
+        "last_heartbeat_age_ms": report.map(|_| view.heartbeat_age(store.id)),
+        "drain": drain_progress(store, estimate, view),
     })
 }
 
-/// What is left on a store that is to leave.
-fn leaving(store: &Store, pace: Option<Estimate>, view: &View<'_>) -> Value {
+/// Renders the remaining work on a draining or decommissioning store.
+fn drain_progress(
+    store: &StoreRecord,
+    estimate: Option<DrainEstimate>,
+    view: &ClusterView<'_>,
+) -> Value {
     match store.intent {
         StoreIntent::Active | StoreIntent::Removed | StoreIntent::Lost => Value::Null,
         StoreIntent::Draining | StoreIntent::Decommissioning => {
-            let left = departure(store, store.intent, view);
+            let remaining = plan_evacuation(store, store.intent, view);
             json!({
-                "leaders_left": left.leaders,
-                "ranges_left": left.ranges,
-                "bytes_left": left.bytes,
-                "bytes_per_second": pace.map_or(0.0, |pace| pace.bytes_per_second),
-                "seconds_left": pace.and_then(|pace| pace.seconds_left),
-                "problems": left.problems,
+                "leaders_left": remaining.leaders,
+                "ranges_left": remaining.ranges,
+                "bytes_left": remaining.bytes,
+                "bytes_per_second": estimate.map_or(0.0, |estimate| estimate.bytes_per_second),
+                "seconds_left": estimate.and_then(|estimate| estimate.seconds_left),
+                "problems": remaining.problems,
             })
         }
     }
 }
 
-/// An operator.
+/// Renders an operator.
 pub(super) fn operator(operator: &Operator) -> Value {
     let state_of = |i: usize| match i {
         i if i < operator.current => "done",
-        i if i == operator.current && operator.status == Status::Running => "running",
+        i if i == operator.current && operator.status == OperatorStatus::Running => "running",
         _ => "pending",
     };
     let steps = operator.steps.iter().enumerate().map(|(i, action)| {
@@ -145,10 +154,10 @@ pub(super) fn operator(operator: &Operator) -> Value {
         "change": change(&operator.intent.kind),
         "range_id": operator.range(),
         "source": operator.intent.source,
-        "why": operator.intent.why,
+        "why": operator.intent.reason,
         "state": operator.status.name(),
         "reason": operator.status.reason(),
-        "step": operator.action().map(Action::name),
+        "step": operator.current_step().map(OperatorStep::name),
         "steps": steps.collect::<Vec<_>>(),
         "progress": {"done": operator.current, "total": operator.steps.len()},
         "created_ms": operator.created_ms,
@@ -156,77 +165,84 @@ pub(super) fn operator(operator: &Operator) -> Value {
     })
 }
 
-fn action_detail(action: &Action) -> Value {
+fn action_detail(action: &OperatorStep) -> Value {
     match action {
-        Action::CreateFirst { replica }
-        | Action::CreateReplica { replica }
-        | Action::AddLearner { replica }
-        | Action::CatchUp { replica }
-        | Action::DestroyReplica { replica }
-        | Action::TransferLeader { to: replica } => {
+        OperatorStep::CreateFirst { replica }
+        | OperatorStep::CreateReplica { replica }
+        | OperatorStep::AddLearner { replica }
+        | OperatorStep::CatchUp { replica }
+        | OperatorStep::DestroyReplica { replica }
+        | OperatorStep::TransferLeader { to: replica } => {
             json!({"replica_id": replica.id, "store_id": replica.store})
         }
-        Action::ChangeVoters(change) => json!({"promote": change.promote, "remove": change.remove}),
-        Action::Split { at, right, .. } => {
+        OperatorStep::ChangeVoters(change) => {
+            json!({"promote": change.promote, "remove": change.remove})
+        }
+        OperatorStep::Split { at, right, .. } => {
             let mut json = Map::from_iter([("right_range_id".to_owned(), json!(right))]);
             if let Some(at) = at {
                 put_key(&mut json, "key", at.as_bytes());
             }
             Value::Object(json)
         }
-        Action::Merge { .. } => json!({}),
-        Action::Recover { store, order } => {
-            json!({"store_id": store, "from_replica": order.from, "replica_id": order.to, "log_end": order.last})
+        OperatorStep::Merge { .. } => json!({}),
+        OperatorStep::Recover {
+            store,
+            request: order,
+        } => {
+            json!({"store_id": store, "from_replica": order.from, "replica_id": order.to, "log_end": order.log_end})
         }
     }
 }
 
-/// What an operator changes.
-pub(super) fn change(kind: &Kind) -> Value {
+/// Renders the parameters of an operator's change.
+pub(super) fn change(kind: &OperatorKind) -> Value {
     match kind {
-        Kind::CreateFirst { on } => json!({"on_store": on}),
-        Kind::Split { at } => {
+        OperatorKind::CreateFirst { on } => json!({"on_store": on}),
+        OperatorKind::Split { at } => {
             let mut json = Map::new();
             if let Some(at) = at {
                 put_key(&mut json, "key", at.as_bytes());
             }
             Value::Object(json)
         }
-        Kind::MoveReplica { from, to } => json!({"from_store": from, "to_store": to}),
-        Kind::AddReplica { to } | Kind::TransferLeader { to } => json!({"to_store": to}),
-        Kind::RemoveReplica { replica } => json!({"replica_id": replica}),
-        Kind::Merge { into } => json!({"into_range_id": into}),
-        Kind::Scatter { moves, leader } => {
-            let moves = moves
-                .iter()
-                .map(|way| json!({"from_store": way.from, "to_store": way.to}));
+        OperatorKind::MoveReplica { from, to } => json!({"from_store": from, "to_store": to}),
+        OperatorKind::AddReplica { to } | OperatorKind::TransferLeader { to } => {
+            json!({"to_store": to})
+        }
+        OperatorKind::RemoveReplica { replica } => json!({"replica_id": replica}),
+        OperatorKind::Merge { into } => json!({"into_range_id": into}),
+        OperatorKind::Scatter { moves, leader } => {
+            let moves = moves.iter().map(
+                |relocation| json!({"from_store": relocation.from, "to_store": relocation.to}),
+            );
             json!({"moves": moves.collect::<Vec<_>>(), "to_leader": leader})
         }
-        Kind::Recover(recovery) => {
-            json!({"from_store": recovery.survivor.store, "lost_stores": recovery.lost})
+        OperatorKind::Recover(recovery) => {
+            json!({"from_store": recovery.survivor.store, "lost_stores": recovery.lost_stores})
         }
     }
 }
 
-/// A decision.
+/// Renders a scheduler decision.
 pub(super) fn decision(decision: &Decision) -> Value {
     let scores = decision
         .scores
         .iter()
         .map(|score| json!({"store_id": score.store, "score": score.score}));
-    let (verdict, operator, reason) = match &decision.verdict {
-        Verdict::Taken(operator) => ("taken", Some(operator), None),
-        Verdict::Rejected(reason) => ("rejected", None, Some(reason)),
+    let (verdict, operator, reason) = match &decision.outcome {
+        DecisionOutcome::Started(operator) => ("taken", Some(operator), None),
+        DecisionOutcome::Rejected(reason) => ("rejected", None, Some(reason)),
     };
     json!({
         "id": decision.id,
         "at_ms": decision.at_ms,
-        "times": decision.times,
+        "count": decision.count,
         "scheduler": decision.scheduler,
         "range_id": decision.range,
-        "kind": decision.change.as_ref().map(Kind::name),
+        "kind": decision.change.as_ref().map(OperatorKind::name),
         "change": decision.change.as_ref().map(change),
-        "why": decision.why,
+        "why": decision.reason,
         "scores": scores.collect::<Vec<_>>(),
         "verdict": verdict,
         "operator_id": operator,

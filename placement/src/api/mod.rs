@@ -1,4 +1,5 @@
-//! The admin API over HTTP: one file a resource. Any member answers: one that does not lead hands the request on.
+//! The admin HTTP API, with one module per resource. Any member accepts requests; followers forward
+//! them to the leader.
 
 pub(crate) mod auth;
 mod console;
@@ -23,104 +24,108 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use holdfast_common::env::clock;
 use holdfast_common::rpc::tcp::TcpListener;
-use holdfast_common::security::acl::Denied;
-use holdfast_common::security::csrf::Names;
+use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::security::tls::listener::Listener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::auth::middleware::Guard;
-use self::auth::session::Register;
+use self::auth::middleware::Authorizer;
+use self::auth::session::SessionRegistry;
 use self::problem::Problem;
-use self::proxy::relay::Verbatim;
+use self::proxy::relay::Proxied;
 pub(crate) use self::proxy::relay::fetch_text;
 pub use self::proxy::upstream::Upstreams;
-pub(crate) use self::v1::live::Pictures;
-use crate::coordinator::leader_state::Lead;
+pub(crate) use self::v1::live::LiveStateCache;
+use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::server::config::Config;
-use crate::server::process::Render;
+use crate::server::process::RenderMetrics;
 
-/// Largest body of a request, in bytes.
+/// Maximum request body size, in bytes.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 
-/// Longest request id that is taken from a client, in bytes.
+/// Maximum length of a client-supplied request ID, in bytes.
 const MAX_REQUEST_ID_BYTES: usize = 128;
 
 const REQUEST_ID: &str = "x-request-id";
 
-/// What the handlers look at.
+/// State shared by all admin API handlers.
 #[derive(Clone)]
-pub struct Admin {
+pub struct AdminState {
     member: Arc<OnceLock<Arc<Member>>>,
     upstreams: Arc<Upstreams>,
-    render: Render,
-    guard: Arc<Guard>,
-    sessions: Arc<Register>,
-    /// By which requests may call this member that need no credential.
-    names: Names,
+    render: RenderMetrics,
+    authorizer: Arc<Authorizer>,
+    sessions: Arc<SessionRegistry>,
+    /// `Host` header values accepted while authentication is disabled.
+    allowed_hosts: AllowedHosts,
     insecure: bool,
     shutdown: CancellationToken,
 }
 
-/// How a member was told to deal with strangers.
+/// Authentication options from the member's configuration.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Posture {
-    /// It asks for credentials even before the rules do.
-    pub demands_credentials: bool,
-    /// It was started with `--insecure`, which the console says.
+pub struct AuthOptions {
+    /// Requires credentials even if the replicated access rules do not.
+    pub require_auth: bool,
+    /// The member was started with `--insecure`. The console displays this.
     pub insecure: bool,
 }
 
-impl Admin {
-    /// The window on the member that `member` will hold once it is admitted.
+impl AdminState {
+    /// Creates the state. `member` is set once the member has joined its cluster.
     pub fn new(
         member: Arc<OnceLock<Arc<Member>>>,
         upstreams: Arc<Upstreams>,
-        render: Render,
-        posture: Posture,
+        render: RenderMetrics,
+        auth_options: AuthOptions,
         shutdown: CancellationToken,
     ) -> Self {
         Self {
             member,
             upstreams,
             render,
-            guard: Arc::new(Guard::new(posture.demands_credentials)),
+            authorizer: Arc::new(Authorizer::new(auth_options.require_auth)),
             sessions: Arc::default(),
-            names: Names::default(),
-            insecure: posture.insecure,
+            allowed_hosts: AllowedHosts::default(),
+            insecure: auth_options.insecure,
             shutdown,
         }
     }
 }
 
-/// The leading member, which every handler under `/v1` is given.
+/// The local member and its leader state, passed to every handler that runs on the leader.
 #[derive(Clone)]
-pub(crate) struct Leading {
+pub(crate) struct LeaderContext {
     member: Arc<Member>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
 }
 
-/// Serves at the configured address until `ended`.
+/// Serves the admin API on the configured address until `stop` is cancelled.
 ///
 /// # Errors
-/// The address can't be bound.
+/// Fails if the address cannot be bound.
 pub async fn serve(
     config: &Config,
     tls: Option<Tls>,
-    mut admin: Admin,
-    ended: CancellationToken,
+    mut admin: AdminState,
+    stop: CancellationToken,
 ) -> io::Result<JoinHandle<()>> {
     let listener = TcpListener::bind(config.http.as_str()).await?;
-    admin.names = Names::new(listener.local_addr()?, tls.is_some(), &config.http_address());
+    admin.allowed_hosts = AllowedHosts::new(
+        listener.local_addr()?,
+        tls.is_some(),
+        &config.http_address(),
+    );
     let listener = Listener::new(listener, tls);
-    Ok(tls::serve(listener, routes(admin), ended))
+    Ok(tls::serve(listener, routes(admin), stop))
 }
 
-fn routes(admin: Admin) -> Router {
-    let led = Router::new()
+fn routes(admin: AdminState) -> Router {
+    let leader_routes = Router::new()
         .route("/v1/cluster", get(v1::cluster::show))
         .route(
             "/v1/placement/transfer-leader",
@@ -145,26 +150,41 @@ fn routes(admin: Admin) -> Router {
             post(v1::ranges::transfer_leader),
         )
         .route("/v1/ranges/{id}/merge", post(v1::ranges::merge))
-        .route("/v1/ranges/{id}/check", post(v1::consistency_check::range))
+        .route(
+            "/v1/ranges/{id}/check",
+            post(v1::consistency_check::check_range),
+        )
         .route("/v1/ranges/{id}/scatter", post(v1::presplit::scatter_one))
         .route("/v1/presplits/{id}", get(v1::presplit::show))
-        .route("/v1/ranges/{id}/recover", post(v1::unsafe_recovery::range))
-        .route("/v1/recover", post(v1::unsafe_recovery::all))
-        .route("/v1/plan", post(v1::plan::ask))
+        .route(
+            "/v1/ranges/{id}/recover",
+            post(v1::unsafe_recovery::recover_range),
+        )
+        .route("/v1/recover", post(v1::unsafe_recovery::recover_all))
+        .route("/v1/plan", post(v1::plan::dry_run))
         .route("/v1/operators", get(v1::operators::list))
         .route(
             "/v1/operators/{id}",
             get(v1::operators::show).delete(v1::operators::cancel),
         )
         .route("/v1/decisions", get(v1::decisions::list))
-        .route("/v1/live", get(v1::live::follow))
-        .route("/v1/config", get(v1::settings::show).patch(v1::settings::patch))
+        .route("/v1/live", get(v1::live::stream))
+        .route(
+            "/v1/config",
+            get(v1::settings::show).patch(v1::settings::patch),
+        )
         .route("/v1/heatmap", get(v1::heatmap::show))
         .route("/v1/tokens", get(v1::tokens::list).post(v1::tokens::create))
         .route("/v1/tokens/{id}", axum::routing::delete(v1::tokens::revoke))
-        .route("/v1/auth", get(v1::tokens::show).put(v1::tokens::demand))
-        .route_layer(middleware::from_fn_with_state(admin.clone(), led_here));
-    let own = Router::new()
+        .route(
+            "/v1/auth",
+            get(v1::tokens::show_auth).put(v1::tokens::set_auth),
+        )
+        .route_layer(middleware::from_fn_with_state(
+            admin.clone(),
+            route_to_leader,
+        ));
+    let local_routes = Router::new()
         .route("/health", get(health::health))
         .route("/ready", get(health::ready))
         .route("/metrics", get(health::metrics))
@@ -172,48 +192,58 @@ fn routes(admin: Admin) -> Router {
         .route(
             "/v1/session",
             get(auth::session::show)
-                .post(auth::session::open)
-                .delete(auth::session::close),
+                .post(auth::session::log_in)
+                .delete(auth::session::log_out),
         )
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));
-    led.merge(own)
+    leader_routes
+        .merge(local_routes)
         .fallback(console::serve)
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
-            auth::middleware::check,
+            auth::middleware::authorize,
         ))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
-            auth::session::recognise,
+            auth::session::resolve_session,
         ))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
-            proxy::upstream::own_pages,
+            proxy::upstream::reject_cross_site,
         ))
-        .layer(middleware::from_fn(identified))
+        .layer(middleware::from_fn(assign_request_id))
         .with_state(admin)
 }
 
-/// Hands the request to the leading member, or to the handler if that is this one.
-async fn led_here(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
+/// Middleware that runs the handler if this member is the leader, and otherwise forwards the
+/// request to the leader.
+async fn route_to_leader(
+    State(admin): State<AdminState>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let Some(member) = admin.member.get().cloned() else {
         return Problem::not_bootstrapped().into_response();
     };
-    match member.lead() {
-        // It began to lead after the request was looked at.
+    match member.leader_state() {
+        // This member became leader after the auth middleware had deferred the token check to the
+        // leader.
         Ok(_)
             if request
                 .extensions()
-                .get::<auth::middleware::Unvouched>()
+                .get::<auth::middleware::UnverifiedToken>()
                 .is_some() =>
         {
-            Problem::denied(Denied::Unknown).into_response()
+            Problem::denied(AccessDenied::Unknown).into_response()
         }
-        Ok(lead) => {
-            request.extensions_mut().insert(Leading { member, lead });
+        Ok(leader_state) => {
+            request.extensions_mut().insert(LeaderContext {
+                member,
+                leader_state,
+            });
             request.extensions_mut().insert(admin);
             next.run(request).await
         }
@@ -228,34 +258,34 @@ async fn led_here(State(admin): State<Admin>, mut request: Request, next: Next) 
     }
 }
 
-/// Gives every request an id, and every problem document the id of its request.
-async fn identified(mut request: Request, next: Next) -> Response {
-    let given = request
+/// Middleware that assigns a request ID and adds it to the response and to any problem document.
+async fn assign_request_id(mut request: Request, next: Next) -> Response {
+    let client_id = request
         .headers()
         .get(REQUEST_ID)
-        .filter(|id| is_plain(id))
+        .filter(|id| is_valid_request_id(id))
         .cloned();
-    let minted = || HeaderValue::from_str(&format!("{:016x}", clock::random_id()));
-    let id = given
-        .or_else(|| minted().ok())
+    let generate = || HeaderValue::from_str(&format!("{:016x}", clock::random_id()));
+    let id = client_id
+        .or_else(|| generate().ok())
         .unwrap_or_else(|| HeaderValue::from_static("none"));
     request.headers_mut().insert(REQUEST_ID, id.clone());
     let mut response = next.run(request).await;
-    let is_ours = response.extensions().get::<Verbatim>().is_none();
+    let is_local = response.extensions().get::<Proxied>().is_none();
     if let Some(problem) = response
         .extensions()
         .get::<Problem>()
         .cloned()
-        .or_else(|| Problem::unsaid(&response))
-        .filter(|_| is_ours)
+        .or_else(|| Problem::from_bare_rejection(&response))
+        .filter(|_| is_local)
     {
-        response = problem.document(id.to_str().unwrap_or_default());
+        response = problem.to_response(id.to_str().unwrap_or_default());
     }
     response.headers_mut().insert(REQUEST_ID, id);
     response
 }
 
-fn is_plain(id: &HeaderValue) -> bool {
+fn is_valid_request_id(id: &HeaderValue) -> bool {
     (1..=MAX_REQUEST_ID_BYTES).contains(&id.len())
         && id
             .to_str()

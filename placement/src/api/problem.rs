@@ -1,27 +1,27 @@
-//! What is wrong with a request, as `application/problem+json` (RFC 9457).
+//! Error responses of the admin API, as `application/problem+json` (RFC 9457).
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::proto::placement::Error;
-use holdfast_common::security::acl::Denied;
+use holdfast_common::security::acl::AccessDenied;
 use serde_json::json;
 
-use crate::operator::Refusal;
+use crate::operator::PlanError;
 
-/// A problem. As a response it carries itself along, for [`identified`](super::identified) to write down with the id of
-/// the request.
+/// An error response. It travels in the response extensions until the
+/// [`assign_request_id`](super::assign_request_id) middleware renders it with the request ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
-    code: Code,
+    code: ProblemCode,
     detail: String,
 }
 
 const PROBLEM_JSON: &str = "application/problem+json";
 
-/// The kinds of problem: a closed list.
+/// The closed list of error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Code {
+enum ProblemCode {
     InvalidArgument,
     NotFound,
     UnknownPath,
@@ -36,16 +36,16 @@ enum Code {
     Unauthenticated,
 }
 
-/// What the problems of a status are called.
+/// Lists the codes and titles for an HTTP status, for the OpenAPI document.
 pub(super) fn titles(status: u16) -> String {
-    let codes = Code::ALL.into_iter().map(Code::describe);
+    let codes = ProblemCode::ALL.into_iter().map(ProblemCode::describe);
     let titles = codes
-        .filter(|(_, of, ..)| of.as_u16() == status)
+        .filter(|(_, code_status, ..)| code_status.as_u16() == status)
         .map(|(name, _, title, _)| format!("`{name}`: {title}"));
     titles.collect::<Vec<_>>().join("; ")
 }
 
-impl Code {
+impl ProblemCode {
     const ALL: [Self; 12] = [
         Self::InvalidArgument,
         Self::NotFound,
@@ -61,61 +61,56 @@ impl Code {
         Self::Unauthenticated,
     ];
 
-    /// Name, status, title, and whether the same request may succeed later.
+    /// Returns the code's name, HTTP status and title, and whether a retry may succeed.
     fn describe(self) -> (&'static str, StatusCode, &'static str, bool) {
         match self {
             Self::InvalidArgument => (
                 "invalid_argument",
                 StatusCode::BAD_REQUEST,
-                "The request is not valid",
+                "Invalid request",
                 false,
             ),
             Self::NotFound => (
                 "not_found",
                 StatusCode::NOT_FOUND,
-                "There is no such thing",
+                "Resource not found",
                 false,
             ),
-            Self::UnknownPath => (
-                "unknown_path",
-                StatusCode::NOT_FOUND,
-                "Nothing is served here",
-                false,
-            ),
+            Self::UnknownPath => ("unknown_path", StatusCode::NOT_FOUND, "Unknown path", false),
             Self::MethodNotAllowed => (
                 "method_not_allowed",
                 StatusCode::METHOD_NOT_ALLOWED,
-                "This method does not apply here",
+                "Method not allowed",
                 false,
             ),
             Self::Conflict => (
                 "conflict",
                 StatusCode::CONFLICT,
-                "The cluster is not in a state that allows this",
+                "Request conflicts with the cluster state",
                 false,
             ),
             Self::TooLarge => (
                 "too_large",
                 StatusCode::PAYLOAD_TOO_LARGE,
-                "The request is too large",
+                "Request too large",
                 false,
             ),
             Self::TooManyOperators => (
                 "too_many_operators",
                 StatusCode::TOO_MANY_REQUESTS,
-                "As many changes are under way as may be",
+                "Too many running operators",
                 true,
             ),
             Self::NotBootstrapped => (
                 "not_bootstrapped",
                 StatusCode::SERVICE_UNAVAILABLE,
-                "There is no cluster yet",
+                "Cluster not bootstrapped",
                 true,
             ),
             Self::Unavailable => (
                 "unavailable",
                 StatusCode::SERVICE_UNAVAILABLE,
-                "Not possible at this moment",
+                "Temporarily unavailable",
                 true,
             ),
             Self::OutcomeUnknown => (
@@ -127,82 +122,88 @@ impl Code {
             Self::Unauthenticated => (
                 "unauthenticated",
                 StatusCode::UNAUTHORIZED,
-                "Who makes the request is not known",
+                "Authentication required",
                 false,
             ),
-            Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN, "This is not allowed", false),
+            Self::Forbidden => (
+                "forbidden",
+                StatusCode::FORBIDDEN,
+                "Permission denied",
+                false,
+            ),
         }
     }
 }
 
 impl Problem {
-    /// What is wrong, for people.
+    /// Returns the human-readable description.
     pub(super) fn detail(&self) -> &str {
         &self.detail
     }
 
-    /// A parameter or a body that makes no sense.
+    /// A parameter or the body is invalid.
     pub(super) fn invalid(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::InvalidArgument,
+            code: ProblemCode::InvalidArgument,
             detail: detail.into(),
         }
     }
 
-    /// Something that is not there.
+    /// The resource does not exist.
     pub(super) fn not_found(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::NotFound,
+            code: ProblemCode::NotFound,
             detail: detail.into(),
         }
     }
 
-    /// A path at which nothing is served. To a program that took this for a router, it must not read as a key that is not there.
+    /// The path does not exist. It has its own code so that a client that mistakes this member for
+    /// a router does not read it as a missing key.
     pub(super) fn unknown_path() -> Self {
         Self {
-            code: Code::UnknownPath,
-            detail: "a placement member serves nothing here; keys are served by routers".to_owned(),
+            code: ProblemCode::UnknownPath,
+            detail: "unknown path on a placement member; keys are served by routers".to_owned(),
         }
     }
 
-    /// Something that can't be done as things are.
+    /// The cluster's current state does not allow the request.
     pub(super) fn conflict(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::Conflict,
+            code: ProblemCode::Conflict,
             detail: detail.into(),
         }
     }
 
-    /// Something that can't be done at this moment, and was not done.
+    /// The request cannot be served now and had no effect.
     pub(super) fn unavailable(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::Unavailable,
+            code: ProblemCode::Unavailable,
             detail: detail.into(),
         }
     }
 
-    /// Something that may have been done.
+    /// The request may or may not have taken effect.
     pub(super) fn outcome_unknown(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::OutcomeUnknown,
+            code: ProblemCode::OutcomeUnknown,
             detail: detail.into(),
         }
     }
 
-    /// Something that whoever asks may not have done.
+    /// The caller is not allowed to make the request.
     pub(super) fn forbidden(detail: impl Into<String>) -> Self {
         Self {
-            code: Code::Forbidden,
+            code: ProblemCode::Forbidden,
             detail: detail.into(),
         }
     }
 
-    /// A request that is not let in.
-    pub(super) fn denied(denied: Denied) -> Self {
+    /// Authentication or authorization failed.
+    pub(super) fn denied(denied: AccessDenied) -> Self {
         let code = if denied.is_unauthenticated() {
-            Code::Unauthenticated
+            ProblemCode::Unauthenticated
         } else {
-            Code::Forbidden
+            ProblemCode::Forbidden
         };
         Self {
             code,
@@ -210,39 +211,42 @@ impl Problem {
         }
     }
 
-    /// The path is right, the method is not.
+    /// The path exists but does not support the method.
     pub(super) fn method_not_allowed() -> Self {
         Self {
-            code: Code::MethodNotAllowed,
-            detail: "see /openapi.json for what this path takes".to_owned(),
+            code: ProblemCode::MethodNotAllowed,
+            detail: "see /openapi.json for the methods this path supports".to_owned(),
         }
     }
 
-    /// Nobody has founded a cluster, or this member is not in it yet.
+    /// The cluster is not bootstrapped, or this member has not joined it yet.
     pub(super) fn not_bootstrapped() -> Self {
         Self {
-            code: Code::NotBootstrapped,
+            code: ProblemCode::NotBootstrapped,
             detail: Error::NotBootstrapped.to_string(),
         }
     }
 
-    /// The problem behind a refusal that says nothing but its status: a body or a path that was not even looked at.
-    pub(super) fn unsaid(response: &Response) -> Option<Self> {
-        let says = response.headers().get(header::CONTENT_TYPE);
-        if !response.status().is_client_error() || says.is_some_and(|says| says == PROBLEM_JSON) {
+    /// Converts a 4xx response without a problem document, such as axum's rejection of a body or
+    /// path, into a problem.
+    pub(super) fn from_bare_rejection(response: &Response) -> Option<Self> {
+        let content_type = response.headers().get(header::CONTENT_TYPE);
+        if !response.status().is_client_error()
+            || content_type.is_some_and(|content_type| content_type == PROBLEM_JSON)
+        {
             return None;
         }
         Some(match response.status() {
             StatusCode::PAYLOAD_TOO_LARGE => Self {
-                code: Code::TooLarge,
-                detail: "the body is too large".to_owned(),
+                code: ProblemCode::TooLarge,
+                detail: "request body is too large".to_owned(),
             },
-            status => Self::invalid(format!("the request could not be read: {status}")),
+            status => Self::invalid(format!("malformed request: {status}")),
         })
     }
 
-    /// The document, for the request of this id.
-    pub(super) fn document(&self, request_id: &str) -> Response {
+    /// Renders the problem document with `request_id`.
+    pub(super) fn to_response(&self, request_id: &str) -> Response {
         let (code, status, title, retryable) = self.code.describe();
         let body = json!({
             "type": "about:blank",
@@ -256,7 +260,7 @@ impl Problem {
         let mut response = (status, Json(body)).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-        if self.code == Code::Unauthenticated {
+        if self.code == ProblemCode::Unauthenticated {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if retryable {
@@ -280,27 +284,27 @@ impl From<Error> for Problem {
         match error {
             Error::NotBootstrapped => Self::not_bootstrapped(),
             Error::NotLeader { .. } => Self::unavailable(detail),
-            // A command that got no answer may have been taken.
+            // A command that timed out may still have been committed.
             Error::Unavailable(_) => Self::outcome_unknown(detail),
             Error::Invalid(_) => Self::invalid(detail),
             Error::WrongCluster { .. }
             | Error::NameTaken { .. }
             | Error::UnknownStore(_)
             | Error::MemberReplaced { .. }
-            | Error::StillNeeded { .. }
-            | Error::Stranger(_) => Self::conflict(detail),
+            | Error::WouldLoseQuorum { .. }
+            | Error::StateLost(_) => Self::conflict(detail),
         }
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        let detail = refusal.to_string();
-        match refusal {
-            Refusal::NoSuchRange(_) | Refusal::NoSuchStore(_) => Self::not_found(detail),
-            Refusal::RangeBusy(..) | Refusal::Conflict(_) => Self::conflict(detail),
-            Refusal::TooMany(_) => Self {
-                code: Code::TooManyOperators,
+impl From<PlanError> for Problem {
+    fn from(error: PlanError) -> Self {
+        let detail = error.to_string();
+        match error {
+            PlanError::NoSuchRange(_) | PlanError::NoSuchStore(_) => Self::not_found(detail),
+            PlanError::RangeBusy(..) | PlanError::Conflict(_) => Self::conflict(detail),
+            PlanError::TooManyOperators(_) => Self {
+                code: ProblemCode::TooManyOperators,
                 detail,
             },
         }

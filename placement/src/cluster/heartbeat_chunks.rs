@@ -1,67 +1,70 @@
-//! Heartbeats that do not fit in a message, until their last part is here. Pure.
+//! Reassembly of store heartbeats that are too large for one message. Performs no I/O.
 //!
-//! Each part is a heartbeat with the next number. What the store said before stands until the last is here, so nothing seems to be
-//! gone that only has not been told yet. A part that is missing shows by its number: the driver then asks for everything anew.
+//! Each chunk is a heartbeat with the next sequence number. The store's previous report stays in
+//! effect until the last chunk arrives, so replicas in later chunks do not appear to be gone. A
+//! lost chunk leaves a gap in the sequence, and the placement driver then requests a full
+//! heartbeat.
 
 use std::collections::HashMap;
 
-use holdfast_common::proto::placement::{Error, Heartbeat};
+use holdfast_common::proto::placement::{Error, StoreHeartbeat};
 use holdfast_common::types::ids::StoreId;
 
-/// Most parts that are kept of one store: they tell of 100,000 replicas even if all bounds are as long as can be.
-const MAX_PARTS: usize = 64;
+/// Maximum number of chunks buffered per store. Enough for 100,000 replicas with boundary keys of
+/// maximum length.
+const MAX_CHUNKS: usize = 64;
 
-/// By store, the parts that are here.
+/// Buffered heartbeat chunks, by store.
 #[derive(Debug, Default)]
-pub(crate) struct Parts(HashMap<StoreId, Vec<Heartbeat>>);
+pub(crate) struct HeartbeatChunks(HashMap<StoreId, Vec<StoreHeartbeat>>);
 
-impl Parts {
-    /// Keeps a part that is not the last.
+impl HeartbeatChunks {
+    /// Buffers a chunk that is not the last of its heartbeat.
     ///
     /// # Errors
-    /// There are too many.
-    pub(crate) fn keep(&mut self, part: Heartbeat) -> Result<(), Error> {
-        let parts = self.0.entry(part.store).or_default();
-        if parts.last().is_some_and(|last| is_repeated(&part, last)) {
+    /// Fails if the heartbeat has too many chunks.
+    pub(crate) fn push(&mut self, chunk: StoreHeartbeat) -> Result<(), Error> {
+        let chunks = self.0.entry(chunk.store).or_default();
+        if chunks.last().is_some_and(|last| is_duplicate(&chunk, last)) {
             return Ok(());
         }
-        let goes_on = parts.last().is_some_and(|last| is_next(&part, last));
-        if !goes_on {
-            parts.clear();
+        let continues = chunks.last().is_some_and(|last| is_next(&chunk, last));
+        if !continues {
+            chunks.clear();
         }
-        if parts.len() == MAX_PARTS {
+        if chunks.len() == MAX_CHUNKS {
             return Err(Error::Invalid(format!(
-                "a heartbeat has at most {MAX_PARTS} parts before the last"
+                "heartbeat too large: more than {MAX_CHUNKS} chunks before the final one"
             )));
         }
-        if goes_on || part.full {
-            parts.push(part);
+        if continues || chunk.full {
+            chunks.push(chunk);
         }
         Ok(())
     }
 
-    /// The heartbeat that ends with this one: often that alone.
-    pub(crate) fn whole(&mut self, last: Heartbeat) -> Heartbeat {
-        let parts = self.0.remove(&last.store).unwrap_or_default();
-        if !parts.last().is_some_and(|before| is_next(&last, before)) {
+    /// Returns the complete heartbeat that ends with `last`. Usually there are no earlier chunks.
+    pub(crate) fn assemble(&mut self, last: StoreHeartbeat) -> StoreHeartbeat {
+        let chunks = self.0.remove(&last.store).unwrap_or_default();
+        if !chunks.last().is_some_and(|earlier| is_next(&last, earlier)) {
             return last;
         }
-        let before = parts.into_iter().flat_map(|part| part.replicas);
-        Heartbeat {
+        let earlier = chunks.into_iter().flat_map(|chunk| chunk.replicas);
+        StoreHeartbeat {
             full: true,
-            replicas: before.chain(last.replicas).collect(),
+            replicas: earlier.chain(last.replicas).collect(),
             ..last
         }
     }
 }
 
-fn is_repeated(part: &Heartbeat, last: &Heartbeat) -> bool {
-    part.incarnation == last.incarnation && part.sequence <= last.sequence
+fn is_duplicate(chunk: &StoreHeartbeat, last: &StoreHeartbeat) -> bool {
+    chunk.incarnation == last.incarnation && chunk.sequence <= last.sequence
 }
 
-fn is_next(part: &Heartbeat, last: &Heartbeat) -> bool {
-    let follows = last.sequence.checked_add(1) == Some(part.sequence);
-    part.incarnation == last.incarnation && follows && !part.full
+fn is_next(chunk: &StoreHeartbeat, last: &StoreHeartbeat) -> bool {
+    let follows = last.sequence.checked_add(1) == Some(chunk.sequence);
+    chunk.incarnation == last.incarnation && follows && !chunk.full
 }
 
 #[cfg(test)]
@@ -71,70 +74,75 @@ mod tests {
     use holdfast_common::types::range::Descriptor;
 
     use super::*;
-    use crate::cluster::reports::Reports;
+    use crate::cluster::reports::StoreReports;
 
     const STORE: StoreId = StoreId(1);
 
-    /// A heartbeat that tells of one replica, which has its number.
-    fn beat(sequence: u64, full: bool) -> Heartbeat {
+    /// Returns a heartbeat that reports one replica, whose ID is the sequence number.
+    fn heartbeat(sequence: u64, full: bool) -> StoreHeartbeat {
         let report = ReplicaReport {
             replica: ReplicaId(sequence),
             descriptor: Descriptor::unknown(RangeId(sequence)),
             term: 1,
-            leading: None,
+            leader_stats: None,
         };
-        Heartbeat {
+        StoreHeartbeat {
             store: STORE,
             incarnation: 1,
             sequence,
             full,
             capacity: Capacity::default(),
             replicas: vec![report],
-            gone: Vec::new(),
+            removed_replicas: Vec::new(),
         }
     }
 
-    fn held(reports: &Reports) -> Vec<u64> {
+    fn replica_ids(reports: &StoreReports) -> Vec<u64> {
         let store = reports.store(STORE).unwrap();
         store.replicas.keys().map(|replica| replica.0).collect()
     }
 
     #[test]
-    fn parts_count_as_one_once_the_last_is_here() {
-        let (mut parts, mut reports) = (Parts::default(), Reports::default());
-        reports.accept(&parts.whole(beat(1, true)), 0);
+    fn chunks_are_applied_together_with_the_last() {
+        let (mut chunks, mut reports) = (HeartbeatChunks::default(), StoreReports::default());
+        reports.apply_heartbeat(&chunks.assemble(heartbeat(1, true)), 0);
         for (sequence, full) in [(2, true), (3, false), (3, false), (2, true)] {
-            parts.keep(beat(sequence, full)).unwrap();
+            chunks.push(heartbeat(sequence, full)).unwrap();
         }
-        let last = parts.whole(beat(4, false));
-        assert!(!reports.accept(&last, 0).want_full);
-        assert_eq!(held(&reports), [2, 3, 4]);
-        assert!(reports.lacks(STORE, ReplicaId(1)));
-        assert!(!reports.accept(&parts.whole(beat(5, false)), 0).want_full);
-        assert_eq!(held(&reports), [2, 3, 4, 5]);
+        let last = chunks.assemble(heartbeat(4, false));
+        assert!(!reports.apply_heartbeat(&last, 0).needs_full);
+        assert_eq!(replica_ids(&reports), [2, 3, 4]);
+        assert!(reports.lacks_replica(STORE, ReplicaId(1)));
+        assert!(
+            !reports
+                .apply_heartbeat(&chunks.assemble(heartbeat(5, false)), 0)
+                .needs_full
+        );
+        assert_eq!(replica_ids(&reports), [2, 3, 4, 5]);
     }
 
     #[test]
-    fn without_one_of_its_parts_a_heartbeat_is_asked_for_anew() {
-        for kept in [
+    fn missing_chunk_triggers_full_heartbeat() {
+        for received in [
             &[(1, true)][..],
             &[(1, true), (3, false)],
             &[(2, false), (3, false)],
         ] {
-            let (mut parts, mut reports) = (Parts::default(), Reports::default());
-            for (sequence, full) in kept {
-                parts.keep(beat(*sequence, *full)).unwrap();
+            let (mut chunks, mut reports) = (HeartbeatChunks::default(), StoreReports::default());
+            for (sequence, full) in received {
+                chunks.push(heartbeat(*sequence, *full)).unwrap();
             }
-            let last = parts.whole(beat(4, false));
-            assert!(reports.accept(&last, 0).want_full, "{kept:?}");
+            let last = chunks.assemble(heartbeat(4, false));
+            assert!(reports.apply_heartbeat(&last, 0).needs_full, "{received:?}");
         }
     }
 
     #[test]
-    fn a_heartbeat_without_end_is_refused() {
-        let mut parts = Parts::default();
-        parts.keep(beat(1, true)).unwrap();
-        let refused = (2..1_000).find(|sequence| parts.keep(beat(*sequence, false)).is_err());
-        assert_eq!(refused, Some(MAX_PARTS as u64 + 1));
+    fn too_many_chunks_are_rejected() {
+        let mut chunks = HeartbeatChunks::default();
+        chunks.push(heartbeat(1, true)).unwrap();
+        let rejected_at =
+            (2..1_000).find(|sequence| chunks.push(heartbeat(*sequence, false)).is_err());
+        assert_eq!(rejected_at, Some(MAX_CHUNKS as u64 + 1));
     }
 }

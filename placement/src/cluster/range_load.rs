@@ -1,8 +1,10 @@
-//! What is asked of each range, as far as it has been measured: pure, and part of the reports.
+//! Per-range load, as measured by range leaders. Part of the store reports; performs no I/O.
 //!
-//! A leader's rates say nothing in its first seconds. Until they do, what the leader before it measured counts: else a range
-//! would seem idle whenever its leadership moves, and everything would be moved to where it went. And when a range is split,
-//! each part is taken to have half until it has been measured: else the cluster would seem to have that much less to do.
+//! A new leader's rates are unreliable for its first seconds, so the previous leader's measurement
+//! is used until then. Otherwise a range would look idle after every leader transfer, and the
+//! schedulers would move more load to its new store. Likewise, each half of a split is assumed to
+//! have half of the load until it is measured, so that the cluster's total load does not appear to
+//! drop.
 
 use std::collections::HashMap;
 
@@ -11,83 +13,90 @@ use holdfast_common::proto::placement::ReplicaReport;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::load::Load;
 
-/// Parts of splits that are remembered until their ranges are heard of; more are taken to be idle until they are measured.
-const MAX_BORN: usize = 1_024;
+/// Maximum number of right halves of splits tracked until their first report. Beyond that, they
+/// count as idle until they are measured.
+const MAX_PENDING_SPLITS: usize = 1_024;
 
-/// The load of each range.
+/// Measured or estimated load of each range.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Loads {
-    known: HashMap<RangeId, Known>,
-    /// What right parts of splits should have, by where they begin: the left part may be heard of before them.
-    born: HashMap<Bytes, Load>,
+pub(crate) struct RangeLoads {
+    entries: HashMap<RangeId, LoadEntry>,
+    /// Estimated load of the right halves of splits, by start key. The left half may be reported
+    /// first.
+    pending_splits: HashMap<Bytes, Load>,
 }
 
 #[derive(Clone, Debug)]
-struct Known {
-    /// The bounds version that it is about.
+struct LoadEntry {
+    /// Bounds version that the load refers to.
     bounds: u64,
-    /// Where the range ended then.
+    /// End key of the range at that version.
     end: Bytes,
     load: Load,
     is_measured: bool,
 }
 
-impl Loads {
-    /// Takes what a leader says of its range.
-    pub(crate) fn learn(&mut self, report: &ReplicaReport) {
-        let Some(leading) = &report.leading else { return };
+impl RangeLoads {
+    /// Updates a range's load from its leader's report.
+    pub(crate) fn update(&mut self, report: &ReplicaReport) {
+        let Some(stats) = &report.leader_stats else {
+            return;
+        };
         let (range, span) = (report.descriptor.id, &report.descriptor.span);
         let bounds = report.descriptor.epoch.bounds;
-        let now = |load, is_measured| Known {
+        let new_entry = |load, is_measured| LoadEntry {
             bounds,
             end: span.end().clone(),
             load,
             is_measured,
         };
-        if leading.is_measured {
-            self.known.insert(range, now(leading.load(), true));
+        if stats.is_measured {
+            self.entries.insert(range, new_entry(stats.load(), true));
             return;
         }
-        match self.known.get(&range) {
-            Some(known) if known.bounds < bounds && is_before(span.end(), &known.end) => {
-                let half = half(&known.load);
-                if self.born.len() >= MAX_BORN {
-                    self.born.clear();
+        match self.entries.get(&range) {
+            Some(entry) if entry.bounds < bounds && is_before(span.end(), &entry.end) => {
+                let half = half(&entry.load);
+                if self.pending_splits.len() >= MAX_PENDING_SPLITS {
+                    self.pending_splits.clear();
                 }
-                self.born.insert(span.end().clone(), half);
-                self.known.insert(range, now(half, false));
+                self.pending_splits.insert(span.end().clone(), half);
+                self.entries.insert(range, new_entry(half, false));
             }
-            // Merged: it has at least what it had.
-            Some(known) if known.bounds < bounds => {
-                let load = known.load;
-                self.known.insert(range, now(load, false));
+            // The range was merged, so it has at least its previous load.
+            Some(entry) if entry.bounds < bounds => {
+                let load = entry.load;
+                self.entries.insert(range, new_entry(load, false));
             }
             Some(_) => {}
             None => {
-                if let Some(load) = self.born.remove(span.start()) {
-                    self.known.insert(range, now(load, false));
+                if let Some(load) = self.pending_splits.remove(span.start()) {
+                    self.entries.insert(range, new_entry(load, false));
                 }
             }
         }
     }
 
-    /// What is asked of a range; none while it is not known.
+    /// Returns the load of a range, or `None` if it is unknown.
     pub(crate) fn get(&self, range: RangeId) -> Option<Load> {
-        self.known.get(&range).map(|known| known.load)
+        self.entries.get(&range).map(|entry| entry.load)
     }
 
-    /// Whether what is known of a range was measured with the bounds that it has.
+    /// Returns true if the load was measured with the range's current bounds.
     pub(crate) fn is_measured(&self, range: RangeId) -> bool {
-        self.known.get(&range).is_some_and(|known| known.is_measured)
+        self.entries
+            .get(&range)
+            .is_some_and(|entry| entry.is_measured)
     }
 
-    /// Forgets the ranges that are no more.
+    /// Removes the ranges that no longer exist.
     pub(crate) fn retain(&mut self, exists: impl Fn(RangeId) -> bool) {
-        self.known.retain(|range, _| exists(*range));
+        self.entries.retain(|range, _| exists(*range));
     }
 }
 
-/// Whether one end of a range lies before another; the empty one is the end of the key space.
+/// Returns true if end key `one` is before end key `other`. An empty key is the end of the key
+/// space.
 fn is_before(one: &Bytes, other: &Bytes) -> bool {
     !one.is_empty() && (other.is_empty() || one < other)
 }
@@ -103,7 +112,7 @@ fn half(load: &Load) -> Load {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::placement::Leading;
+    use holdfast_common::proto::placement::LeaderStats;
     use holdfast_common::types::ids::ReplicaId;
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch};
@@ -111,10 +120,16 @@ mod tests {
     use super::*;
 
     fn report(bounds: u64, reads: f64, is_measured: bool) -> ReplicaReport {
-        about(1, Span::everything(), bounds, reads, is_measured)
+        report_for(1, Span::everything(), bounds, reads, is_measured)
     }
 
-    fn about(range: u64, span: Span, bounds: u64, reads: f64, is_measured: bool) -> ReplicaReport {
+    fn report_for(
+        range: u64,
+        span: Span,
+        bounds: u64,
+        reads: f64,
+        is_measured: bool,
+    ) -> ReplicaReport {
         let epoch = Epoch {
             bounds,
             membership: 1,
@@ -128,7 +143,7 @@ mod tests {
                 replicas: Vec::new(),
             },
             term: 1,
-            leading: Some(Leading {
+            leader_stats: Some(LeaderStats {
                 size_bytes: 0,
                 keys: 0,
                 reads_per_second: reads,
@@ -142,44 +157,44 @@ mod tests {
         }
     }
 
-    fn reads(loads: &Loads) -> Option<f64> {
+    fn reads(loads: &RangeLoads) -> Option<f64> {
         loads.get(RangeId(1)).map(|load| load.reads)
     }
 
     #[test]
-    fn a_new_leader_inherits_what_was_measured_until_it_has_measured_itself() {
-        let mut loads = Loads::default();
-        loads.learn(&report(1, 7.0, false));
+    fn new_leader_inherits_load_until_measured() {
+        let mut loads = RangeLoads::default();
+        loads.update(&report(1, 7.0, false));
         assert_eq!(reads(&loads), None);
-        loads.learn(&report(1, 100.0, true));
-        loads.learn(&report(1, 0.0, false));
+        loads.update(&report(1, 100.0, true));
+        loads.update(&report(1, 0.0, false));
         assert_eq!(reads(&loads), Some(100.0));
-        loads.learn(&report(1, 90.0, true));
+        loads.update(&report(1, 90.0, true));
         assert_eq!(reads(&loads), Some(90.0));
     }
 
     #[test]
-    fn the_parts_of_a_split_have_half_each_until_they_are_measured() {
-        let mut loads = Loads::default();
-        loads.learn(&report(1, 100.0, true));
+    fn split_halves_share_load_until_measured() {
+        let mut loads = RangeLoads::default();
+        loads.update(&report(1, 100.0, true));
         let (left, right) = (Span::new("", "m").unwrap(), Span::new("m", "").unwrap());
-        loads.learn(&about(1, left.clone(), 2, 0.0, false));
+        loads.update(&report_for(1, left.clone(), 2, 0.0, false));
         assert_eq!(reads(&loads), Some(50.0));
         assert!(!loads.is_measured(RangeId(1)));
-        loads.learn(&about(9, right.clone(), 1, 0.0, false));
+        loads.update(&report_for(9, right.clone(), 1, 0.0, false));
         assert_eq!(loads.get(RangeId(9)).unwrap().reads, 50.0);
-        loads.learn(&about(9, right, 1, 70.0, true));
+        loads.update(&report_for(9, right, 1, 70.0, true));
         assert_eq!(loads.get(RangeId(9)).unwrap().reads, 70.0);
         assert!(loads.is_measured(RangeId(9)));
-        // Said again, it is not halved again.
-        loads.learn(&about(1, left, 2, 0.0, false));
+        // A repeated report does not halve the load again.
+        loads.update(&report_for(1, left, 2, 0.0, false));
         assert_eq!(reads(&loads), Some(50.0));
     }
 
     #[test]
-    fn what_is_gone_is_forgotten() {
-        let mut loads = Loads::default();
-        loads.learn(&report(1, 100.0, true));
+    fn removed_range_is_dropped() {
+        let mut loads = RangeLoads::default();
+        loads.update(&report(1, 100.0, true));
         loads.retain(|_| false);
         assert_eq!(reads(&loads), None);
     }

@@ -1,122 +1,131 @@
-//! What the stores last said of themselves: the volatile half of what the leading member knows. Pure.
+//! The latest heartbeat state of every store: the volatile half of the placement leader's
+//! knowledge. Performs no I/O.
 //!
-//! Built anew by every new leading member from heartbeats. They are incremental: a heartbeat says what changed since the
-//! one before, so a store whose heartbeat was missed is asked for a full one, and until that comes its replicas that are
-//! *not* in the report prove nothing ([`Reports::lacks`] is false).
+//! Each new placement leader rebuilds it from heartbeats. A heartbeat is incremental: it carries
+//! the changes since the previous one. If one is missed, the store is asked for a full heartbeat.
+//! Until that arrives, the absence of a replica from the report proves nothing
+//! ([`StoreReports::lacks_replica`] returns false).
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_common::proto::consistency_check::{Findings, Report};
-use holdfast_common::proto::disk::DiskPace;
-use holdfast_common::proto::placement::{Capacity, Heartbeat, Leading, PeerProgress, ReplicaReport};
+use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
+use holdfast_common::proto::disk::SlowDiskReport;
+use holdfast_common::proto::placement::{
+    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat,
+};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
 
-use super::range_load::Loads;
+use super::range_load::RangeLoads;
 use super::view::Millis;
-use crate::recovery::unknown_stores::Strangers;
+use crate::recovery::unknown_stores::UnknownStores;
 
-/// Ranges that may have gone before what was remembered of them is forgotten.
-const SPARE_BOUNDS: usize = 256;
+/// Number of stale bounds entries tolerated before they are pruned.
+const MAX_STALE_BOUNDS: usize = 256;
 
-/// How soon the next leader says so, when all is well: after a hand-over, or the split that made its range.
-const INTERREGNUM_MS: Millis = 2_000;
+/// Time within which a new leader is normally reported after a leader transfer, or after the split
+/// that created its range.
+const LEADERLESS_GRACE_MS: Millis = 2_000;
 
-/// The last word of every store.
+/// The latest report of every store, and the state derived from the reports.
 #[derive(Clone, Debug, Default)]
-pub struct Reports {
+pub struct StoreReports {
     stores: BTreeMap<StoreId, StoreReport>,
-    leaders: HashMap<RangeId, Leader>,
-    /// Ranges of which stores tell and that none says to lead, and until when that is no reason to worry.
-    vacant: HashMap<RangeId, Millis>,
-    /// The bounds version that a range's leader last reported, and when it was first heard.
+    leaders: HashMap<RangeId, RangeLeader>,
+    /// Reported ranges without a leader, and the end of the grace period in which that is normal.
+    leaderless_grace: HashMap<RangeId, Millis>,
+    /// Bounds version last reported by each range's leader, and when that version was first seen.
     bounds: HashMap<RangeId, (u64, Millis)>,
-    /// By range, whom its leader does not hear, and since when.
-    unheard: HashMap<RangeId, Vec<(ReplicaId, Millis)>>,
-    loads: Loads,
-    /// By store, the ranges whose replicas differ.
-    differ: BTreeMap<StoreId, Vec<Report>>,
-    /// Stores whose disks are slow, and when each last said so.
-    slow: BTreeMap<StoreId, Millis>,
-    /// Stores of which the state knows nothing.
-    pub(crate) strangers: Strangers,
+    /// For each range, the peers that its leader cannot reach, and since when.
+    unreachable_since: HashMap<RangeId, Vec<(ReplicaId, Millis)>>,
+    loads: RangeLoads,
+    /// Ranges with diverged replicas, by reporting store.
+    diverged: BTreeMap<StoreId, Vec<CheckReport>>,
+    /// Stores with slow disks, and when each last reported that.
+    slow_reported_at: BTreeMap<StoreId, Millis>,
+    /// Stores that are missing from the replicated state.
+    pub(crate) unknown_stores: UnknownStores,
 }
 
-/// The last word of one store.
+/// The latest report of one store.
 #[derive(Clone, Debug)]
 pub struct StoreReport {
-    /// Its process.
+    /// Identifies the store's process; changes on restart.
     pub incarnation: u64,
-    /// The number of its last heartbeat.
+    /// Sequence number of the last heartbeat.
     pub sequence: u64,
-    /// Whether `replicas` are all that it has.
+    /// True if `replicas` lists all replicas of the store.
     pub complete: bool,
-    /// When it was last heard of.
-    pub heard: Millis,
+    /// Time at which the last heartbeat arrived.
+    pub last_heartbeat: Millis,
     /// Disk space.
     pub capacity: Capacity,
-    /// Its replicas.
+    /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
 }
 
-/// Who leads a range.
+/// The leader of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leader {
-    /// The store.
+pub struct RangeLeader {
+    /// The leader's store.
     pub store: StoreId,
-    /// The replica.
+    /// The leader's replica ID.
     pub replica: ReplicaId,
-    /// In which generation of the range: terms begin anew with each.
+    /// Generation of the range. Raft terms restart in each generation.
     pub generation: u64,
-    /// Since which term.
+    /// Raft term of the leader.
     pub term: u64,
 }
 
-impl Leader {
-    /// Of two that claim to lead, the one for which this is larger is right.
-    fn standing(&self) -> (u64, u64) {
+impl RangeLeader {
+    /// Orders competing leader claims: the higher value wins.
+    fn precedence(&self) -> (u64, u64) {
         (self.generation, self.term)
     }
 }
 
-/// What a heartbeat changed.
+/// The effects of applying a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Accepted {
-    /// The next heartbeat should say everything.
-    pub want_full: bool,
-    /// Ranges that are led by another store now, or by none.
-    pub leaders: Vec<RangeId>,
+pub struct HeartbeatEffects {
+    /// True if the store should send a full heartbeat next.
+    pub needs_full: bool,
+    /// Ranges that have a different leader now, or none.
+    pub leader_changes: Vec<RangeId>,
 }
 
-impl Reports {
-    /// Takes a heartbeat.
-    pub fn accept(&mut self, heartbeat: &Heartbeat, now: Millis) -> Accepted {
-        self.strangers.forget(heartbeat.store);
-        let known = self
+impl StoreReports {
+    /// Applies a heartbeat received at `now`.
+    pub fn apply_heartbeat(&mut self, heartbeat: &StoreHeartbeat, now: Millis) -> HeartbeatEffects {
+        self.unknown_stores.remove(heartbeat.store);
+        let existing = self
             .stores
             .get(&heartbeat.store)
-            .filter(|known| known.incarnation == heartbeat.incarnation);
-        let expected = known.and_then(|known| known.sequence.checked_add(1));
-        let mut accepted = Accepted::default();
-        if known.is_some_and(|known| heartbeat.sequence <= known.sequence) {
-            // A copy, or one that was overtaken: nothing in it is news.
-            return accepted;
+            .filter(|existing| existing.incarnation == heartbeat.incarnation);
+        let expected = existing.and_then(|existing| existing.sequence.checked_add(1));
+        let mut effects = HeartbeatEffects::default();
+        if existing.is_some_and(|existing| heartbeat.sequence <= existing.sequence) {
+            // Ignore a duplicate or reordered heartbeat.
+            return effects;
         }
-        let before = self.forget_unless_continued(heartbeat, expected.is_some());
-        let led_by_gone = self.led_by(heartbeat.store, &heartbeat.gone);
-        let store = self.stores.entry(heartbeat.store).or_insert_with(|| StoreReport {
-            incarnation: heartbeat.incarnation,
-            sequence: 0,
-            complete: false,
-            heard: now,
-            capacity: Capacity::default(),
-            replicas: BTreeMap::new(),
-        });
+        let previous = self.reset_unless_incremental(heartbeat, expected.is_some());
+        let led_by_removed = self.led_by(heartbeat.store, &heartbeat.removed_replicas);
+        let store = self
+            .stores
+            .entry(heartbeat.store)
+            .or_insert_with(|| StoreReport {
+                incarnation: heartbeat.incarnation,
+                sequence: 0,
+                complete: false,
+                last_heartbeat: now,
+                capacity: Capacity::default(),
+                replicas: BTreeMap::new(),
+            });
         store.complete = heartbeat.full || (store.complete && expected == Some(heartbeat.sequence));
-        (store.sequence, store.heard, store.capacity) = (heartbeat.sequence, now, heartbeat.capacity);
-        accepted.want_full = !store.complete;
-        for gone in &heartbeat.gone {
-            store.replicas.remove(gone);
+        (store.sequence, store.last_heartbeat, store.capacity) =
+            (heartbeat.sequence, now, heartbeat.capacity);
+        effects.needs_full = !store.complete;
+        for removed in &heartbeat.removed_replicas {
+            store.replicas.remove(removed);
         }
         store.replicas.extend(
             heartbeat
@@ -126,19 +135,25 @@ impl Reports {
         );
 
         for report in &heartbeat.replicas {
-            self.loads.learn(report);
+            self.loads.update(report);
         }
-        let unclaimed = before.into_iter().chain(led_by_gone).map(|range| (range, None));
-        let mut claims: BTreeMap<RangeId, Option<Leader>> = unclaimed.collect();
+        let unclaimed = previous
+            .into_iter()
+            .chain(led_by_removed)
+            .map(|range| (range, None));
+        let mut claims: BTreeMap<RangeId, Option<RangeLeader>> = unclaimed.collect();
         for report in &heartbeat.replicas {
             let claim = claims.entry(report.descriptor.id).or_default();
-            if report.leading.is_some() {
+            if report.leader_stats.is_some() {
                 let version = report.descriptor.epoch.bounds;
-                let known = self.bounds.entry(report.descriptor.id).or_insert((version, now));
-                if known.0 != version {
-                    *known = (version, now);
+                let existing = self
+                    .bounds
+                    .entry(report.descriptor.id)
+                    .or_insert((version, now));
+                if existing.0 != version {
+                    *existing = (version, now);
                 }
-                *claim = Some(Leader {
+                *claim = Some(RangeLeader {
                     store: heartbeat.store,
                     replica: report.replica,
                     generation: report.descriptor.epoch.generation(),
@@ -147,24 +162,30 @@ impl Reports {
             }
         }
         for (range, claim) in claims {
-            accepted
-                .leaders
-                .extend(self.elect(range, heartbeat.store, claim).then_some(range));
-            self.note_vacancy(range, heartbeat.full, now);
+            effects.leader_changes.extend(
+                self.update_leader(range, heartbeat.store, claim)
+                    .then_some(range),
+            );
+            self.update_leaderless(range, heartbeat.full, now);
         }
         for report in &heartbeat.replicas {
-            self.note_unheard(report, now);
+            self.update_unreachable(report, now);
         }
-        if self.bounds.len() > 2 * self.leaders.len() + SPARE_BOUNDS {
+        if self.bounds.len() > 2 * self.leaders.len() + MAX_STALE_BOUNDS {
             let leaders = &self.leaders;
             self.bounds.retain(|range, _| leaders.contains_key(range));
         }
-        accepted
+        effects
     }
 
-    /// Drops what a store said before, when this heartbeat replaces it all; returns the ranges that it led.
-    fn forget_unless_continued(&mut self, heartbeat: &Heartbeat, same_process: bool) -> Vec<RangeId> {
-        if same_process && !heartbeat.full {
+    /// Drops the store's previous report if this heartbeat replaces it. In that case, returns the
+    /// ranges that the store led.
+    fn reset_unless_incremental(
+        &mut self,
+        heartbeat: &StoreHeartbeat,
+        same_incarnation: bool,
+    ) -> Vec<RangeId> {
+        if same_incarnation && !heartbeat.full {
             return Vec::new();
         }
         self.stores.remove(&heartbeat.store);
@@ -186,82 +207,103 @@ impl Reports {
         led.map(|(range, _)| *range).collect()
     }
 
-    /// Takes the word of `store` on whether it leads `range`; true if another replica leads than before. Two may claim it
-    /// for a moment: the higher term is right.
-    fn elect(&mut self, range: RangeId, store: StoreId, claim: Option<Leader>) -> bool {
-        let known = self.leaders.get(&range).copied();
-        let now = match (known, claim) {
-            (Some(known), Some(claim)) if known.store != store && known.standing() > claim.standing() => {
-                Some(known)
+    /// Applies the claim of `store` to lead `range`, or not to. Returns true if the leader changed.
+    /// Two stores may briefly both claim leadership; the higher term wins.
+    fn update_leader(
+        &mut self,
+        range: RangeId,
+        store: StoreId,
+        claim: Option<RangeLeader>,
+    ) -> bool {
+        let existing = self.leaders.get(&range).copied();
+        let winner = match (existing, claim) {
+            (Some(existing), Some(claim))
+                if existing.store != store && existing.precedence() > claim.precedence() =>
+            {
+                Some(existing)
             }
             (_, Some(claim)) => Some(claim),
-            (Some(known), None) if known.store != store => Some(known),
+            (Some(existing), None) if existing.store != store => Some(existing),
             (_, None) => None,
         };
-        match now {
+        match winner {
             Some(leader) => self.leaders.insert(range, leader),
             None => self.leaders.remove(&range),
         };
-        known.map(|leader| leader.replica) != now.map(|leader| leader.replica)
+        existing.map(|leader| leader.replica) != winner.map(|leader| leader.replica)
     }
 
-    /// Notes whether nobody leads `range`. What is first heard in a full heartbeat may have been so for long.
-    fn note_vacancy(&mut self, range: RangeId, is_full: bool, now: Millis) {
+    /// Tracks whether `range` is leaderless. There is no grace period if a full heartbeat reveals
+    /// this, because the range may have had no leader for a long time.
+    fn update_leaderless(&mut self, range: RangeId, is_full: bool, now: Millis) {
         if self.leaders.contains_key(&range) {
-            self.vacant.remove(&range);
+            self.leaderless_grace.remove(&range);
         } else {
-            let until = if is_full { now } else { now + INTERREGNUM_MS };
-            self.vacant.entry(range).or_insert(until);
+            let until = if is_full {
+                now
+            } else {
+                now + LEADERLESS_GRACE_MS
+            };
+            self.leaderless_grace.entry(range).or_insert(until);
         }
     }
 
-    /// Whether a range has been without a leader for a moment only, as far as reports go: those of two stores do not come in one.
-    pub fn awaits_leader(&self, range: RangeId, now: Millis) -> bool {
-        self.vacant.get(&range).is_some_and(|until| now < *until)
+    /// Returns true if a range has only just been reported leaderless. This is normal during a
+    /// leader change, because the old and new leader report separately.
+    pub fn is_in_leaderless_grace(&self, range: RangeId, now: Millis) -> bool {
+        self.leaderless_grace
+            .get(&range)
+            .is_some_and(|until| now < *until)
     }
 
-    /// Takes a leader's word on whom it hears. A replica that is cut off may believe that it leads, and hears nobody: its word does not count.
-    fn note_unheard(&mut self, report: &ReplicaReport, now: Millis) {
+    /// Records which peers a leader cannot reach. Only the current leader's report counts: a
+    /// partitioned replica may still believe that it leads, and reaches no peer.
+    fn update_unreachable(&mut self, report: &ReplicaReport, now: Millis) {
         let range = report.descriptor.id;
         let leader = self.leader(range).map(|leader| leader.replica);
-        let Some(leading) = report.leading.as_ref().filter(|_| leader == Some(report.replica)) else {
+        let Some(stats) = report
+            .leader_stats
+            .as_ref()
+            .filter(|_| leader == Some(report.replica))
+        else {
             return;
         };
-        let before = self.unheard.remove(&range).unwrap_or_default();
+        let previous = self.unreachable_since.remove(&range).unwrap_or_default();
         let since = |replica: ReplicaId| {
-            let known = before.iter().find(|(known, _)| *known == replica);
-            known.map_or(now, |(_, since)| *since)
+            let existing = previous.iter().find(|(existing, _)| *existing == replica);
+            existing.map_or(now, |(_, since)| *since)
         };
-        let silent = leading.peers.iter().filter(|peer| !peer.live);
-        let silent: Vec<(ReplicaId, Millis)> =
-            silent.map(|peer| (peer.replica, since(peer.replica))).collect();
-        if !silent.is_empty() {
-            self.unheard.insert(range, silent);
+        let unreachable = stats.peers.iter().filter(|peer| !peer.live);
+        let unreachable: Vec<(ReplicaId, Millis)> = unreachable
+            .map(|peer| (peer.replica, since(peer.replica)))
+            .collect();
+        if !unreachable.is_empty() {
+            self.unreachable_since.insert(range, unreachable);
         }
     }
 
-    /// The last word of a store.
+    /// Returns the latest report of a store.
     pub fn store(&self, store: StoreId) -> Option<&StoreReport> {
         self.stores.get(&store)
     }
 
-    /// The last word of every store.
+    /// Returns the latest report of every store.
     pub fn stores(&self) -> impl Iterator<Item = (StoreId, &StoreReport)> {
         self.stores.iter().map(|(id, report)| (*id, report))
     }
 
-    /// Whether a store has a replica.
-    pub fn has(&self, store: StoreId, replica: ReplicaId) -> bool {
+    /// Returns true if a store has reported a replica.
+    pub fn has_replica(&self, store: StoreId, replica: ReplicaId) -> bool {
         self.replica(store, replica).is_some()
     }
 
-    /// Whether a store certainly lacks a replica.
-    pub fn lacks(&self, store: StoreId, replica: ReplicaId) -> bool {
+    /// Returns true if a store's report is complete and does not contain the replica.
+    pub fn lacks_replica(&self, store: StoreId, replica: ReplicaId) -> bool {
         self.store(store)
             .is_some_and(|report| report.complete && !report.replicas.contains_key(&replica))
     }
 
-    /// What every store says of its replica of a range.
+    /// Returns every store's report of its replica of a range.
     pub fn replicas_of(&self, range: RangeId) -> impl Iterator<Item = (StoreId, &ReplicaReport)> {
         self.stores.iter().flat_map(move |(store, report)| {
             let of_range = report.replicas.values();
@@ -271,107 +313,116 @@ impl Reports {
         })
     }
 
-    /// What a store says of a replica.
+    /// Returns a store's report of a replica.
     pub fn replica(&self, store: StoreId, replica: ReplicaId) -> Option<&ReplicaReport> {
         self.store(store)?.replicas.get(&replica)
     }
 
-    /// Who leads a range, by the last that was heard.
-    pub fn leader(&self, range: RangeId) -> Option<&Leader> {
+    /// Returns the last reported leader of a range.
+    pub fn leader(&self, range: RangeId) -> Option<&RangeLeader> {
         self.leaders.get(&range)
     }
 
-    /// What a range's leader says of it.
-    pub fn leading(&self, range: RangeId) -> Option<&Leading> {
+    /// Returns the stats that a range's leader reported.
+    pub fn leader_stats(&self, range: RangeId) -> Option<&LeaderStats> {
         let leader = self.leader(range)?;
-        self.replica(leader.store, leader.replica)?.leading.as_ref()
+        self.replica(leader.store, leader.replica)?
+            .leader_stats
+            .as_ref()
     }
 
-    /// The bounds version of a range by its leader's word, and since when this member has known it.
-    pub fn bounds(&self, range: RangeId) -> Option<(u64, Millis)> {
+    /// Returns the bounds version reported by a range's leader, and when this member first saw it.
+    pub fn bounds_version(&self, range: RangeId) -> Option<(u64, Millis)> {
         self.bounds.get(&range).copied()
     }
 
-    /// What is asked of a range, as far as it is known.
+    /// Returns the load of a range, if known.
     pub fn load(&self, range: RangeId) -> Option<Load> {
         self.loads.get(range)
     }
 
-    /// Whether that was measured, rather than concluded from what a range was split from.
+    /// Returns true if a range's load was measured, not estimated from its load before a split.
     pub fn is_load_measured(&self, range: RangeId) -> bool {
         self.loads.is_measured(range)
     }
 
-    /// Since when a range's leader has heard nothing from one of the others; none if it hears it.
-    pub fn unheard(&self, range: RangeId, replica: ReplicaId) -> Option<Millis> {
-        let mut unheard = self.unheard.get(&range)?.iter();
-        let (_, since) = unheard.find(|(known, _)| *known == replica)?;
+    /// Returns the time since which a range's leader cannot reach a peer, or `None` if it can.
+    pub fn unreachable_since(&self, range: RangeId, replica: ReplicaId) -> Option<Millis> {
+        let mut peers = self.unreachable_since.get(&range)?.iter();
+        let (_, since) = peers.find(|(id, _)| *id == replica)?;
         Some(*since)
     }
 
-    /// Forgets what was measured of ranges that are no more.
-    pub fn forget_loads(&mut self, exists: impl Fn(RangeId) -> bool) {
-        self.unheard.retain(|range, _| exists(*range));
-        self.vacant.retain(|range, _| exists(*range));
+    /// Drops the load and liveness data of ranges that no longer exist.
+    pub fn retain_ranges(&mut self, exists: impl Fn(RangeId) -> bool) {
+        self.unreachable_since.retain(|range, _| exists(*range));
+        self.leaderless_grace.retain(|range, _| exists(*range));
         self.loads.retain(exists);
     }
 
-    /// Forgets what was said by stores that have left.
-    pub fn forget_stores(&mut self, is_there: impl Fn(StoreId) -> bool) {
-        self.stores.retain(|store, _| is_there(*store));
-        self.differ.retain(|store, _| is_there(*store));
-        self.slow.retain(|store, _| is_there(*store));
-        self.leaders.retain(|_, leader| is_there(leader.store));
+    /// Drops the reports of stores that have left the cluster.
+    pub fn retain_stores(&mut self, is_member: impl Fn(StoreId) -> bool) {
+        self.stores.retain(|store, _| is_member(*store));
+        self.diverged.retain(|store, _| is_member(*store));
+        self.slow_reported_at.retain(|store, _| is_member(*store));
+        self.leaders.retain(|_, leader| is_member(leader.store));
     }
 
-    /// How far a replica is behind, by its leader's word.
+    /// Returns a replica's replication progress, as reported by its leader.
     pub fn progress(&self, range: RangeId, replica: ReplicaId) -> Option<PeerProgress> {
-        self.leading(range)?
+        self.leader_stats(range)?
             .peers
             .iter()
             .find(|peer| peer.replica == replica)
             .copied()
     }
 
-    /// Takes a store's word on whether its disk is slow.
-    pub fn note_disk_pace(&mut self, pace: DiskPace, now: Millis) {
-        match pace.is_slow {
-            true => self.slow.insert(pace.store, now),
-            false => self.slow.remove(&pace.store),
+    /// Records a store's report on whether its disk is slow.
+    pub fn record_slow_disk(&mut self, report: SlowDiskReport, now: Millis) {
+        match report.is_slow {
+            true => self.slow_reported_at.insert(report.store, now),
+            false => self.slow_reported_at.remove(&report.store),
         };
     }
 
-    /// When a store last said that its disk is slow, unless it has said otherwise since.
-    pub fn said_slow(&self, store: StoreId) -> Option<Millis> {
-        self.slow.get(&store).copied()
+    /// Returns when a store last reported a slow disk, unless it has reported recovery since.
+    pub fn slow_reported_at(&self, store: StoreId) -> Option<Millis> {
+        self.slow_reported_at.get(&store).copied()
     }
 
-    /// Takes a store's word on which ranges have replicas that differ; true if that is not what it said before.
-    pub fn find(&mut self, findings: Findings) -> bool {
-        let Findings { store, differ } = findings;
-        let before = if differ.is_empty() {
-            self.differ.remove(&store)
+    /// Records a store's list of ranges with diverged replicas. Returns true if the list changed.
+    pub fn record_divergence(&mut self, report: DivergenceReport) -> bool {
+        let DivergenceReport { store, diverged } = report;
+        let previous = if diverged.is_empty() {
+            self.diverged.remove(&store)
         } else {
-            self.differ.insert(store, differ.clone())
+            self.diverged.insert(store, diverged.clone())
         };
-        before.unwrap_or_default() != differ
+        previous.unwrap_or_default() != diverged
     }
 
-    /// Ranges whose replicas differ, by the word of every store that counts: of several checks of a range, the latest.
-    pub fn differ(&self, counts: impl Fn(StoreId) -> bool) -> BTreeMap<RangeId, &Report> {
-        let mut latest: BTreeMap<RangeId, &Report> = BTreeMap::new();
-        let told = self.differ.iter().filter(|(store, _)| counts(**store));
-        for report in told.flat_map(|(_, reports)| reports) {
-            let known = latest.entry(report.range).or_insert(report);
-            if known.index < report.index {
-                *known = report;
+    /// Returns the ranges with diverged replicas, as reported by the stores for which
+    /// `include_store` is true. For each range, the latest consistency check wins.
+    pub fn diverged_ranges(
+        &self,
+        include_store: impl Fn(StoreId) -> bool,
+    ) -> BTreeMap<RangeId, &CheckReport> {
+        let mut latest: BTreeMap<RangeId, &CheckReport> = BTreeMap::new();
+        let included = self
+            .diverged
+            .iter()
+            .filter(|(store, _)| include_store(**store));
+        for report in included.flat_map(|(_, reports)| reports) {
+            let existing = latest.entry(report.range).or_insert(report);
+            if existing.index < report.index {
+                *existing = report;
             }
         }
         latest
     }
 
-    /// How many ranges each store leads.
-    pub fn leaders_by_store(&self) -> BTreeMap<StoreId, usize> {
+    /// Returns the number of leaders on each store.
+    pub fn leader_counts(&self) -> BTreeMap<StoreId, usize> {
         let mut counts = BTreeMap::new();
         for leader in self.leaders.values() {
             *counts.entry(leader.store).or_default() += 1;
@@ -390,14 +441,14 @@ mod tests {
     const S1: StoreId = StoreId(1);
     const S2: StoreId = StoreId(2);
 
-    fn report(replica: u64, range: u64, term: u64, leads: bool) -> ReplicaReport {
+    fn report(replica: u64, range: u64, term: u64, is_leader: bool) -> ReplicaReport {
         let descriptor = Descriptor {
             id: RangeId(range),
             span: Span::everything(),
             epoch: Epoch::default(),
             replicas: Vec::new(),
         };
-        let leading = Leading {
+        let stats = LeaderStats {
             size_bytes: 0,
             keys: 0,
             reads_per_second: 0.0,
@@ -412,77 +463,95 @@ mod tests {
             replica: ReplicaId(replica),
             descriptor,
             term,
-            leading: leads.then_some(leading),
+            leader_stats: is_leader.then_some(stats),
         }
     }
 
-    fn beat(
+    fn heartbeat(
         store: StoreId,
         incarnation: u64,
         sequence: u64,
         full: bool,
         replicas: Vec<ReplicaReport>,
-    ) -> Heartbeat {
-        Heartbeat {
+    ) -> StoreHeartbeat {
+        StoreHeartbeat {
             store,
             incarnation,
             sequence,
             full,
             capacity: Capacity::default(),
             replicas,
-            gone: Vec::new(),
+            removed_replicas: Vec::new(),
         }
     }
 
-    fn leader(reports: &Reports, range: u64) -> Option<u64> {
-        reports.leader(RangeId(range)).map(|leader| leader.replica.0)
+    fn leader(reports: &StoreReports, range: u64) -> Option<u64> {
+        reports
+            .leader(RangeId(range))
+            .map(|leader| leader.replica.0)
     }
 
     #[test]
-    fn a_missed_heartbeat_is_noticed_and_a_full_one_mends_it() {
-        let mut reports = Reports::default();
+    fn missed_heartbeat_is_repaired_by_a_full_one() {
+        let mut reports = StoreReports::default();
         assert!(
             reports
-                .accept(&beat(S1, 1, 5, false, vec![report(1, 1, 1, true)]), 0)
-                .want_full,
-            "never a full one"
+                .apply_heartbeat(&heartbeat(S1, 1, 5, false, vec![report(1, 1, 1, true)]), 0)
+                .needs_full,
+            "no full heartbeat was received yet"
         );
-        assert!(!reports.lacks(S1, ReplicaId(9)));
+        assert!(!reports.lacks_replica(S1, ReplicaId(9)));
         assert!(
             !reports
-                .accept(&beat(S1, 1, 6, true, vec![report(1, 1, 1, true)]), 0)
-                .want_full
+                .apply_heartbeat(&heartbeat(S1, 1, 6, true, vec![report(1, 1, 1, true)]), 0)
+                .needs_full
         );
-        assert!(reports.lacks(S1, ReplicaId(9)));
+        assert!(reports.lacks_replica(S1, ReplicaId(9)));
         assert!(
             !reports
-                .accept(&beat(S1, 1, 7, false, vec![report(2, 2, 1, false)]), 0)
-                .want_full
+                .apply_heartbeat(&heartbeat(S1, 1, 7, false, vec![report(2, 2, 1, false)]), 0)
+                .needs_full
         );
-        assert!(reports.has(S1, ReplicaId(1)) && reports.has(S1, ReplicaId(2)));
+        assert!(reports.has_replica(S1, ReplicaId(1)) && reports.has_replica(S1, ReplicaId(2)));
         assert!(
-            reports.accept(&beat(S1, 1, 9, false, vec![]), 0).want_full,
-            "8 is missing"
+            reports
+                .apply_heartbeat(&heartbeat(S1, 1, 9, false, vec![]), 0)
+                .needs_full,
+            "heartbeat 8 is missing"
         );
-        assert!(!reports.lacks(S1, ReplicaId(9)), "it may have been in 8");
-        assert!(!reports.accept(&beat(S1, 1, 10, true, vec![]), 0).want_full);
-        assert!(reports.lacks(S1, ReplicaId(1)), "a full one says everything");
+        assert!(
+            !reports.lacks_replica(S1, ReplicaId(9)),
+            "the replica may have been in heartbeat 8"
+        );
+        assert!(
+            !reports
+                .apply_heartbeat(&heartbeat(S1, 1, 10, true, vec![]), 0)
+                .needs_full
+        );
+        assert!(
+            reports.lacks_replica(S1, ReplicaId(1)),
+            "a full heartbeat lists all replicas"
+        );
     }
 
     #[test]
-    fn an_overtaken_heartbeat_changes_nothing() {
-        let mut reports = Reports::default();
-        reports.accept(&beat(S1, 1, 1, true, vec![report(1, 1, 1, false)]), 0);
-        reports.accept(&beat(S1, 1, 3, true, vec![report(1, 1, 2, true)]), 0);
-        let late = reports.accept(&beat(S1, 1, 2, true, vec![report(1, 1, 1, false)]), 0);
-        assert_eq!((late, leader(&reports, 1)), (Accepted::default(), Some(1)));
+    fn reordered_heartbeat_is_ignored() {
+        let mut reports = StoreReports::default();
+        reports.apply_heartbeat(&heartbeat(S1, 1, 1, true, vec![report(1, 1, 1, false)]), 0);
+        reports.apply_heartbeat(&heartbeat(S1, 1, 3, true, vec![report(1, 1, 2, true)]), 0);
+        let late =
+            reports.apply_heartbeat(&heartbeat(S1, 1, 2, true, vec![report(1, 1, 1, false)]), 0);
+        assert_eq!(
+            (late, leader(&reports, 1)),
+            (HeartbeatEffects::default(), Some(1))
+        );
     }
 
     #[test]
-    fn a_restarted_store_begins_anew() {
-        let mut reports = Reports::default();
-        reports.accept(
-            &beat(
+    fn store_restart_resets_its_report() {
+        let mut reports = StoreReports::default();
+        reports.apply_heartbeat(
+            &heartbeat(
                 S1,
                 1,
                 8,
@@ -491,127 +560,143 @@ mod tests {
             ),
             0,
         );
-        let restarted = reports.accept(&beat(S1, 2, 1, true, vec![report(2, 2, 1, false)]), 0);
+        let restarted =
+            reports.apply_heartbeat(&heartbeat(S1, 2, 1, true, vec![report(2, 2, 1, false)]), 0);
         assert_eq!(
-            (restarted.want_full, restarted.leaders),
+            (restarted.needs_full, restarted.leader_changes),
             (false, vec![RangeId(1)])
         );
-        assert!(reports.lacks(S1, ReplicaId(1)));
+        assert!(reports.lacks_replica(S1, ReplicaId(1)));
         assert_eq!(leader(&reports, 1), None);
     }
 
     #[test]
-    fn of_two_that_claim_to_lead_the_higher_term_is_right() {
-        let mut reports = Reports::default();
-        reports.accept(&beat(S1, 1, 1, true, vec![report(1, 1, 3, true)]), 0);
-        let newer = reports.accept(&beat(S2, 1, 1, true, vec![report(2, 1, 4, true)]), 0);
-        assert_eq!(newer.leaders, [RangeId(1)]);
+    fn leader_claim_with_higher_term_wins() {
+        let mut reports = StoreReports::default();
+        reports.apply_heartbeat(&heartbeat(S1, 1, 1, true, vec![report(1, 1, 3, true)]), 0);
+        let newer =
+            reports.apply_heartbeat(&heartbeat(S2, 1, 1, true, vec![report(2, 1, 4, true)]), 0);
+        assert_eq!(newer.leader_changes, [RangeId(1)]);
         assert_eq!(leader(&reports, 1), Some(2));
-        // The old leader does not know yet, then learns.
+        // The old leader repeats its stale claim, then steps down.
         assert_eq!(
             reports
-                .accept(&beat(S1, 1, 2, true, vec![report(1, 1, 3, true)]), 0)
-                .leaders,
+                .apply_heartbeat(&heartbeat(S1, 1, 2, true, vec![report(1, 1, 3, true)]), 0)
+                .leader_changes,
             []
         );
         assert_eq!(
             reports
-                .accept(&beat(S1, 1, 3, false, vec![report(1, 1, 4, false)]), 0)
-                .leaders,
+                .apply_heartbeat(&heartbeat(S1, 1, 3, false, vec![report(1, 1, 4, false)]), 0)
+                .leader_changes,
             []
         );
         assert_eq!(leader(&reports, 1), Some(2));
         assert_eq!(
             reports
-                .accept(&beat(S2, 1, 2, false, vec![report(2, 1, 4, false)]), 0)
-                .leaders,
+                .apply_heartbeat(&heartbeat(S2, 1, 2, false, vec![report(2, 1, 4, false)]), 0)
+                .leader_changes,
             [RangeId(1)]
         );
         assert_eq!(leader(&reports, 1), None);
     }
 
     #[test]
-    fn a_leader_whose_replica_is_gone_leads_no_more() {
-        let mut reports = Reports::default();
-        reports.accept(&beat(S1, 1, 1, true, vec![report(1, 1, 3, true)]), 0);
-        let gone = Heartbeat {
-            gone: vec![ReplicaId(1)],
-            ..beat(S1, 1, 2, false, vec![])
+    fn removed_replica_is_no_longer_leader() {
+        let mut reports = StoreReports::default();
+        reports.apply_heartbeat(&heartbeat(S1, 1, 1, true, vec![report(1, 1, 3, true)]), 0);
+        let removal = StoreHeartbeat {
+            removed_replicas: vec![ReplicaId(1)],
+            ..heartbeat(S1, 1, 2, false, vec![])
         };
-        assert_eq!(reports.accept(&gone, 0).leaders, [RangeId(1)]);
+        assert_eq!(
+            reports.apply_heartbeat(&removal, 0).leader_changes,
+            [RangeId(1)]
+        );
         assert_eq!(leader(&reports, 1), None);
-        assert!(reports.lacks(S1, ReplicaId(1)));
+        assert!(reports.lacks_replica(S1, ReplicaId(1)));
     }
 
     #[test]
-    fn of_several_checks_of_a_range_the_latest_counts_and_silence_takes_word_back() {
-        use holdfast_common::proto::consistency_check::{Findings, Report, Verdict};
-        let found = |range: u64, index: u64| Report {
+    fn latest_divergence_report_wins_and_empty_one_clears() {
+        use holdfast_common::proto::consistency_check::{
+            CheckOutcome, CheckReport, DivergenceReport,
+        };
+        let diverged = |range: u64, index: u64| CheckReport {
             range: RangeId(range),
-            check: index,
+            check_id: index,
             index,
             replicas: Vec::new(),
-            verdict: Verdict::Differ { suspects: Vec::new() },
+            outcome: CheckOutcome::Diverged {
+                suspects: Vec::new(),
+            },
         };
-        let say = |store, differ| Findings { store, differ };
-        let mut reports = Reports::default();
-        assert!(reports.find(say(S1, vec![found(7, 40)])));
-        assert!(!reports.find(say(S1, vec![found(7, 40)])), "no news");
-        assert!(reports.find(say(S2, vec![found(7, 50), found(8, 3)])));
-        let known = |reports: &Reports, all: bool| -> Vec<(u64, u64)> {
-            let differ = reports.differ(|store| all || store == S1);
-            differ
+        let from_store = |store, diverged| DivergenceReport { store, diverged };
+        let mut reports = StoreReports::default();
+        assert!(reports.record_divergence(from_store(S1, vec![diverged(7, 40)])));
+        assert!(
+            !reports.record_divergence(from_store(S1, vec![diverged(7, 40)])),
+            "the report is unchanged"
+        );
+        assert!(reports.record_divergence(from_store(S2, vec![diverged(7, 50), diverged(8, 3)])));
+        let diverged_ranges = |reports: &StoreReports, all: bool| -> Vec<(u64, u64)> {
+            let diverged = reports.diverged_ranges(|store| all || store == S1);
+            diverged
                 .values()
                 .map(|report| (report.range.0, report.index))
                 .collect()
         };
-        assert_eq!(known(&reports, true), [(7, 50), (8, 3)]);
-        assert_eq!(known(&reports, false), [(7, 40)], "a store that left has no say");
-        assert!(reports.find(say(S2, Vec::new())));
-        assert!(!reports.find(say(S2, Vec::new())));
-        assert_eq!(known(&reports, true), [(7, 40)]);
+        assert_eq!(diverged_ranges(&reports, true), [(7, 50), (8, 3)]);
+        assert_eq!(
+            diverged_ranges(&reports, false),
+            [(7, 40)],
+            "reports of removed stores are ignored"
+        );
+        assert!(reports.record_divergence(from_store(S2, Vec::new())));
+        assert!(!reports.record_divergence(from_store(S2, Vec::new())));
+        assert_eq!(diverged_ranges(&reports, true), [(7, 40)]);
     }
 
     #[test]
-    fn whom_a_leader_does_not_hear_is_known_and_since_when() {
-        let mut reports = Reports::default();
-        let led = |replica, term, live| {
+    fn unreachable_peers_are_tracked_with_start_time() {
+        let mut reports = StoreReports::default();
+        let leader_report = |replica, term, live| {
             let mut report = report(replica, 1, term, true);
-            let silent = PeerProgress {
+            let peer = PeerProgress {
                 replica: ReplicaId(3),
                 lag_entries: None,
                 live,
             };
-            report.leading.as_mut().unwrap().peers.push(silent);
+            report.leader_stats.as_mut().unwrap().peers.push(peer);
             vec![report]
         };
-        let since = |reports: &Reports| reports.unheard(RangeId(1), ReplicaId(3));
-        reports.accept(&beat(S1, 1, 1, true, led(1, 5, true)), 10);
+        let since = |reports: &StoreReports| reports.unreachable_since(RangeId(1), ReplicaId(3));
+        reports.apply_heartbeat(&heartbeat(S1, 1, 1, true, leader_report(1, 5, true)), 10);
         assert_eq!(since(&reports), None);
-        reports.accept(&beat(S1, 1, 2, true, led(1, 5, false)), 20);
-        reports.accept(&beat(S1, 1, 3, true, led(1, 5, false)), 30);
+        reports.apply_heartbeat(&heartbeat(S1, 1, 2, true, leader_report(1, 5, false)), 20);
+        reports.apply_heartbeat(&heartbeat(S1, 1, 3, true, leader_report(1, 5, false)), 30);
         assert_eq!(since(&reports), Some(20));
-        // One that was deposed and does not know it hears others than the one that leads.
-        reports.accept(&beat(S2, 1, 1, true, led(2, 4, true)), 40);
+        // The report of a stale leader is ignored.
+        reports.apply_heartbeat(&heartbeat(S2, 1, 1, true, leader_report(2, 4, true)), 40);
         assert_eq!(since(&reports), Some(20));
-        reports.accept(&beat(S2, 1, 2, true, led(2, 6, false)), 50);
+        reports.apply_heartbeat(&heartbeat(S2, 1, 2, true, leader_report(2, 6, false)), 50);
         assert_eq!(
             since(&reports),
             Some(20),
-            "the next leader does not hear it either"
+            "the new leader cannot reach the peer either"
         );
-        reports.accept(&beat(S2, 1, 3, true, led(2, 6, true)), 60);
+        reports.apply_heartbeat(&heartbeat(S2, 1, 3, true, leader_report(2, 6, true)), 60);
         assert_eq!(since(&reports), None);
     }
 
     #[test]
-    fn of_stores_that_have_left_nothing_is_kept() {
-        let mut reports = Reports::default();
-        reports.accept(&beat(S1, 1, 1, true, vec![report(1, 1, 1, true)]), 0);
-        reports.accept(&beat(S2, 1, 1, true, vec![report(2, 2, 1, true)]), 0);
-        reports.forget_stores(|store| store == S2);
-        let known: Vec<StoreId> = reports.stores().map(|(store, _)| store).collect();
-        assert_eq!((known, leader(&reports, 1)), (vec![S2], None));
+    fn reports_of_removed_stores_are_dropped() {
+        let mut reports = StoreReports::default();
+        reports.apply_heartbeat(&heartbeat(S1, 1, 1, true, vec![report(1, 1, 1, true)]), 0);
+        reports.apply_heartbeat(&heartbeat(S2, 1, 1, true, vec![report(2, 2, 1, true)]), 0);
+        reports.retain_stores(|store| store == S2);
+        let remaining: Vec<StoreId> = reports.stores().map(|(store, _)| store).collect();
+        assert_eq!((remaining, leader(&reports, 1)), (vec![S2], None));
         assert_eq!(leader(&reports, 2), Some(2));
     }
 }

@@ -1,6 +1,8 @@
-//! What the leading member knows at one moment: the replicated state and the stores' reports. Pure.
+//! The placement leader's view of the cluster at one instant: the replicated state plus the stores'
+//! reports. Performs no I/O.
 //!
-//! Decisions are functions of a [`View`]: schedulers, the judging of operators, corrections.
+//! Schedulers, operator progress checks and the replica checker are all functions of a
+//! [`ClusterView`].
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
@@ -9,186 +11,209 @@ use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::reports::{Leader, Reports};
-use crate::fsm::state::{State, Store, StoreIntent};
+use super::reports::{RangeLeader, StoreReports};
+use crate::fsm::state::{ClusterState, StoreIntent, StoreRecord};
 use crate::operator::Operator;
 
-/// Milliseconds of the leading member's monotonic clock.
+/// Milliseconds on the placement leader's monotonic clock.
 pub type Millis = u64;
 
-/// One part in how many of what a store may fill should stay free.
-pub const SPARE: u64 = 20;
+/// A store should keep `1 / FREE_SPACE_DIVISOR` of its capacity free.
+pub const FREE_SPACE_DIVISOR: u64 = 20;
 
-/// For how long a store is believed that its disk is slow: it says so three times in as long.
-const SLOW_BELIEVED_MS: Millis = 30_000;
+/// Lifetime of a slow-disk report. A store repeats the report three times within this period.
+const SLOW_DISK_TTL_MS: Millis = 30_000;
 
-/// Whether a store is there.
+/// Liveness of a store, derived from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Health {
-    /// It was heard of lately.
+pub enum StoreHealth {
+    /// The store sent a heartbeat recently.
     Up,
-    /// It has been silent for longer than the settings find usual.
+    /// No heartbeat for `store_suspect_after_ms`, or none yet to this placement leader.
     Suspect,
-    /// It has been silent for so long that it is given nothing.
+    /// No heartbeat for `store_down_after_ms`, or the store has left. Nothing is scheduled to it.
     Down,
 }
 
-/// How a range is.
+/// Replication health of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RangeHealth {
-    /// As it should be.
+    /// The range has a leader and the right number of live voters.
     Ok,
-    /// More voters than it should have.
-    Over,
-    /// Fewer voters than it should have.
-    Under,
-    /// Enough voters, and one of them on a store that is down, or cut off from the leader for as long.
+    /// The range has too many voters.
+    OverReplicated,
+    /// The range has too few voters.
+    UnderReplicated,
+    /// The range has enough voters, but one is on a down store or has been unreachable from the
+    /// leader for `store_down_after_ms`.
     DownReplica,
-    /// Nobody is known to lead it.
+    /// The range has no known leader, or no quorum.
     NoLeader,
 }
 
 impl RangeHealth {
-    /// Every one, so that metrics exist from the start.
+    /// All variants, for registering metrics at startup.
     pub const ALL: [Self; 5] = [
         Self::Ok,
-        Self::Over,
-        Self::Under,
+        Self::OverReplicated,
+        Self::UnderReplicated,
         Self::DownReplica,
         Self::NoLeader,
     ];
 
-    /// Their names, in the same order.
+    /// The names of the variants, in the same order.
     pub const NAMES: [&'static str; 5] = ["ok", "over", "under", "down_replica", "no_leader"];
 
-    /// Its name, in the admin API and in metrics.
+    /// Returns the name used in the admin API and in metrics.
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 }
 
-/// The state, the reports and the time.
-pub struct View<'a> {
-    /// What all members agree on.
-    pub state: &'a State,
-    /// What the stores last said.
-    pub reports: &'a Reports,
-    /// Now.
+/// The replicated state, the stores' reports and the current time.
+pub struct ClusterView<'a> {
+    /// The replicated state of the placement driver.
+    pub state: &'a ClusterState,
+    /// The latest reports of the stores.
+    pub reports: &'a StoreReports,
+    /// The current time.
     pub now: Millis,
-    /// When this member began to lead: nobody can have been heard of before.
-    pub since: Millis,
-    /// See [`with_resting`](Self::with_resting).
-    resting: HashSet<RangeId>,
-    /// See [`with_doubts`](Self::with_doubts).
-    doubted: HashSet<StoreId>,
-    /// Counted when first asked for: most views are looked at for one operator or one store.
+    /// Time at which this member became leader. It has received no heartbeat before that.
+    pub leader_since: Millis,
+    /// See [`with_backoff`](Self::with_backoff).
+    backed_off: HashSet<RangeId>,
+    /// See [`with_penalized`](Self::with_penalized).
+    penalized: HashSet<StoreId>,
+    /// This and the following fields are computed lazily, because most views are used for a single
+    /// operator or store.
     busy: OnceCell<HashSet<RangeId>>,
-    replicas: OnceCell<BTreeMap<StoreId, usize>>,
-    moving: OnceCell<BTreeMap<StoreId, usize>>,
+    replica_counts: OnceCell<BTreeMap<StoreId, usize>>,
+    move_counts: OnceCell<BTreeMap<StoreId, usize>>,
 }
 
-impl<'a> View<'a> {
-    /// A view at `now` by the member that leads since `since`.
-    pub fn new(state: &'a State, reports: &'a Reports, now: Millis, since: Millis) -> Self {
-        let (busy, replicas, moving) = (OnceCell::new(), OnceCell::new(), OnceCell::new());
+impl<'a> ClusterView<'a> {
+    /// Creates a view at time `now` for a member that has been leader since `leader_since`.
+    pub fn new(
+        state: &'a ClusterState,
+        reports: &'a StoreReports,
+        now: Millis,
+        leader_since: Millis,
+    ) -> Self {
+        let (busy, replica_counts, move_counts) =
+            (OnceCell::new(), OnceCell::new(), OnceCell::new());
         Self {
             state,
             reports,
             now,
-            since,
-            resting: HashSet::new(),
-            doubted: HashSet::new(),
+            leader_since,
+            backed_off: HashSet::new(),
+            penalized: HashSet::new(),
             busy,
-            replicas,
-            moving,
+            replica_counts,
+            move_counts,
         }
     }
 
-    /// The same view for a scheduler that has to leave these ranges alone for a while.
-    pub fn with_resting(&self, resting: HashSet<RangeId>) -> Self {
+    /// Returns a copy of the view for a scheduler that is backing off from these ranges.
+    pub fn with_backoff(&self, backed_off: HashSet<RangeId>) -> Self {
         Self {
-            resting,
-            doubted: self.doubted.clone(),
-            ..Self::new(self.state, self.reports, self.now, self.since)
+            backed_off,
+            penalized: self.penalized.clone(),
+            ..Self::new(self.state, self.reports, self.now, self.leader_since)
         }
     }
 
-    /// The same view, in which these stores are to be given what is missing only where no other store can take it.
-    pub fn with_doubts(&self, doubted: HashSet<StoreId>) -> Self {
+    /// Returns a copy of the view in which these stores are penalized: they receive a missing
+    /// replica only if no other store can.
+    pub fn with_penalized(&self, penalized: HashSet<StoreId>) -> Self {
         Self {
-            resting: self.resting.clone(),
-            doubted,
-            ..Self::new(self.state, self.reports, self.now, self.since)
+            backed_off: self.backed_off.clone(),
+            penalized,
+            ..Self::new(self.state, self.reports, self.now, self.leader_since)
         }
     }
 
-    /// Whether there is a reason to give a replica to any other store.
-    pub fn doubts(&self, store: StoreId) -> bool {
-        self.doubted.contains(&store)
+    /// Returns true if new replicas should avoid this store.
+    pub fn is_penalized(&self, store: StoreId) -> bool {
+        self.penalized.contains(&store)
     }
 
-    /// Whether the scheduler that looks has to leave a range alone for a while.
-    pub fn rests(&self, range: RangeId) -> bool {
-        self.resting.contains(&range)
+    /// Returns true if the current scheduler is backing off from a range.
+    pub fn is_backed_off(&self, range: RangeId) -> bool {
+        self.backed_off.contains(&range)
     }
 
-    /// How long a store has been silent, milliseconds, counted from this member's leadership at the most.
-    pub fn silence(&self, store: StoreId) -> Millis {
-        let heard = self
+    /// Returns the milliseconds since a store's last heartbeat, or since this member became leader
+    /// if it has received none.
+    pub fn heartbeat_age(&self, store: StoreId) -> Millis {
+        let last_heartbeat = self
             .reports
             .store(store)
-            .map_or(self.since, |report| report.heard);
-        self.now.saturating_sub(heard)
+            .map_or(self.leader_since, |report| report.last_heartbeat);
+        self.now.saturating_sub(last_heartbeat)
     }
 
-    /// Whether a store is there.
-    pub fn health(&self, store: StoreId) -> Health {
-        let (settings, silence) = (&self.state.settings, self.silence(store));
-        match silence {
-            _ if !self.state.stores.get(&store).is_some_and(Store::is_alive) => Health::Down,
-            _ if silence >= settings.store_down_after_ms => Health::Down,
-            _ if silence >= settings.store_suspect_after_ms => Health::Suspect,
-            // A store that this member has not heard of yet may be there.
-            _ if self.reports.store(store).is_none() => Health::Suspect,
-            _ => Health::Up,
+    /// Returns the liveness of a store.
+    pub fn store_health(&self, store: StoreId) -> StoreHealth {
+        let (settings, heartbeat_age) = (&self.state.settings, self.heartbeat_age(store));
+        match heartbeat_age {
+            _ if !self
+                .state
+                .stores
+                .get(&store)
+                .is_some_and(StoreRecord::is_alive) =>
+            {
+                StoreHealth::Down
+            }
+            _ if heartbeat_age >= settings.store_down_after_ms => StoreHealth::Down,
+            _ if heartbeat_age >= settings.store_suspect_after_ms => StoreHealth::Suspect,
+            // This member has no report from the store yet, but the store may be up.
+            _ if self.reports.store(store).is_none() => StoreHealth::Suspect,
+            _ => StoreHealth::Up,
         }
     }
 
-    /// Whether every store has said everything, or is overdue: before, a new leading member decides nothing.
-    pub fn is_settled(&self) -> bool {
+    /// Returns true if every store has sent a complete report or is down. A new placement leader
+    /// schedules nothing before that.
+    pub fn has_all_reports(&self) -> bool {
         self.state.present_stores().all(|store| {
-            self.health(store.id) == Health::Down
-                || self.reports.store(store.id).is_some_and(|report| report.complete)
+            self.store_health(store.id) == StoreHealth::Down
+                || self
+                    .reports
+                    .store(store.id)
+                    .is_some_and(|report| report.complete)
         })
     }
 
-    /// Who leads a range, unless that store is down.
-    pub fn leader(&self, range: RangeId) -> Option<&Leader> {
+    /// Returns the leader of a range, unless its store is down.
+    pub fn leader(&self, range: RangeId) -> Option<&RangeLeader> {
         self.reports
             .leader(range)
-            .filter(|leader| self.health(leader.store) != Health::Down)
+            .filter(|leader| self.store_health(leader.store) != StoreHealth::Down)
     }
 
-    /// How far a replica is behind its leader.
+    /// Returns a replica's replication progress, as reported by its leader.
     pub fn progress(&self, range: RangeId, replica: ReplicaId) -> Option<PeerProgress> {
         self.leader(range)?;
         self.reports.progress(range, replica)
     }
 
-    /// How long a range's leader has heard nothing from one of the others, milliseconds. That one's store may be up, and cut off from the rest.
-    pub fn unheard(&self, range: RangeId, replica: ReplicaId) -> Millis {
-        let since = self.reports.unheard(range, replica);
+    /// Returns for how many milliseconds a range's leader has been unable to reach a peer. The
+    /// peer's store may be up but partitioned from the others.
+    pub fn unreachable_for(&self, range: RangeId, replica: ReplicaId) -> Millis {
+        let since = self.reports.unreachable_since(range, replica);
         since.map_or(0, |since| self.now.saturating_sub(since))
     }
 
-    /// Whether a voter does nothing for its range: its store is down, or it has not been heard by the leader for as long as makes a store that.
-    pub fn is_missing(&self, range: RangeId, voter: &Replica) -> bool {
-        self.health(voter.store) == Health::Down
-            || self.unheard(range, voter.id) >= self.state.settings.store_down_after_ms
+    /// Returns true if a voter's store is down, or the leader has been unable to reach the voter
+    /// for `store_down_after_ms`.
+    pub fn is_voter_down(&self, range: RangeId, voter: &Replica) -> bool {
+        self.store_health(voter.store) == StoreHealth::Down
+            || self.unreachable_for(range, voter.id) >= self.state.settings.store_down_after_ms
     }
 
-    /// Whether an operator is under way for a range.
-    pub fn is_busy(&self, range: RangeId) -> bool {
+    /// Returns true if an operator is running on a range.
+    pub fn has_operator(&self, range: RangeId) -> bool {
         let running = || {
             self.state
                 .operators
@@ -199,16 +224,16 @@ impl<'a> View<'a> {
         self.busy.get_or_init(running).contains(&range)
     }
 
-    /// The ranges that nothing is being done to: no operator, and no change of membership that is half done.
+    /// Returns the ranges that have no running operator and are not in a joint configuration.
     pub fn idle_ranges(&self) -> impl Iterator<Item = &'a Descriptor> {
         self.state
             .map
             .iter()
-            .filter(|range| !self.is_busy(range.id) && !range.is_joint())
+            .filter(|range| !self.has_operator(range.id) && !range.is_joint())
     }
 
-    /// Replicas on a store, those on their way counted.
-    pub fn replicas_on(&self, store: StoreId) -> usize {
+    /// Returns the number of replicas on a store, including moves in flight.
+    pub fn replica_count(&self, store: StoreId) -> usize {
         let all = || {
             self.state
                 .map
@@ -216,108 +241,122 @@ impl<'a> View<'a> {
                 .flat_map(|range| &range.replicas)
                 .map(|replica| replica.store)
         };
-        let replicas = self.replicas.get_or_init(|| counted(all()));
-        replicas.get(&store).copied().unwrap_or(0) + self.moving_on(store)
+        let replicas = self.replica_counts.get_or_init(|| count_by_store(all()));
+        replicas.get(&store).copied().unwrap_or(0) + self.move_count(store)
     }
 
-    /// Operators under way that move data to or from a store.
-    pub fn moving_on(&self, store: StoreId) -> usize {
-        let moving = self
-            .moving
-            .get_or_init(|| counted(self.state.operators.running().flat_map(Operator::stores)));
+    /// Returns the number of running operators that move data to or from a store.
+    pub fn move_count(&self, store: StoreId) -> usize {
+        let moving = self.move_counts.get_or_init(|| {
+            count_by_store(
+                self.state
+                    .operators
+                    .running()
+                    .flat_map(Operator::affected_stores),
+            )
+        });
         moving.get(&store).copied().unwrap_or(0)
     }
 
-    /// The stores that a new replica of `range` could go to.
-    pub fn candidates(&self, range: &Descriptor) -> impl Iterator<Item = &'a Store> {
+    /// Returns the stores that can receive a new replica of `range`.
+    pub fn candidates(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
         let stores = self.state.stores.values();
-        stores.filter(move |store| self.may_take(store, range))
+        stores.filter(move |store| self.is_valid_target(store, range))
     }
 
-    /// Whether a new replica of `range` could go to a store.
-    pub fn may_take(&self, store: &Store, range: &Descriptor) -> bool {
+    /// Returns true if a store can receive a new replica of `range`.
+    pub fn is_valid_target(&self, store: &StoreRecord, range: &Descriptor) -> bool {
         store.intent == StoreIntent::Active
-            && self.health(store.id) == Health::Up
+            && self.store_health(store.id) == StoreHealth::Up
             && range.replica_on(store.id).is_none()
-            && self.has_room(store.id, range.id)
+            && self.has_space_for(store.id, range.id)
     }
 
-    /// Whether a store has room for one more replica of a range, with something to spare.
-    fn has_room(&self, store: StoreId, range: RangeId) -> bool {
+    /// Returns true if a store has enough free space for a replica of a range, with headroom.
+    fn has_space_for(&self, store: StoreId, range: RangeId) -> bool {
         let Some(report) = self.reports.store(store) else {
             return false;
         };
         let size = self
             .reports
-            .leading(range)
-            .map_or(0, |leading| leading.size_bytes);
-        let spare = report.capacity.total / SPARE;
-        report.capacity.total == 0 || report.capacity.available > spare.saturating_add(size.saturating_mul(2))
+            .leader_stats(range)
+            .map_or(0, |stats| stats.size_bytes);
+        let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
+        report.capacity.total == 0
+            || report.capacity.available > reserve.saturating_add(size.saturating_mul(2))
     }
 
-    /// Whether a store has said that it has no room at all: it refuses puts and new replicas.
+    /// Returns true if a store reports no free space. Such a store rejects puts and new replicas.
     pub fn is_full(&self, store: StoreId) -> bool {
         let report = self.reports.store(store);
         report.is_some_and(|report| report.capacity.total > 0 && report.capacity.available == 0)
     }
 
-    /// Whether a store has lately said that its disk does not keep up with its log: it gives leaderships away.
+    /// Returns true if a store recently reported that its disk cannot keep up with the Raft log.
+    /// Such a store transfers its leaders away.
     pub fn is_slow(&self, store: StoreId) -> bool {
-        let said = self.reports.said_slow(store);
-        said.is_some_and(|said| self.now.saturating_sub(said) < SLOW_BELIEVED_MS)
+        let reported_at = self.reports.slow_reported_at(store);
+        reported_at
+            .is_some_and(|reported_at| self.now.saturating_sub(reported_at) < SLOW_DISK_TTL_MS)
     }
 
-    /// How a range is, by what was asked for.
+    /// Returns the health of a range, relative to the configured replication factor.
     pub fn range_health(&self, range: &Descriptor) -> RangeHealth {
-        self.health_for(range, self.state.asked_voters())
+        self.health_for(range, self.state.replication_factor())
     }
 
-    /// Whether a range has all that it can have at present, so that its replicas may be moved about.
-    pub fn is_whole(&self, range: &Descriptor) -> bool {
-        self.health_for(range, self.state.wanted_voters()) == RangeHealth::Ok
+    /// Returns true if a range is healthy and has as many voters as the current stores allow, so
+    /// that its replicas may be rebalanced.
+    pub fn is_fully_replicated(&self, range: &Descriptor) -> bool {
+        self.health_for(range, self.state.target_voters()) == RangeHealth::Ok
     }
 
-    /// Whether nothing can be read or written in a range: it has no majority, or no leader for longer than a change of leaders takes.
-    pub fn is_unserved(&self, range: &Descriptor) -> bool {
-        let (count, down) = self.voters_and_missing(range);
-        let is_led = self.leader(range.id).is_some() || self.reports.awaits_leader(range.id, self.now);
-        !is_led || 2 * down >= count
+    /// Returns true if a range cannot serve reads or writes: it has no quorum, or has been
+    /// leaderless for longer than a leader change takes.
+    pub fn is_unavailable(&self, range: &Descriptor) -> bool {
+        let (count, down) = self.count_voters(range);
+        let has_leader = self.leader(range.id).is_some()
+            || self.reports.is_in_leaderless_grace(range.id, self.now);
+        !has_leader || 2 * down >= count
     }
 
-    fn voters_and_missing(&self, range: &Descriptor) -> (usize, usize) {
+    fn count_voters(&self, range: &Descriptor) -> (usize, usize) {
         let voters = range
             .replicas
             .iter()
             .filter(|replica| replica.role == Role::Voter);
-        let missing = voters.clone().filter(|voter| self.is_missing(range.id, voter));
-        (voters.count(), missing.count())
+        let down = voters
+            .clone()
+            .filter(|voter| self.is_voter_down(range.id, voter));
+        (voters.count(), down.count())
     }
 
-    /// How a range is that is to have so many voters.
-    fn health_for(&self, range: &Descriptor, wanted: usize) -> RangeHealth {
-        let (count, down) = self.voters_and_missing(range);
-        // Who led last may believe that it still does: without a majority it is no leader.
+    /// Returns the health of a range that should have `target` voters.
+    fn health_for(&self, range: &Descriptor, target: usize) -> RangeHealth {
+        let (count, down) = self.count_voters(range);
+        // The last leader may still claim leadership, but without a quorum the claim does not
+        // count.
         if self.leader(range.id).is_none() || 2 * down >= count {
             RangeHealth::NoLeader
-        } else if count < wanted {
-            RangeHealth::Under
+        } else if count < target {
+            RangeHealth::UnderReplicated
         } else if down > 0 {
             RangeHealth::DownReplica
-        } else if count > wanted {
-            RangeHealth::Over
+        } else if count > target {
+            RangeHealth::OverReplicated
         } else {
             RangeHealth::Ok
         }
     }
 
-    /// Whether a range has fewer voters that are there than it was asked to have.
+    /// Returns true if a range has fewer live voters than the configured replication factor.
     pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
-        let (count, down) = self.voters_and_missing(range);
-        count - down < self.state.asked_voters()
+        let (count, down) = self.count_voters(range);
+        count - down < self.state.replication_factor()
     }
 }
 
-fn counted(stores: impl Iterator<Item = StoreId>) -> BTreeMap<StoreId, usize> {
+fn count_by_store(stores: impl Iterator<Item = StoreId>) -> BTreeMap<StoreId, usize> {
     let mut counts = BTreeMap::new();
     for store in stores {
         *counts.entry(store).or_default() += 1;
@@ -329,41 +368,55 @@ fn counted(stores: impl Iterator<Item = StoreId>) -> BTreeMap<StoreId, usize> {
 mod tests {
     use super::*;
     use crate::fsm::command::Command;
-    use crate::tests::mock_cluster::{World, register};
+    use crate::tests::mock_cluster::{MockCluster, register};
 
     #[test]
-    fn a_range_without_a_majority_has_no_leader_whoever_says_so() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        let health = |world: &World| {
-            let range = world.state.map.iter().next().expect("a range");
-            world.view().range_health(range)
+    fn range_without_quorum_has_no_leader() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        let health = |cluster: &MockCluster| {
+            let range = cluster.state.map.iter().next().expect("a range");
+            cluster.view().range_health(range)
         };
-        // Given up, a store counts as down at once.
-        let lose = |world: &mut World, store: u64| {
-            let directory = register(store, "a").directory;
+        // A lost store counts as down immediately.
+        let mark_lost = |cluster: &mut MockCluster, store: u64| {
+            let dir_nonce = register(store, "a").directory_id;
             let store = StoreId(store);
-            world.apply(Command::Lose { store, directory });
+            cluster.apply(Command::MarkStoreLost { store, dir_nonce });
         };
-        assert_eq!(health(&world), RangeHealth::Ok);
-        lose(&mut world, 3);
-        assert_eq!(health(&world), RangeHealth::DownReplica);
-        lose(&mut world, 2);
-        assert!(world.view().leader(RangeId(1)).is_some(), "the last one led it");
-        assert_eq!(health(&world), RangeHealth::NoLeader);
+        assert_eq!(health(&cluster), RangeHealth::Ok);
+        mark_lost(&mut cluster, 3);
+        assert_eq!(health(&cluster), RangeHealth::DownReplica);
+        mark_lost(&mut cluster, 2);
+        assert!(
+            cluster.view().leader(RangeId(1)).is_some(),
+            "the remaining store still claims leadership"
+        );
+        assert_eq!(health(&cluster), RangeHealth::NoLeader);
     }
 
     #[test]
-    fn too_few_stores_are_no_excuse_for_too_few_replicas() {
-        let mut world = World::new(&["a", "b"]);
-        world.replicate(&[2]);
-        let told = |world: &World| {
-            let (view, range) = (world.view(), world.state.map.iter().next().expect("a range"));
+    fn too_few_stores_still_count_as_under_replicated() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        cluster.replicate(&[2]);
+        let status = |cluster: &MockCluster| {
+            let (view, range) = (
+                cluster.view(),
+                cluster.state.map.iter().next().expect("a range"),
+            );
             let health = view.range_health(range);
-            (health, view.is_under_replicated(range), view.is_whole(range))
+            (
+                health,
+                view.is_under_replicated(range),
+                view.is_fully_replicated(range),
+            )
         };
-        assert_eq!(told(&world), (RangeHealth::Under, true, true));
-        world.state.settings.replication_factor = 2;
-        assert_eq!(told(&world), (RangeHealth::Ok, false, true), "it is meant so");
+        assert_eq!(status(&cluster), (RangeHealth::UnderReplicated, true, true));
+        cluster.state.settings.replication_factor = 2;
+        assert_eq!(
+            status(&cluster),
+            (RangeHealth::Ok, false, true),
+            "two replicas match the replication factor"
+        );
     }
 }

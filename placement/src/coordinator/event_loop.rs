@@ -1,5 +1,8 @@
-//! What a leading member does: learns from reports, moves operators along, has the schedulers look, tells stores their
-//! steps. All decisions are made by pure functions of a [`View`]; here they become commands and calls.
+//! The coordinator: main loop of the placement leader.
+//!
+//! It updates the range map from store reports, advances operators, runs the schedulers and sends
+//! operator steps to stores. Pure functions of a [`ClusterView`] make all decisions; this module
+//! turns them into Raft commands and RPCs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::placement::{Error, Leading, Step, StepError};
+use holdfast_common::proto::placement::{Error, LeaderStats, Step, StepError};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::testing::failpoint;
@@ -18,81 +21,83 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::leader_state::{Lead, is_standstill};
+use super::leader_state::{LeaderState, is_long_pause};
 use super::member::Member;
 use super::replica_checker;
-use crate::cluster::view::{Health, View};
-use crate::fsm::command::{Command, Outcome};
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
 use crate::membership::reconcile;
-use crate::membership::reconcile::Roster;
+use crate::membership::reconcile::ConfChangeInFlight;
 use crate::metrics;
-use crate::operator::progress::{Verdict, judge};
-use crate::operator::{Operator, Status, bootstrap};
-use crate::schedule::controller::Weighed;
+use crate::operator::progress::{OperatorProgress, check_progress};
+use crate::operator::{Operator, OperatorStatus, bootstrap};
+use crate::schedule::controller::ReviewedProposal;
 use crate::schedule::{decision, interval, store_load};
 
-/// How often everything is looked at when nothing calls for it.
-const TICK: Duration = Duration::from_millis(250);
+/// Interval between passes when nothing wakes the loop.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the metrics are brought up to date.
-const SURVEY_EVERY: Duration = Duration::from_secs(1);
+/// Interval between updates of the metrics and the heatmap.
+const STATS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause before another try to take over.
-const TAKE_OVER_PAUSE: Duration = Duration::from_millis(50);
+/// Delay before a new leader retries its initial ReadIndex.
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How often a leading member makes sure that a majority still follows it.
-const MAJORITY_EVERY: Duration = Duration::from_secs(1);
+/// Interval between the leader's quorum checks.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After how many questions in a row that no majority answers it leads no more.
-const UNANSWERED: u32 = 3;
+/// Number of consecutive failed quorum checks after which the member stops acting as leader.
+const MAX_FAILED_QUORUM_CHECKS: u32 = 3;
 
-/// How long a store may take to answer a step: it reads all of a range to find out that it can't be split.
-const STEP_WITHIN: Duration = Duration::from_secs(10 * 60);
+/// Timeout for a store's response to a step. It is long because a store scans a whole range to
+/// determine that it cannot be split.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Pause before a store that had no time for a step, or gave no answer, is told it again.
-const TELL_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before resending a step to a store that was busy or did not respond.
+const STEP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Most descriptions in one command.
-const MAX_OBSERVED: usize = 512;
+/// Maximum number of range descriptors per Raft command.
+const MAX_DESCRIPTORS_PER_COMMAND: usize = 512;
 
-/// Most steps of operators taken between two looks at reports.
-const MAX_ROUNDS: usize = 16;
+/// Maximum number of steps that an operator advances before new reports are processed.
+const MAX_ADVANCE_ROUNDS: usize = 16;
 
-/// Leads whenever this member is elected, until `shutdown`.
+/// Runs the coordinator whenever this member is the Raft leader, until `shutdown`.
 pub async fn run(member: Arc<Member>, shutdown: CancellationToken) {
     let mut metrics = member.group.raft().server_metrics();
     loop {
         let term = metrics.borrow_watched().vote.leader_id.term;
-        let leads = metrics.borrow_watched().state == ServerState::Leader;
-        if !leads {
+        let is_leader = metrics.borrow_watched().state == ServerState::Leader;
+        if !is_leader {
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { return },
                 () = shutdown.cancelled() => return,
             }
             continue;
         }
-        let goes_on = tokio::select! {
-            () = reign(&member) => true,
-            goes_on = deposed(&member, term) => goes_on,
+        let keep_running = tokio::select! {
+            () = serve_as_leader(&member) => true,
+            keep_running = wait_for_step_down(&member, term) => keep_running,
             () = shutdown.cancelled() => false,
         };
-        member.set_lead(None);
-        metrics::leads(false);
-        metrics::forget();
-        tracing::info!(term, "leads the placement driver no more");
-        if !goes_on {
+        member.set_leader_state(None);
+        metrics::set_leader(false);
+        metrics::reset_leader_gauges();
+        tracing::info!(term, "lost placement leadership");
+        if !keep_running {
             return;
         }
     }
 }
 
-/// Returns when this member leads no more in this term: false if its group has stopped, which says to the end that it leads.
-async fn deposed(member: &Member, term: u64) -> bool {
+/// Waits until this member is no longer the leader of `term`. Returns false if Raft has stopped, in
+/// which case its metrics would show this member as leader forever.
+async fn wait_for_step_down(member: &Member, term: u64) -> bool {
     let mut metrics = member.group.raft().server_metrics();
     loop {
-        let now = metrics.borrow_watched().clone();
-        if now.state != ServerState::Leader || now.vote.leader_id.term != term {
+        let current = metrics.borrow_watched().clone();
+        if current.state != ServerState::Leader || current.vote.leader_id.term != term {
             return true;
         }
         if metrics.changed().await.is_err() {
@@ -101,170 +106,200 @@ async fn deposed(member: &Member, term: u64) -> bool {
     }
 }
 
-/// Leads until dropped, or until the others follow no more. First the state has to hold all that was ever acknowledged.
-async fn reign(member: &Arc<Member>) {
-    while let Err(error) = member.group.catch_up().await {
-        tracing::debug!(%error, "can't take over yet");
-        clock::sleep(clock::jittered(TAKE_OVER_PAUSE)).await;
+/// Acts as leader until the future is dropped, the quorum is lost or a long process pause is
+/// detected. First waits until all acknowledged commands are applied.
+async fn serve_as_leader(member: &Arc<Member>) {
+    while let Err(error) = member.group.read_barrier().await {
+        tracing::debug!(%error, "new leader has not caught up yet");
+        clock::sleep(clock::jittered(CATCH_UP_RETRY_DELAY)).await;
     }
     tokio::select! {
-        () = lead(member) => tracing::warn!("this process stood still for long, and has to hear of the stores anew"),
-        () = deserted(member) => tracing::warn!("no majority of the placement members answers the leading one"),
+        () = coordinate(member) => tracing::warn!("long process pause detected; resetting leader \
+            state and waiting for new store heartbeats"),
+        () = wait_for_quorum_loss(member) => tracing::warn!("placement leader cannot reach a \
+            quorum of members"),
     }
 }
 
-/// Returns when no majority has followed this member for a while. Openraft lets it lead on then, in its own eyes: stores would
-/// go on reporting to it, and the member that the others have elected would take them for dead.
+/// Returns after several consecutive quorum checks have failed (CheckQuorum).
 ///
-/// Questions are counted, not time: they last longer where Raft's timings are longer, and a machine that stood still is one question late.
-async fn deserted(member: &Member) {
-    let mut unanswered = 0;
-    while unanswered < UNANSWERED {
-        clock::sleep(MAJORITY_EVERY).await;
-        let is_followed = member.group.catch_up().await.is_ok();
-        unanswered = if is_followed { 0 } else { unanswered + 1 };
+/// Openraft does not make an isolated leader step down. Stores would keep reporting to it, and the
+/// newly elected leader would consider them down.
+///
+/// Failed checks are counted instead of elapsed time: a check takes longer with longer Raft
+/// timings, and a paused machine misses only one.
+async fn wait_for_quorum_loss(member: &Member) {
+    let mut failures = 0;
+    while failures < MAX_FAILED_QUORUM_CHECKS {
+        clock::sleep(QUORUM_CHECK_INTERVAL).await;
+        let has_quorum = member.group.read_barrier().await.is_ok();
+        failures = if has_quorum { 0 } else { failures + 1 };
     }
 }
 
-/// Does all that a leading member does, until it finds that it stood still for so long that every store would count as down: what they said
-/// meanwhile was not read yet, and will not be read of all at the same moment.
-async fn lead(member: &Arc<Member>) {
-    let lead = Arc::new(Lead::new(member.now()));
+/// Runs the leader's main loop.
+///
+/// Returns after a process pause so long that every store would count as down. The heartbeats sent
+/// during the pause have not been read yet, and will not all be read at the same time.
+async fn coordinate(member: &Arc<Member>) {
+    let leader = Arc::new(LeaderState::new(member.now()));
     member.group.shared().hub().restart();
-    member.set_lead(Some(lead.clone()));
-    metrics::leads(true);
-    tracing::info!(member = %member.name, "leads the placement driver");
-    let roster = Roster::default();
-    let (mut ticks, mut scheduled, mut surveyed) = (clock::every(TICK), None, None);
-    let mut rest = interval::SHORTEST;
+    member.set_leader_state(Some(leader.clone()));
+    metrics::set_leader(true);
+    tracing::info!(member = %member.name, "became placement leader");
+    let conf_change = ConfChangeInFlight::default();
+    let (mut ticks, mut last_scheduled, mut last_stats_update) =
+        (clock::every(TICK_INTERVAL), None, None);
+    let mut schedule_interval = interval::MIN_INTERVAL;
     loop {
-        let rests = clock::now();
+        let wait_started = clock::now();
         tokio::select! {
-            () = lead.woken() => {}
+            () = leader.woken() => {}
             _ = ticks.tick() => {}
         }
-        let patience = member.group.shared().state().settings.store_down_after_ms;
-        if is_standstill(rests.elapsed(), patience) {
+        let store_down_after_ms = member.group.shared().state().settings.store_down_after_ms;
+        if is_long_pause(wait_started.elapsed(), store_down_after_ms) {
             return;
         }
         let round = async {
-            learn(member, &lead).await?;
-            move_along(member, &lead).await?;
-            if is_due(&mut scheduled, rest) {
-                rest = schedule(member, &lead).await?;
+            update_range_map(member, &leader).await?;
+            advance_operators(member, &leader).await?;
+            if is_due(&mut last_scheduled, schedule_interval) {
+                schedule_interval = schedule(member, &leader).await?;
             }
             Ok::<(), Error>(())
         };
         if let Err(error) = round.await {
-            // Nothing is lost: what was not brought about is found again at the next look.
-            tracing::debug!(%error, "a command was not taken");
+            // The next pass finds and retries the remaining work.
+            tracing::debug!(%error, "failed to commit command");
         }
-        dispatch(member, &lead);
-        let before = surveyed;
-        if is_due(&mut surveyed, SURVEY_EVERY) {
-            let since = before.map_or(SURVEY_EVERY, |before| before.elapsed());
-            survey(member, &lead, since);
+        dispatch_steps(member, &leader);
+        let previous = last_stats_update;
+        if is_due(&mut last_stats_update, STATS_INTERVAL) {
+            let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
+            update_stats(member, &leader, elapsed);
         }
-        reconcile::keep(member, &roster);
+        reconcile::reconcile(member, &conf_change);
     }
 }
 
-/// Takes stock of what moves all the time.
-fn survey(member: &Member, lead: &Lead, since: Duration) {
-    let asked: Vec<(Bytes, Load)> = member.look(lead, |view| {
+/// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
+/// has missed, and drops the data of removed ranges and stores.
+fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
+    let loads: Vec<(Bytes, Load)> = member.with_view(leader, |view| {
         metrics::observe(view);
-        lead.sample_above(store_load::sample_above(view));
-        lead.keep_news(replica_checker::overlooked(view));
-        let load = |range| view.reports.leading(range).map(Leading::load).unwrap_or_default();
+        leader.set_sample_threshold(store_load::sampling_threshold(view));
+        leader.mark_dirty(replica_checker::reports_filling_holes(view));
+        let load = |range| {
+            view.reports
+                .leader_stats(range)
+                .map(LeaderStats::load)
+                .unwrap_or_default()
+        };
         let ranges = view.state.map.iter();
         ranges
             .map(|range| (range.span.start().clone(), load(range.id)))
             .collect()
     });
-    lead.heatmap()
-        .observe(clock::wall_ms() / 1_000, since.as_secs_f64(), asked.into_iter());
+    leader.heatmap().observe(
+        clock::wall_ms() / 1_000,
+        elapsed.as_secs_f64(),
+        loads.into_iter(),
+    );
     let state = member.group.shared().state();
-    let mut reports = lead.reports();
-    reports.forget_loads(|range| state.map.get(range).is_some());
-    reports.forget_stores(|store| state.present_stores().any(|present| present.id == store));
+    let mut reports = leader.reports();
+    reports.retain_ranges(|range| state.map.get(range).is_some());
+    reports.retain_stores(|store| state.present_stores().any(|present| present.id == store));
 }
 
-fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
+fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
     let now = clock::now();
-    let due = last.is_none_or(|last| now.duration_since(last) >= every);
+    let due = last.is_none_or(|last| now.duration_since(last) >= interval);
     if due {
         *last = Some(now);
     }
     due
 }
 
-/// Brings what reports say into the map.
-async fn learn(member: &Member, lead: &Lead) -> Result<(), Error> {
-    let news = lead.take_news();
-    let seen: Vec<Descriptor> = member.look(lead, |view| {
-        let reports = news
+/// Proposes the reported descriptors that are newer than the range map.
+async fn update_range_map(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    let dirty = leader.take_dirty_replicas();
+    let descriptors: Vec<Descriptor> = member.with_view(leader, |view| {
+        let reports = dirty
             .iter()
             .filter_map(|(store, replica)| view.reports.replica(*store, *replica));
-        let worth = reports.filter(|report| view.state.map.would_learn(&report.descriptor));
-        worth.map(|report| report.descriptor.clone()).collect()
+        let newer = reports.filter(|report| view.state.map.would_update(&report.descriptor));
+        newer.map(|report| report.descriptor.clone()).collect()
     });
-    for chunk in seen.chunks(MAX_OBSERVED) {
-        if let Err(error) = member.group.propose(&Command::Observe(chunk.to_vec())).await {
-            lead.keep_news(news);
+    for chunk in descriptors.chunks(MAX_DESCRIPTORS_PER_COMMAND) {
+        if let Err(error) = member
+            .group
+            .propose(&Command::UpdateRanges(chunk.to_vec()))
+            .await
+        {
+            leader.mark_dirty(dirty);
             return Err(error);
         }
     }
     Ok(())
 }
 
-/// Moves operators along as far as the reports allow.
-async fn move_along(member: &Member, lead: &Lead) -> Result<(), Error> {
-    for _ in 0..MAX_ROUNDS {
-        let verdicts = member.look(lead, |view| verdicts(lead, view));
-        if verdicts.is_empty() {
+/// Advances operators as far as the store reports allow.
+async fn advance_operators(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    for _ in 0..MAX_ADVANCE_ROUNDS {
+        let statuses = member.with_view(leader, |view| check_operators(leader, view));
+        if statuses.is_empty() {
             return Ok(());
         }
-        for (operator, verdict) in verdicts {
-            carry_out(member, lead, &operator, verdict).await?;
+        for (operator, step_status) in statuses {
+            apply_step_status(member, leader, &operator, step_status).await?;
         }
     }
     Ok(())
 }
 
-/// What is to become of the operators whose step is done or can't be.
-fn verdicts(lead: &Lead, view: &View<'_>) -> Vec<(Operator, Verdict)> {
-    let mut plans = lead.plans();
-    plans.since.retain(|id, _| {
+/// Returns the operators whose current step has finished or cannot finish, with the action to take.
+fn check_operators(
+    leader: &LeaderState,
+    view: &ClusterView<'_>,
+) -> Vec<(Operator, OperatorProgress)> {
+    let mut scheduling = leader.scheduling();
+    scheduling.step_started.retain(|id, _| {
         view.state
             .operators
             .get(*id)
-            .is_some_and(|operator| operator.action().is_some())
+            .is_some_and(|operator| operator.current_step().is_some())
     });
-    let mut verdicts = Vec::new();
+    let mut statuses = Vec::new();
     for operator in view.state.operators.running() {
-        let since = plans
-            .since
+        let since = scheduling
+            .step_started
             .entry(operator.id)
             .or_insert((operator.current, view.now));
         if since.0 != operator.current {
             *since = (operator.current, view.now);
         }
-        match judge(operator, since.1, view) {
-            Verdict::Wait => {}
-            verdict => verdicts.push((operator.clone(), verdict)),
+        match check_progress(operator, since.1, view) {
+            OperatorProgress::Wait => {}
+            step_status => statuses.push((operator.clone(), step_status)),
         }
     }
-    verdicts
+    statuses
 }
 
-async fn carry_out(member: &Member, lead: &Lead, operator: &Operator, verdict: Verdict) -> Result<(), Error> {
+async fn apply_step_status(
+    member: &Member,
+    leader: &LeaderState,
+    operator: &Operator,
+    step_status: OperatorProgress,
+) -> Result<(), Error> {
     let (id, now_ms) = (operator.id, clock::wall_ms());
-    match verdict {
-        Verdict::Wait => Ok(()),
-        Verdict::Advance => {
+    match step_status {
+        OperatorProgress::Wait => Ok(()),
+        OperatorProgress::Advance => {
             member
                 .group
-                .propose(&Command::Advance {
+                .propose(&Command::AdvanceOperator {
                     id,
                     step: operator.current,
                     now_ms,
@@ -272,112 +307,147 @@ async fn carry_out(member: &Member, lead: &Lead, operator: &Operator, verdict: V
                 .await?;
             failpoint::reached(failpoint::Step::OperatorAdvanced);
             if operator.current + 1 == operator.steps.len() {
-                ended(member, lead, operator, &Status::Done);
+                on_operator_ended(member, leader, operator, &OperatorStatus::Done);
             }
             Ok(())
         }
-        Verdict::End(status) => end(member, lead, operator, status).await,
+        OperatorProgress::End(status) => end_operator(member, leader, operator, status).await,
     }
 }
 
-/// Ends an operator.
+/// Ends an operator with `status`.
 ///
 /// # Errors
-/// The command was not taken.
-pub async fn end(member: &Member, lead: &Lead, operator: &Operator, status: Status) -> Result<(), Error> {
-    let command = Command::End {
+/// Fails if the command could not be committed.
+pub async fn end_operator(
+    member: &Member,
+    leader: &LeaderState,
+    operator: &Operator,
+    status: OperatorStatus,
+) -> Result<(), Error> {
+    let command = Command::EndOperator {
         id: operator.id,
         status: status.clone(),
         now_ms: clock::wall_ms(),
     };
-    if member.group.propose(&command).await? == Outcome::Found(true) {
-        ended(member, lead, operator, &status);
+    if member.group.propose(&command).await? == PlacementResult::Applied(true) {
+        on_operator_ended(member, leader, operator, &status);
     }
     Ok(())
 }
 
-fn ended(member: &Member, lead: &Lead, operator: &Operator, status: &Status) {
-    let took = Duration::from_millis(clock::wall_ms().saturating_sub(operator.created_ms));
-    metrics::operator_ended(operator, status, took);
-    lead.plans().driver.ended(operator, status, member.now());
+fn on_operator_ended(
+    member: &Member,
+    leader: &LeaderState,
+    operator: &Operator,
+    status: &OperatorStatus,
+) {
+    let duration = Duration::from_millis(clock::wall_ms().saturating_sub(operator.created_ms));
+    metrics::operator_ended(operator, status, duration);
+    leader
+        .scheduling()
+        .controller
+        .on_operator_finished(operator, status, member.now());
     let (id, range, kind) = (operator.id, operator.range(), operator.intent.kind.name());
     match status.reason() {
-        None => tracing::info!(operator = %id, %range, kind, "operator done"),
+        None => tracing::info!(operator = %id, %range, kind, "operator finished"),
         Some(reason) => {
             tracing::warn!(operator = %id, %range, kind, end = status.name(), reason, "operator ended")
         }
     }
-    lead.wake();
+    leader.wake();
 }
 
-/// Has another store make the first range, if the one that was to is gone.
-async fn mind_the_first_range(member: &Member, lead: &Lead) -> Result<(), Error> {
-    let Some(intent) = member.look(lead, bootstrap::anew) else {
+/// Assigns creation of the first range to another store if the original store has left the cluster.
+async fn reassign_first_range(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    let Some(intent) = member.with_view(leader, bootstrap::reassign) else {
         return Ok(());
     };
-    let (why, now_ms) = (intent.why.clone(), clock::wall_ms());
-    let command = Command::Start { intent, now_ms };
-    if let Outcome::Started(Ok(operator)) = member.group.propose(&command).await? {
-        tracing::warn!(%operator, why, "another store is to create the first range");
+    let (reason, now_ms) = (intent.reason.clone(), clock::wall_ms());
+    let command = Command::StartOperator { intent, now_ms };
+    if let PlacementResult::Started(Ok(operator)) = member.group.propose(&command).await? {
+        tracing::warn!(%operator, reason, "reassigned creation of the first range to another \
+            store");
     }
     Ok(())
 }
 
-/// Has the schedulers and the corrections look, and starts what they want. Returns how long they rest then.
-async fn schedule(member: &Member, lead: &Lead) -> Result<Duration, Error> {
-    mind_the_first_range(member, lead).await?;
-    let began = clock::now();
-    let weighed = member.look(lead, |view| {
-        let mut plans = lead.plans();
-        plans.corrections.review(view);
-        plans.paces.observe(view);
-        plans.driver.weigh(view)
+/// Runs the replica checker and the schedulers, and starts the proposed operators. Returns the
+/// delay until the next run.
+async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Error> {
+    reassign_first_range(member, leader).await?;
+    let started = clock::now();
+    let proposals = member.with_view(leader, |view| {
+        let mut scheduling = leader.scheduling();
+        scheduling.replica_checker.check(view);
+        scheduling.drain_progress.observe(view);
+        scheduling.controller.run_schedulers(view)
     });
-    let is_idle = member.group.shared().state().operators.running().next().is_none();
-    let rest = interval::rest(clock::now().duration_since(began), is_idle && weighed.is_empty());
-    for store in member.look(lead, emptied) {
-        let command = Command::Retire {
+    let is_idle = member
+        .group
+        .shared()
+        .state()
+        .operators
+        .running()
+        .next()
+        .is_none();
+    let schedule_interval = interval::next_interval(
+        clock::now().duration_since(started),
+        is_idle && proposals.is_empty(),
+    );
+    for store in member.with_view(leader, removable_stores) {
+        let command = Command::SetStoreIntent {
             store,
             intent: StoreIntent::Removed,
         };
-        if member.group.propose(&command).await? == Outcome::Found(true) {
-            tracing::info!(%store, "the store is empty and has left the cluster");
+        if member.group.propose(&command).await? == PlacementResult::Applied(true) {
+            tracing::info!(%store, "store is empty and was removed from the cluster");
         }
     }
-    for Weighed {
+    for ReviewedProposal {
         scheduler,
-        idea,
-        verdict,
-    } in weighed
+        proposal,
+        result,
+    } in proposals
     {
-        let command = verdict.map(|intent| Command::Start {
+        let command = result.map(|intent| Command::StartOperator {
             intent,
             now_ms: clock::wall_ms(),
         });
-        let verdict = match command {
+        let result = match command {
             Ok(command) => match member.group.propose(&command).await? {
-                Outcome::Started(Ok(id)) => {
-                    failpoint::reached(failpoint::Step::OperatorBegun);
-                    decision::Verdict::Taken(id)
+                PlacementResult::Started(Ok(id)) => {
+                    failpoint::reached(failpoint::Step::OperatorStarted);
+                    decision::DecisionOutcome::Started(id)
                 }
-                Outcome::Started(Err(refusal)) => decision::Verdict::Rejected(refusal.to_string()),
-                other => decision::Verdict::Rejected(format!("an unexpected answer: {other:?}")),
+                PlacementResult::Started(Err(error)) => {
+                    decision::DecisionOutcome::Rejected(error.to_string())
+                }
+                other => decision::DecisionOutcome::Rejected(format!(
+                    "unexpected command result: {other:?}"
+                )),
             },
-            Err(why) => decision::Verdict::Rejected(why),
+            Err(reason) => decision::DecisionOutcome::Rejected(reason),
         };
-        lead.plans()
+        leader
+            .scheduling()
             .decisions
-            .note(scheduler, idea, verdict, clock::wall_ms());
+            .record(scheduler, proposal, result, clock::wall_ms());
     }
-    Ok(rest)
+    Ok(schedule_interval)
 }
 
-/// The stores that were to be emptied and are: the map knows no replica on them, and neither do they, unless they are down.
-fn emptied(view: &View<'_>) -> Vec<StoreId> {
-    let leaving = view.state.stores.values().filter(|store| store.is_leaving());
+/// Returns the decommissioning or lost stores that can be removed: the map has no replica on them,
+/// and they are either down or report no replicas.
+fn removable_stores(view: &ClusterView<'_>) -> Vec<StoreId> {
+    let leaving = view
+        .state
+        .stores
+        .values()
+        .filter(|store| store.is_leaving());
     let is_empty = |store: &StoreId| {
-        !view.state.map.is_on(*store)
-            && (view.health(*store) == Health::Down
+        !view.state.map.has_replica_on(*store)
+            && (view.store_health(*store) == StoreHealth::Down
                 || view
                     .reports
                     .store(*store)
@@ -386,21 +456,27 @@ fn emptied(view: &View<'_>) -> Vec<StoreId> {
     leaving.map(|store| store.id).filter(is_empty).collect()
 }
 
-/// Tells stores the steps that they have not been told, or had no time for; heartbeats repeat them.
-fn dispatch(member: &Arc<Member>, lead: &Arc<Lead>) {
-    let due: Vec<(OperatorId, usize, String, StoreId, Step)> = member.look(lead, |view| {
-        let mut plans = lead.plans();
-        plans.sent.retain(|id, _| {
+/// Sends the operator steps that were not sent yet or need a retry. Heartbeat responses also repeat
+/// them.
+fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
+    let due: Vec<(OperatorId, usize, String, StoreId, Step)> = member.with_view(leader, |view| {
+        let mut scheduling = leader.scheduling();
+        scheduling.sent_steps.retain(|id, _| {
             view.state
                 .operators
                 .get(*id)
-                .is_some_and(|operator| operator.action().is_some())
+                .is_some_and(|operator| operator.current_step().is_some())
         });
         let mut due = Vec::new();
         for operator in view.state.operators.running() {
-            // An address may be another store's by now, which would take such a step for its own.
-            let sent = operator.action().filter(|action| !action.is_out_of_nothing());
-            let Some((store, step)) = sent.and_then(|action| action.due(operator.range(), view)) else {
+            // The address may now belong to another store, which would execute such a step as its
+            // own.
+            let action = operator
+                .current_step()
+                .filter(|action| !action.creates_empty_range());
+            let Some((store, step)) =
+                action.and_then(|action| action.next_command(operator.range(), view))
+            else {
                 continue;
             };
             let Some(address) = view
@@ -411,83 +487,90 @@ fn dispatch(member: &Arc<Member>, lead: &Arc<Lead>) {
             else {
                 continue;
             };
-            if plans.sent.get(&operator.id) != Some(&(store, step.clone())) {
-                plans.sent.insert(operator.id, (store, step.clone()));
+            if scheduling.sent_steps.get(&operator.id) != Some(&(store, step.clone())) {
+                scheduling
+                    .sent_steps
+                    .insert(operator.id, (store, step.clone()));
                 due.push((operator.id, operator.current, address, store, step));
             }
         }
         due
     });
     for (id, current, address, store, step) in due {
-        let (member, lead) = (member.clone(), lead.clone());
+        let (member, leader) = (member.clone(), leader.clone());
         tokio::spawn(async move {
             tokio::select! {
-                () = see_to(&member, &lead, (id, current), (store, address.as_str()), &step) => {}
-                () = lead.ended() => {}
+                () = execute_step(&member, &leader, (id, current), (store, address.as_str()), &step) => {}
+                () = leader.ended() => {}
             }
         });
     }
 }
 
-/// Has a store take a step. That it is done is seen in the heartbeats; only a refusal counts at once. Those that came with heartbeats are
-/// refused unheard: so a store that had no time is told again.
-async fn see_to(
+/// Sends a step to a store and handles the response.
+///
+/// Completion is detected from heartbeats; only a rejection takes effect immediately. A store
+/// cannot report the rejection of a step that arrived in a heartbeat response, so the step is sent
+/// again if the store was busy.
+async fn execute_step(
     member: &Member,
-    lead: &Lead,
+    leader: &LeaderState,
     operator: (OperatorId, usize),
     (store, address): (StoreId, &str),
     step: &Step,
 ) {
-    match tell(member, address, step).await {
+    match send_step(member, address, step).await {
         Ok(()) => {}
-        Err(StepError::Refused(why)) => refused(member, lead, operator, store, why).await,
+        Err(StepError::Rejected(reason)) => {
+            on_step_rejected(member, leader, operator, store, reason).await
+        }
         Err(error) => {
-            tracing::debug!(%error, ?step, "a step was not taken");
-            clock::sleep(TELL_AGAIN).await;
-            let mut plans = lead.plans();
-            let last = plans.sent.get(&operator.0);
+            tracing::debug!(%error, ?step, "store did not accept step; will retry");
+            clock::sleep(STEP_RETRY_DELAY).await;
+            let mut scheduling = leader.scheduling();
+            let last = scheduling.sent_steps.get(&operator.0);
             if last.is_some_and(|(to, last)| *to == store && last == step) {
-                plans.sent.remove(&operator.0);
+                scheduling.sent_steps.remove(&operator.0);
             }
         }
     }
 }
 
-/// What a store answers to a step.
-async fn tell(member: &Member, address: &str, step: &Step) -> Result<(), StepError> {
+/// Sends the step RPC. A transport error is reported as busy.
+async fn send_step(member: &Member, address: &str, step: &Step) -> Result<(), StepError> {
     let call = member.client.call(
         address,
         Lane::Fast,
         method::STORE_STEP,
         proto::encode(step),
-        clock::now() + STEP_WITHIN,
+        clock::now() + STEP_TIMEOUT,
     );
     match call.await {
         Ok(body) => {
-            failpoint::reached(failpoint::Step::StepTold);
+            failpoint::reached(failpoint::Step::OperatorStepDone);
             proto::decode::<Result<(), StepError>>(&body).unwrap_or(Ok(()))
         }
-        Err(error) => Err(StepError::Busy(format!("it gives no answer: {error}"))),
+        Err(error) => Err(StepError::Busy(format!("no response: {error}"))),
     }
 }
 
-async fn refused(
+async fn on_step_rejected(
     member: &Member,
-    lead: &Lead,
+    leader: &LeaderState,
     (id, current): (OperatorId, usize),
     store: StoreId,
-    why: String,
+    reason: String,
 ) {
     let operator = member.group.shared().state().operators.get(id).cloned();
-    let Some(operator) =
-        operator.filter(|operator| operator.action().is_some() && operator.current == current)
+    let Some(operator) = operator
+        .filter(|operator| operator.current_step().is_some() && operator.current == current)
     else {
         return;
     };
-    let step = operator.action().map_or("", |action| action.name());
-    let status = Status::Failed(format!("{step}: store {store} refuses: {why}"));
-    if let Err(error) = end(member, lead, &operator, status).await {
-        tracing::debug!(%error, "a refusal could not be recorded; it will come again");
-        lead.plans().sent.remove(&id);
+    let step = operator.current_step().map_or("", |action| action.name());
+    let status = OperatorStatus::Failed(format!("{step}: rejected by store {store}: {reason}"));
+    if let Err(error) = end_operator(member, leader, &operator, status).await {
+        tracing::debug!(%error, "failed to record step rejection; will resend the step");
+        leader.scheduling().sent_steps.remove(&id);
     }
 }

@@ -1,13 +1,14 @@
-//! What only the leading member has: the stores' reports, and what it has in mind because of them. Gone with its leadership.
+//! Volatile state of the placement leader: store reports and scheduling state. It is not
+//! replicated, and is discarded when leadership ends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::consistency_check::Findings;
-use holdfast_common::proto::disk::DiskPace;
-use holdfast_common::proto::placement::{Error, Heartbeat, HeartbeatAnswer, Step};
+use holdfast_common::proto::consistency_check::DivergenceReport;
+use holdfast_common::proto::disk::SlowDiskReport;
+use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -15,258 +16,285 @@ use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
 use super::replica_checker;
-use super::replica_checker::Corrections;
-use crate::api::Pictures;
-use crate::cluster::heartbeat_chunks::Parts;
-use crate::cluster::reports::Reports;
-use crate::cluster::view::{Millis, View};
-use crate::operator::presplit::Jobs;
-use crate::schedule::Driver;
-use crate::schedule::decision::Decisions;
-use crate::schedule::drain_progress::Paces;
+use super::replica_checker::ReplicaChecker;
+use crate::api::LiveStateCache;
+use crate::cluster::heartbeat_chunks::HeartbeatChunks;
+use crate::cluster::reports::StoreReports;
+use crate::cluster::view::{ClusterView, Millis};
+use crate::operator::presplit::PresplitJobs;
+use crate::schedule::OperatorController;
+use crate::schedule::decision::DecisionLog;
+use crate::schedule::drain_progress::DrainTracker;
 use crate::stats::heatmap::Heatmap;
-use crate::stats::scrape::history::History;
+use crate::stats::scrape::history::StatsHistory;
 
-/// Most steps in the answer to a heartbeat; the rest comes with the next.
-const MAX_STEPS: usize = 256;
+/// Maximum number of steps in a heartbeat response. Later responses carry the rest.
+const MAX_STEPS_PER_HEARTBEAT: usize = 256;
 
-/// A rest of a leading member that is no standstill, however soon stores are to count as down: twice what it rests when nothing calls.
-const REST: Duration = Duration::from_millis(500);
+/// Minimum delay that counts as a process pause, however low `store_down_after_ms` is. Twice the
+/// coordinator's tick interval.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// The leading member's own.
+/// State that exists only while this member is the leader.
 ///
-/// Locks are taken in this order: the replicated state, `reports`, `plans`; `heatmap` and `parts` by themselves.
-pub struct Lead {
-    /// Since when, by the member's clock.
+/// Lock order: the replicated state, `reports`, `scheduling`. The `heatmap` and `heartbeat_chunks`
+/// locks are taken on their own.
+pub struct LeaderState {
+    /// Start of this leadership, on the member's monotonic clock.
     pub since: Millis,
-    reports: Mutex<Reports>,
-    /// Heartbeats of which more is to come.
-    parts: Mutex<Parts>,
-    plans: Mutex<Plans>,
-    /// What was asked of the ranges since it leads.
+    reports: Mutex<StoreReports>,
+    /// Chunks of heartbeats that are not complete yet.
+    heartbeat_chunks: Mutex<HeartbeatChunks>,
+    scheduling: Mutex<SchedulingState>,
+    /// Load per range since this leadership began.
     heatmap: Mutex<Heatmap>,
-    /// Replicas whose last report may teach the map something.
-    news: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
-    /// See [`HeartbeatAnswer::sample_above`].
+    /// Replicas whose latest report may be newer than the range map.
+    dirty_replicas: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
+    /// See [`StoreHeartbeatResponse::sample_above`].
     sample_above: AtomicU64,
-    /// Splits at many keys.
-    presplits: Mutex<Jobs>,
+    /// Presplit jobs.
+    presplits: Mutex<PresplitJobs>,
     wake: Notify,
-    /// How many follow the cluster live.
+    /// Number of clients subscribed to the live event stream.
     pub watchers: AtomicUsize,
-    /// What they look at.
-    pub(crate) pictures: Pictures,
-    figures: Mutex<History>,
-    sampled: watch::Sender<u64>,
+    /// Cached cluster state for those clients.
+    pub(crate) state_cache: LiveStateCache,
+    stats_history: Mutex<StatsHistory>,
+    stats_samples: watch::Sender<u64>,
     ended: CancellationToken,
 }
 
-/// What the leading member has in mind.
+/// The leader's in-memory scheduling state.
 #[derive(Default)]
-pub struct Plans {
-    /// The schedulers and their limits.
-    pub driver: Driver,
-    /// What is put right without a plan.
-    pub corrections: Corrections,
-    /// How fast leaving stores are emptied.
-    pub paces: Paces,
-    /// What was decided.
-    pub decisions: Decisions,
-    /// Each operator's present step, and since when it is the present one.
-    pub since: HashMap<OperatorId, (usize, Millis)>,
-    /// What each operator last had a store told, unless it is to be told again.
-    pub sent: HashMap<OperatorId, (StoreId, Step)>,
+pub struct SchedulingState {
+    /// Runs the schedulers and applies their limits.
+    pub controller: OperatorController,
+    /// Replica repairs that need no operator.
+    pub replica_checker: ReplicaChecker,
+    /// Drain rate of the stores that are being emptied.
+    pub drain_progress: DrainTracker,
+    /// Log of scheduler decisions.
+    pub decisions: DecisionLog,
+    /// Each operator's current step and the time it became current.
+    pub step_started: HashMap<OperatorId, (usize, Millis)>,
+    /// The last step sent for each operator. Removing an entry causes a resend.
+    pub sent_steps: HashMap<OperatorId, (StoreId, Step)>,
 }
 
-impl Lead {
-    /// Begins at `now` by the member's clock.
+impl LeaderState {
+    /// Creates the state for a leadership that begins at `now` on the member's clock.
     pub fn new(now: Millis) -> Self {
         Self {
             since: now,
             reports: Mutex::default(),
-            parts: Mutex::default(),
-            plans: Mutex::default(),
+            heartbeat_chunks: Mutex::default(),
+            scheduling: Mutex::default(),
             heatmap: Mutex::default(),
-            news: Mutex::default(),
+            dirty_replicas: Mutex::default(),
             sample_above: AtomicU64::new(u64::MAX),
-            // A job of the member that led before must not be taken for one of this one's.
-            presplits: Mutex::new(Jobs::after(clock::wall_ms())),
+            // Job IDs must not collide with those of the previous leader.
+            presplits: Mutex::new(PresplitJobs::starting_after(clock::wall_ms())),
             wake: Notify::new(),
             watchers: AtomicUsize::new(0),
-            pictures: Pictures::default(),
-            figures: Mutex::default(),
-            sampled: watch::Sender::new(0),
+            state_cache: LiveStateCache::default(),
+            stats_history: Mutex::default(),
+            stats_samples: watch::Sender::new(0),
             ended: CancellationToken::new(),
         }
     }
 
-    /// The stores' reports.
-    pub fn reports(&self) -> MutexGuard<'_, Reports> {
+    /// Locks the store reports.
+    pub fn reports(&self) -> MutexGuard<'_, StoreReports> {
         self.reports.lock()
     }
 
-    /// What the member has in mind.
-    pub fn plans(&self) -> MutexGuard<'_, Plans> {
-        self.plans.lock()
+    /// Locks the scheduling state.
+    pub fn scheduling(&self) -> MutexGuard<'_, SchedulingState> {
+        self.scheduling.lock()
     }
 
-    /// What was asked of the ranges.
+    /// Locks the heatmap.
     pub fn heatmap(&self) -> MutexGuard<'_, Heatmap> {
         self.heatmap.lock()
     }
 
-    /// Has leaders sample ranges with more load than this from now on, in units a second.
-    pub fn sample_above(&self, units: u64) {
-        self.sample_above.store(units, Ordering::Relaxed);
+    /// Sets the load, in units per second, above which range leaders sample requests.
+    pub fn set_sample_threshold(&self, units_per_second: u64) {
+        self.sample_above.store(units_per_second, Ordering::Relaxed);
     }
 
-    /// Splits at many keys that were asked for.
-    pub fn presplits(&self) -> MutexGuard<'_, Jobs> {
+    /// Locks the presplit jobs.
+    pub fn presplits(&self) -> MutexGuard<'_, PresplitJobs> {
         self.presplits.lock()
     }
 
-    /// Samples of the cluster's metrics. Taken with no other lock held.
-    pub fn figures(&self) -> MutexGuard<'_, History> {
-        self.figures.lock()
+    /// Locks the history of cluster statistics. No other lock may be held.
+    pub fn stats_history(&self) -> MutexGuard<'_, StatsHistory> {
+        self.stats_history.lock()
     }
 
-    /// Tells that there is another sample.
-    pub fn note_sample(&self) {
-        self.sampled.send_modify(|count| *count += 1);
+    /// Notifies subscribers of a new statistics sample.
+    pub fn notify_stats_sample(&self) {
+        self.stats_samples.send_modify(|count| *count += 1);
     }
 
-    /// Word of every later sample.
-    pub fn sampled(&self) -> watch::Receiver<u64> {
-        self.sampled.subscribe()
+    /// Subscribes to new statistics samples.
+    pub fn subscribe_stats(&self) -> watch::Receiver<u64> {
+        self.stats_samples.subscribe()
     }
 
-    /// Has the duties looked at now rather than at the next tick.
+    /// Wakes the coordinator before its next tick.
     pub fn wake(&self) {
         self.wake.notify_one();
     }
 
-    /// Returns when it was woken.
+    /// Waits for a call to [`LeaderState::wake`].
     pub async fn woken(&self) {
         self.wake.notified().await;
     }
 
-    /// The leadership is over.
+    /// Signals the end of this leadership.
     pub fn end(&self) {
         self.ended.cancel();
     }
 
-    /// Returns when the leadership is over.
+    /// Waits until this leadership ends.
     pub async fn ended(&self) {
         self.ended.cancelled().await;
     }
 
-    /// Takes note of a store that was answered [`Error::Stranger`].
-    pub fn meet(&self, store: StoreId, name: &str, now: Millis) {
-        if self.reports.lock().strangers.note(store, name, now) {
+    /// Records a store that was rejected with [`Error::Stranger`].
+    pub fn record_unknown_store(&self, store: StoreId, name: &str, now: Millis) {
+        if self.reports.lock().unknown_stores.record(store, name, now) {
             tracing::error!(
                 %store, name,
-                "a store of this cluster is not known here: this placement driver has lost its state. See HoldfastPlacementForgot in docs/operations/runbook.md"
+                "unknown store claims to belong to this cluster: the placement driver has lost its \
+                 state; see HoldfastPlacementStateLost in docs/operations/runbook.md"
             );
         }
     }
 
-    /// Keeps part of a registered store's heartbeat until the last comes.
+    /// Buffers a chunk of a registered store's heartbeat until the last chunk arrives.
     ///
     /// # Errors
-    /// There are too many.
-    pub fn heartbeat_part(&self, part: Heartbeat) -> Result<(), Error> {
-        self.parts.lock().keep(part)
+    /// Fails if too many chunks are buffered.
+    pub fn handle_heartbeat_chunk(&self, chunk: StoreHeartbeat) -> Result<(), Error> {
+        self.heartbeat_chunks.lock().push(chunk)
     }
 
-    /// Takes the heartbeat of a registered store, or the last part of one, and answers it.
-    pub fn heartbeat(&self, member: &Member, heartbeat: Heartbeat) -> HeartbeatAnswer {
-        let heartbeat = self.parts.lock().whole(heartbeat);
+    /// Handles a registered store's heartbeat, or the last chunk of one, and returns the response.
+    pub fn handle_heartbeat(
+        &self,
+        member: &Member,
+        heartbeat: StoreHeartbeat,
+    ) -> StoreHeartbeatResponse {
+        let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.group.shared().state();
         let (now, mut reports) = (member.now(), self.reports.lock());
-        let accepted = reports.accept(&heartbeat, now);
-        let said = heartbeat
+        let accepted = reports.apply_heartbeat(&heartbeat, now);
+        let newer = heartbeat
             .replicas
             .iter()
-            .filter(|report| state.map.would_learn(&report.descriptor));
-        let news: Vec<_> = said.map(|report| (heartbeat.store, report.replica)).collect();
-        self.news.lock().extend(news);
-        let view = View::new(&state, &reports, now, self.since);
-        let mut steps = replica_checker::fences(&heartbeat.replicas, &view);
-        steps.extend(self.steps(heartbeat.store, &view));
-        steps.truncate(MAX_STEPS);
+            .filter(|report| state.map.would_update(&report.descriptor));
+        let dirty_replicas: Vec<_> = newer
+            .map(|report| (heartbeat.store, report.replica))
+            .collect();
+        self.dirty_replicas.lock().extend(dirty_replicas);
+        let view = ClusterView::new(&state, &reports, now, self.since);
+        let mut steps = replica_checker::fence_steps(&heartbeat.replicas, &view);
+        steps.extend(self.due_steps(heartbeat.store, &view));
+        steps.truncate(MAX_STEPS_PER_HEARTBEAT);
         let settings = &state.settings;
-        let answer = HeartbeatAnswer {
-            want_full: accepted.want_full,
+        let response = StoreHeartbeatResponse {
+            needs_full: accepted.needs_full,
             interval_ms: settings.heartbeat_interval_ms,
             split_bytes: settings.split_bytes,
             steps,
-            sample_above: self.sample_above.load(Ordering::Relaxed),
+            sample_threshold: self.sample_above.load(Ordering::Relaxed),
             move_bytes_per_second: settings.move_bytes_per_second,
         };
-        member.group.shared().hub().publish_leaders(accepted.leaders);
+        member
+            .group
+            .shared()
+            .hub()
+            .publish_leaders(accepted.leader_changes);
         self.wake();
-        answer
+        response
     }
 
-    /// Takes a store's word on whether its disk is slow.
-    pub fn note_disk_pace(&self, member: &Member, pace: DiskPace) {
+    /// Records a store's report of whether its disk is slow.
+    pub fn handle_disk_status(&self, member: &Member, status: SlowDiskReport) {
         let state = member.group.shared().state();
-        if state.present_stores().any(|store| store.id == pace.store) {
-            self.reports.lock().note_disk_pace(pace, member.now());
+        if state.present_stores().any(|store| store.id == status.store) {
+            self.reports.lock().record_slow_disk(status, member.now());
             self.wake();
         }
     }
 
-    /// Takes a store's word on which ranges have replicas that differ.
-    pub fn find(&self, member: &Member, findings: Findings) {
+    /// Records a store's report of the ranges whose replicas have diverged.
+    pub fn handle_consistency_report(&self, member: &Member, divergence: DivergenceReport) {
         let state = member.group.shared().state();
-        if !state.present_stores().any(|store| store.id == findings.store) {
+        if !state
+            .present_stores()
+            .any(|store| store.id == divergence.store)
+        {
             return;
         }
         let (store, ranges) = (
-            findings.store,
-            findings
-                .differ
+            divergence.store,
+            divergence
+                .diverged
                 .iter()
                 .map(|report| report.range.0)
                 .collect::<Vec<_>>(),
         );
-        if !self.reports.lock().find(findings) {
+        if !self.reports.lock().record_divergence(divergence) {
             return;
         }
         if ranges.is_empty() {
-            tracing::info!(%store, "the store knows of no range any more whose replicas differ");
+            tracing::info!(%store, "store reports no remaining inconsistent ranges");
         } else {
-            tracing::error!(%store, ?ranges, "replicas of these ranges hold different data: see HoldfastReplicasDiffer in docs/operations/runbook.md");
+            tracing::error!(%store, ?ranges, "replicas of these ranges have diverged: see \
+                HoldfastReplicasDiverged in docs/operations/runbook.md");
         }
         self.wake();
     }
 
-    /// What is due at a store.
-    fn steps(&self, store: StoreId, view: &View<'_>) -> Vec<Step> {
+    /// Returns the operator steps and replica repairs that `store` should execute now.
+    fn due_steps(&self, store: StoreId, view: &ClusterView<'_>) -> Vec<Step> {
         let running = view.state.operators.running();
-        let due = running.filter_map(|operator| operator.action()?.due(operator.range(), view));
+        let due = running.filter_map(|operator| {
+            operator
+                .current_step()?
+                .next_command(operator.range(), view)
+        });
         let planned = due.filter(|(to, _)| *to == store).map(|(_, step)| step);
-        let plans = self.plans.lock();
+        let scheduling = self.scheduling.lock();
         planned
-            .chain(plans.corrections.due(store).iter().cloned())
+            .chain(
+                scheduling
+                    .replica_checker
+                    .pending_steps(store)
+                    .iter()
+                    .cloned(),
+            )
             .collect()
     }
 
-    /// Takes the replicas whose reports may teach the map something.
-    pub fn take_news(&self) -> BTreeSet<(StoreId, ReplicaId)> {
-        std::mem::take(&mut *self.news.lock())
+    /// Takes the set of replicas whose reports may be newer than the range map.
+    pub fn take_dirty_replicas(&self) -> BTreeSet<(StoreId, ReplicaId)> {
+        std::mem::take(&mut *self.dirty_replicas.lock())
     }
 
-    /// Gives back news that could not be brought into the map.
-    pub fn keep_news(&self, news: BTreeSet<(StoreId, ReplicaId)>) {
-        self.news.lock().extend(news);
+    /// Queues replicas whose reports still have to be merged into the range map.
+    pub fn mark_dirty(&self, dirty_replicas: BTreeSet<(StoreId, ReplicaId)>) {
+        self.dirty_replicas.lock().extend(dirty_replicas);
     }
 }
 
-/// Whether a member that leads rested for so long that every store would count as down.
-pub(crate) fn is_standstill(rested: Duration, store_down_after_ms: u64) -> bool {
-    rested >= Duration::from_millis(store_down_after_ms).max(REST)
+/// Returns true if the coordinator was paused for so long that every store would count as down.
+pub(crate) fn is_long_pause(waited: Duration, store_down_after_ms: u64) -> bool {
+    waited >= Duration::from_millis(store_down_after_ms).max(MIN_PAUSE)
 }
 
 #[cfg(test)]
@@ -274,10 +302,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_impatient_cluster_does_not_take_a_rest_for_a_standstill() {
-        let is_standstill = |rested, down| is_standstill(Duration::from_millis(rested), down);
-        assert!(!is_standstill(250, 201), "the least that may be set");
-        assert!(is_standstill(1_000, 201));
-        assert!(!is_standstill(1_000, 30_000) && is_standstill(30_000, 30_000));
+    fn idle_tick_is_not_a_pause_with_a_short_down_timeout() {
+        let is_long_pause = |waited, down| is_long_pause(Duration::from_millis(waited), down);
+        assert!(!is_long_pause(250, 201), "smallest allowed setting");
+        assert!(is_long_pause(1_000, 201));
+        assert!(!is_long_pause(1_000, 30_000) && is_long_pause(30_000, 30_000));
     }
 }

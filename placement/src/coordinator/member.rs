@@ -1,4 +1,4 @@
-//! An admitted member: what its RPC service, its admin API and its duties share.
+//! A running placement member: the state shared by its RPC service, admin API and coordinator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,64 +13,74 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
 
-use super::leader_state::Lead;
-use crate::cluster::view::{Millis, View};
+use super::leader_state::LeaderState;
+use crate::cluster::view::{ClusterView, Millis};
 use crate::membership::bootstrap;
-use crate::membership::raft_group::Group;
-use crate::membership::reconcile::replica;
+use crate::membership::raft_group::PlacementGroup;
+use crate::membership::reconcile::replica_id;
 
-/// A member that has not answered its leader for longer may be gone.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+/// A member that has not acknowledged a Raft heartbeat for this long may be down.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An admitted member.
+/// A placement member that has joined its cluster.
 pub struct Member {
-    /// Its number.
-    pub number: MemberId,
-    /// Its name.
+    /// The member ID.
+    pub id: MemberId,
+    /// The member name.
     pub name: String,
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// The group of all members.
-    pub group: Group,
-    /// For calling stores.
+    /// The placement Raft group.
+    pub group: PlacementGroup,
+    /// RPC client for calls to stores and other members.
     pub client: Client,
-    began: Instant,
-    lead: RwLock<Option<Arc<Lead>>>,
+    started_at: Instant,
+    leader_state: RwLock<Option<Arc<LeaderState>>>,
 }
 
 impl Member {
-    /// A member that does not lead yet.
-    pub fn new(number: MemberId, name: String, cluster: ClusterId, group: Group, client: Client) -> Self {
+    /// Creates a member without leader state.
+    pub fn new(
+        id: MemberId,
+        name: String,
+        cluster: ClusterId,
+        group: PlacementGroup,
+        client: Client,
+    ) -> Self {
         Self {
-            number,
+            id,
             name,
             cluster,
             group,
             client,
-            began: clock::now(),
-            lead: RwLock::default(),
+            started_at: clock::now(),
+            leader_state: RwLock::default(),
         }
     }
 
-    /// The monotonic clock by which this member judges silence and delays.
+    /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.
     pub fn now(&self) -> Millis {
-        u64::try_from(clock::now().duration_since(self.began).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(clock::now().duration_since(self.started_at).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Who has answered this member lately, if it leads, itself among them.
-    pub fn answering(&self) -> BTreeSet<ReplicaId> {
+    /// Returns this member and, if it is the leader, the members that recently acknowledged a
+    /// heartbeat.
+    pub fn responsive_members(&self) -> BTreeSet<ReplicaId> {
         let metrics = self.group.raft().metrics();
-        let now = metrics.borrow_watched();
-        let acked = now.heartbeat.iter().flatten();
+        let current = metrics.borrow_watched();
+        let acked = current.heartbeat.iter().flatten();
         acked
-            .filter(|(_, acked)| acked.is_some_and(|acked| acked.into_inner().elapsed() < ANSWERS_WITHIN))
+            .filter(|(_, acked)| {
+                acked.is_some_and(|acked| acked.into_inner().elapsed() < ACK_TIMEOUT)
+            })
             .map(|(id, _)| *id)
-            .chain([replica(&self.number)])
+            .chain([replica_id(&self.id)])
             .collect()
     }
 
-    /// Whether another member of the cluster answers now. For a while after one has fallen silent Raft still takes it for live.
-    pub async fn hears(&self, other: MemberId) -> bool {
+    /// Probes another member and returns true if it responds now. Raft's metrics still show a
+    /// member as live for a while after it fails.
+    pub async fn is_reachable(&self, other: MemberId) -> bool {
         let Some(address) = self.group.address(other) else {
             return false;
         };
@@ -78,39 +88,51 @@ impl Member {
         status.is_some_and(|status| status.cluster == Some(self.cluster))
     }
 
-    /// What this member has as the leading one.
+    /// Returns the leader state.
     ///
     /// # Errors
-    /// [`Error::NotLeader`] when it does not lead.
-    pub fn lead(&self) -> Result<Arc<Lead>, Error> {
-        match &*self.lead.read() {
-            Some(lead) => Ok(lead.clone()),
+    /// [`Error::NotLeader`] on a follower, or [`Error::Unavailable`] on a new leader that is not
+    /// ready.
+    pub fn leader_state(&self) -> Result<Arc<LeaderState>, Error> {
+        match &*self.leader_state.read() {
+            Some(leader_state) => Ok(leader_state.clone()),
             None => Err(self.not_leader()),
         }
     }
 
-    /// A member that was elected and has not taken over yet can't name itself: whoever asked would ask it again at once.
+    /// Returns the error for a request that needs the leader. A new leader that is not ready must
+    /// not redirect to itself, or the caller would retry in a tight loop.
     fn not_leader(&self) -> Error {
         match self.group.leader() {
-            Some(leader) if leader == self.number => {
-                Error::Unavailable("the leading member is taking over".to_owned())
+            Some(leader) if leader == self.id => {
+                Error::Unavailable("the new placement leader is not ready yet".to_owned())
             }
             _ => self.group.not_leader(),
         }
     }
 
-    /// Begins to lead, or ceases to.
-    pub fn set_lead(&self, lead: Option<Arc<Lead>>) {
-        let before = std::mem::replace(&mut *self.lead.write(), lead);
-        if let Some(before) = before {
-            before.end();
+    /// Installs or clears the leader state, and ends the previous one.
+    pub fn set_leader_state(&self, leader_state: Option<Arc<LeaderState>>) {
+        let previous = std::mem::replace(&mut *self.leader_state.write(), leader_state);
+        if let Some(previous) = previous {
+            previous.end();
         }
     }
 
-    /// Looks at everything as it is now. Entries wait to be applied meanwhile: be brief.
-    pub fn look<T>(&self, lead: &Lead, look: impl FnOnce(&View<'_>) -> T) -> T {
+    /// Calls `f` with a view of the current state and reports. Keep it short, because it blocks
+    /// apply.
+    pub fn with_view<T>(
+        &self,
+        leader_state: &LeaderState,
+        f: impl FnOnce(&ClusterView<'_>) -> T,
+    ) -> T {
         let state = self.group.shared().state();
-        let reports = lead.reports();
-        look(&View::new(&state, &reports, self.now(), lead.since))
+        let reports = leader_state.reports();
+        f(&ClusterView::new(
+            &state,
+            &reports,
+            self.now(),
+            leader_state.since,
+        ))
     }
 }

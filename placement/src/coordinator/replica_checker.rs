@@ -1,16 +1,19 @@
-//! What is put right without a plan: small, stateless repairs of what crashes and lost messages leave behind. Pure.
+//! Replica checker: stateless repairs of what crashes and lost messages leave behind, including
+//! replica GC. These repairs need no operator. Performs no I/O.
 //!
-//! - A replica that is in no configuration of its range any more, and in no plan, is destroyed. So is one whose range was
-//!   merged away, unless another of its store ends where it begins and may still have to take it over.
-//! - A replica of a group that was given up, its range having been brought back from another survivor, is destroyed at
-//!   once, even if it leads.
-//! - A member of a range that does not exist on its store (its split came by snapshot, its store missed the step that
-//!   creates it) is created, empty.
-//! - A joint configuration whose change has no operator any more is completed.
+//! - An orphan replica, which is neither in its range's configuration nor in a running operator, is
+//!   destroyed. So is a replica of a range that was merged away, unless its left neighbour on the
+//!   same store may still have to apply the merge.
+//! - A replica of an abandoned Raft group (unsafe recovery restored the range from another
+//!   survivor) is fenced immediately, even if it is the leader.
+//! - A member that does not exist on its store is created empty. This happens when the store
+//!   learned of a split through a snapshot, or missed the step that creates the replica.
+//! - A joint configuration whose operator has ended is completed.
 //!
-//! Each is told again with every heartbeat until the reports show it done.
+//! Each step is resent with every heartbeat response until the reports show that it is done.
 //!
-//! The map itself may lack a range of which somebody has told, when that was no news: see [`overlooked`].
+//! The range map itself may lack a range whose report was stale when it arrived: see
+//! [`reports_filling_holes`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -19,141 +22,168 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Role};
 
 use crate::cluster::reports::StoreReport;
-use crate::cluster::view::{Health, Millis, View};
-use crate::operator::step::{change_voters, voters};
+use crate::cluster::view::{ClusterView, Millis, StoreHealth};
+use crate::operator::step::{change_voters_command, voter_ids};
 
-/// Time that something must look wrong before it is put right: reports of different stores are not of one moment.
+/// Time for which an anomaly must persist before it is repaired. Reports of different stores are
+/// taken at different times, so they can disagree briefly.
 const GRACE_MS: Millis = 5_000;
 
-/// Most corrections told to one store at a time.
-const MAX_PER_STORE: usize = 256;
+/// Maximum number of corrective steps sent to one store at a time.
+const MAX_STEPS_PER_STORE: usize = 256;
 
-/// Finds what is to be put right, and remembers since when it looked wrong.
+/// Finds anomalies, tracks when each was first seen, and produces the steps that repair them.
 #[derive(Debug, Default)]
-pub struct Corrections {
-    since: HashMap<Wrong, Millis>,
-    due: BTreeMap<StoreId, Vec<Step>>,
+pub struct ReplicaChecker {
+    first_seen: HashMap<Anomaly, Millis>,
+    pending: BTreeMap<StoreId, Vec<Step>>,
 }
 
-/// Something that looks wrong.
+/// A suspected inconsistency between the range map and the stores' reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Wrong {
+enum Anomaly {
     Orphan(ReplicaId),
     Missing(ReplicaId),
     Joint(RangeId, u64),
 }
 
-impl Corrections {
-    /// Looks at everything anew.
-    pub fn review(&mut self, view: &View<'_>) {
-        let mut found = Vec::new();
+impl ReplicaChecker {
+    /// Checks all replicas and ranges and recomputes the pending steps.
+    pub fn check(&mut self, view: &ClusterView<'_>) {
+        let mut anomalies = Vec::new();
         for (store, report) in view.reports.stores() {
             let orphans = report
                 .replicas
                 .values()
                 .filter(|replica| is_orphan(replica, report, view));
-            found.extend(orphans.map(|orphan| (Wrong::Orphan(orphan.replica), store, destroy(orphan, view))));
+            anomalies.extend(orphans.map(|orphan| {
+                (
+                    Anomaly::Orphan(orphan.replica),
+                    store,
+                    destroy_step(orphan, view),
+                )
+            }));
         }
         for range in view.state.map.iter() {
-            found.extend(missing(range, view));
-            found.extend(half_done(range, view));
+            anomalies.extend(create_missing_replicas(range, view));
+            anomalies.extend(leave_joint(range, view));
         }
-        let before = std::mem::take(&mut self.since);
-        self.due.clear();
-        for (wrong, store, step) in found {
-            let since = before.get(&wrong).copied().unwrap_or(view.now);
-            self.since.insert(wrong, since);
-            let due = self.due.entry(store).or_default();
+        let previous = std::mem::take(&mut self.first_seen);
+        self.pending.clear();
+        for (anomaly, store, step) in anomalies {
+            let first_seen = previous.get(&anomaly).copied().unwrap_or(view.now);
+            self.first_seen.insert(anomaly, first_seen);
+            let pending = self.pending.entry(store).or_default();
             let is_urgent = matches!(step, Step::Fence { .. });
-            if (is_urgent || view.now.saturating_sub(since) >= GRACE_MS) && due.len() < MAX_PER_STORE {
-                due.push(step);
+            if (is_urgent || view.now.saturating_sub(first_seen) >= GRACE_MS)
+                && pending.len() < MAX_STEPS_PER_STORE
+            {
+                pending.push(step);
             }
         }
     }
 
-    /// What to tell a store, beside [`fences`].
-    pub fn due(&self, store: StoreId) -> &[Step] {
-        self.due.get(&store).map_or(&[], Vec::as_slice)
+    /// Returns the steps to send to a store, in addition to [`fence_steps`].
+    pub fn pending_steps(&self, store: StoreId) -> &[Step] {
+        self.pending.get(&store).map_or(&[], Vec::as_slice)
     }
 }
 
-/// What the answer to a heartbeat orders at once for the replicas that it told of: the end of those whose group was given up. Others of the
-/// group may be back, too, and elect a leader before the next heartbeat comes.
-pub fn fences(told: &[ReplicaReport], view: &View<'_>) -> Vec<Step> {
+/// Returns the steps that fence those replicas of a heartbeat that belong to an abandoned Raft
+/// group.
+///
+/// They go into the response to the same heartbeat. Other members of the old group may be back too,
+/// and could elect a leader before the next heartbeat.
+pub fn fence_steps(reports: &[ReplicaReport], view: &ClusterView<'_>) -> Vec<Step> {
     let is_member = |report: &ReplicaReport| {
         let range = view.state.map.get(report.descriptor.id);
         range.is_some_and(|range| range.replica(report.replica).is_some())
     };
-    let given_up = told
+    let abandoned = reports
         .iter()
-        .filter(|report| is_given_up(report, view) && !is_member(report));
-    let fenced = given_up.filter(|report| view.state.is_out_of_plans(report.replica));
-    fenced.map(|report| destroy(report, view)).collect()
+        .filter(|report| is_abandoned(report, view) && !is_member(report));
+    let fenced = abandoned.filter(|report| view.state.is_unplanned_replica(report.replica));
+    fenced.map(|report| destroy_step(report, view)).collect()
 }
 
-/// Replicas whose last reports were no news when they came, and are by now: a range that is brought back from a replica which had missed a
-/// merge has less than it had, and whoever has the rest said so long ago. Looked for only where nobody is known to hold some keys.
-pub fn overlooked(view: &View<'_>) -> BTreeSet<(StoreId, ReplicaId)> {
+/// Returns the replicas whose last report was stale when it arrived but would update the range map
+/// now.
+///
+/// A range recovered from a replica that missed a merge has a smaller span than before, and the
+/// replica that holds the remaining keys reported them long ago. The search only runs while the map
+/// has holes.
+pub fn reports_filling_holes(view: &ClusterView<'_>) -> BTreeSet<(StoreId, ReplicaId)> {
     let map = &view.state.map;
     if map.is_empty() || map.holes().is_empty() {
         return BTreeSet::new();
     }
     let stores = view.reports.stores();
-    let there = stores.filter(|(store, _)| view.health(*store) != Health::Down);
-    let is_news = |report: &&ReplicaReport| {
-        view.state.next.minted(&report.descriptor) && map.would_learn(&report.descriptor)
+    let live_stores = stores.filter(|(store, _)| view.store_health(*store) != StoreHealth::Down);
+    let updates_map = |report: &&ReplicaReport| {
+        view.state.next_ids.are_allocated(&report.descriptor)
+            && map.would_update(&report.descriptor)
     };
-    let news = there.flat_map(|(store, report)| {
-        let news = report.replicas.values().filter(is_news);
-        news.map(move |report| (store, report.replica))
+    let updates = live_stores.flat_map(|(store, report)| {
+        let updates = report.replicas.values().filter(updates_map);
+        updates.map(move |report| (store, report.replica))
     });
-    news.collect()
+    updates.collect()
 }
 
-/// Whether a replica belongs nowhere: its range went on without it, and no plan can make it a member. Ids are never
-/// reused, so what was a member once and is none now never will be; what never was can only become one by a plan.
-fn is_orphan(report: &ReplicaReport, store: &StoreReport, view: &View<'_>) -> bool {
+/// Returns true if a replica's range has a newer configuration without it and no operator can add
+/// it.
+///
+/// Replica IDs are never reused, so a removed member never becomes a member again. A replica that
+/// was never a member can only become one through an operator.
+fn is_orphan(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>) -> bool {
     let Some(range) = view.state.map.get(report.descriptor.id) else {
         return was_merged_away(report, store, view);
     };
     range.replica(report.replica).is_none()
         && range.epoch.membership > report.descriptor.epoch.membership
-        && view.state.is_out_of_plans(report.replica)
+        && view.state.is_unplanned_replica(report.replica)
 }
 
-/// Whether a range that the map does not have any more is one whose keys belong to another now: bounds versions grow along
-/// the life of a key, so whoever holds its first key under a larger one came later. A neighbour on the store may still have to
-/// take it over, unless its own bounds are as large as those: what comes of a merge has larger bounds than both had before.
-fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &View<'_>) -> bool {
-    let dead = &report.descriptor;
-    if !view.state.is_out_of_plans(report.replica) {
+/// Returns true if the replica's range, which is not in the map, was merged away and the replica is
+/// safe to destroy.
+///
+/// The bounds version of a key's range only grows, so an owner of the start key with a higher
+/// version is the successor. The left neighbour on the same store may still need this replica to
+/// apply the merge, unless its bounds version has reached the owner's: a merged range has a higher
+/// version than both inputs.
+fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>) -> bool {
+    let source = &report.descriptor;
+    if !view.state.is_unplanned_replica(report.replica) {
         return false;
     }
-    if dead.voters().next().is_none() {
-        // It waits for a first snapshot that nobody will send: only for ranges of the map are replicas created.
+    if source.voters().next().is_none() {
+        // The replica is waiting for an initial snapshot that will never come: replicas are only
+        // created for ranges in the map.
         return true;
     }
-    let (start, version) = (dead.span.start(), dead.epoch.bounds);
-    let holder = view.state.map.at(start);
+    let (start, version) = (source.span.start(), source.epoch.bounds);
+    let owner = view.state.map.find(start);
     let mut others = store.replicas.values();
-    let Some(holder) = holder.filter(|holder| holder.epoch.bounds > version) else {
+    let Some(owner) = owner.filter(|owner| owner.epoch.bounds > version) else {
         return false;
     };
     !others.any(|other| {
         let left = &other.descriptor;
-        !start.is_empty() && left.span.end() == start && left.epoch.bounds < holder.epoch.bounds
+        !start.is_empty() && left.span.end() == start && left.epoch.bounds < owner.epoch.bounds
     })
 }
 
-/// A member of a group that was given up may still lead it, and must not for a moment longer.
-fn is_given_up(report: &ReplicaReport, view: &View<'_>) -> bool {
+/// Returns true if unsafe recovery has replaced the replica's Raft group. The replica may still be
+/// the leader of the old group, so it must be stopped immediately.
+fn is_abandoned(report: &ReplicaReport, view: &ClusterView<'_>) -> bool {
     let range = view.state.map.get(report.descriptor.id);
     let generation = report.descriptor.epoch.generation();
-    !report.descriptor.replicas.is_empty() && range.is_some_and(|range| range.epoch.generation() > generation)
+    !report.descriptor.replicas.is_empty()
+        && range.is_some_and(|range| range.epoch.generation() > generation)
 }
 
-fn destroy(orphan: &ReplicaReport, view: &View<'_>) -> Step {
-    if is_given_up(orphan, view) {
+fn destroy_step(orphan: &ReplicaReport, view: &ClusterView<'_>) -> Step {
+    if is_abandoned(orphan, view) {
         return Step::Fence {
             range: orphan.descriptor.id,
             replica: orphan.replica,
@@ -165,30 +195,30 @@ fn destroy(orphan: &ReplicaReport, view: &View<'_>) -> Step {
     }
 }
 
-fn missing<'a>(
+fn create_missing_replicas<'a>(
     range: &'a Descriptor,
-    view: &'a View<'_>,
-) -> impl Iterator<Item = (Wrong, StoreId, Step)> + 'a {
+    view: &'a ClusterView<'_>,
+) -> impl Iterator<Item = (Anomaly, StoreId, Step)> + 'a {
     let absent = range
         .replicas
         .iter()
-        .filter(|replica| view.reports.lacks(replica.store, replica.id));
-    let wanted = absent.filter(|replica| {
-        view.health(replica.store) == Health::Up
-            && view.state.is_out_of_plans(replica.id)
+        .filter(|replica| view.reports.lacks_replica(replica.store, replica.id));
+    let to_create = absent.filter(|replica| {
+        view.store_health(replica.store) == StoreHealth::Up
+            && view.state.is_unplanned_replica(replica.id)
             && replica.role != Role::Outgoing
     });
-    wanted.map(|replica| {
+    to_create.map(|replica| {
         let step = Step::CreateReplica {
             range: range.id,
             replica: replica.id,
         };
-        (Wrong::Missing(replica.id), replica.store, step)
+        (Anomaly::Missing(replica.id), replica.store, step)
     })
 }
 
-fn half_done(range: &Descriptor, view: &View<'_>) -> Option<(Wrong, StoreId, Step)> {
-    if !range.is_joint() || view.is_busy(range.id) {
+fn leave_joint(range: &Descriptor, view: &ClusterView<'_>) -> Option<(Anomaly, StoreId, Step)> {
+    if !range.is_joint() || view.has_operator(range.id) {
         return None;
     }
     let leaving = range
@@ -196,13 +226,17 @@ fn half_done(range: &Descriptor, view: &View<'_>) -> Option<(Wrong, StoreId, Ste
         .iter()
         .filter(|replica| replica.role == Role::Outgoing)
         .map(|replica| replica.id);
-    let complete = VoterChange {
-        from: voters(range),
+    let change = VoterChange {
+        from: voter_ids(range),
         promote: Vec::new(),
         remove: leaving.collect(),
     };
-    let (store, step) = change_voters(range.id, &complete, view)?;
-    Some((Wrong::Joint(range.id, range.epoch.membership), store, step))
+    let (store, step) = change_voters_command(range.id, &change, view)?;
+    Some((
+        Anomaly::Joint(range.id, range.epoch.membership),
+        store,
+        step,
+    ))
 }
 
 #[cfg(test)]
@@ -212,57 +246,65 @@ mod tests {
 
     use super::*;
     use crate::fsm::command::Command;
-    use crate::operator::{Kind, Status};
-    use crate::tests::mock_cluster::World;
+    use crate::operator::{OperatorKind, OperatorStatus};
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn three() -> World {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        world
+    fn replicated_cluster() -> MockCluster {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        cluster
     }
 
-    /// What is due to a store once the grace has passed.
-    fn due(world: &mut World, store: u64) -> Vec<Step> {
-        let mut corrections = Corrections::default();
+    /// Returns a store's pending steps after the grace period has passed.
+    fn steps_after_grace(cluster: &mut MockCluster, store: u64) -> Vec<Step> {
+        let mut checker = ReplicaChecker::default();
         for _ in 0..GRACE_MS / 1_000 {
-            corrections.review(&world.view());
-            assert_eq!(corrections.due(StoreId(store)), [], "not at once");
-            world.heartbeats();
+            checker.check(&cluster.view());
+            assert_eq!(
+                checker.pending_steps(StoreId(store)),
+                [],
+                "no steps during the grace period"
+            );
+            cluster.heartbeats();
         }
-        corrections.review(&world.view());
-        corrections.due(StoreId(store)).to_vec()
+        checker.check(&cluster.view());
+        checker.pending_steps(StoreId(store)).to_vec()
     }
 
     #[test]
-    fn a_healthy_cluster_needs_none() {
-        let mut world = three();
+    fn healthy_cluster_needs_no_corrections() {
+        let mut cluster = replicated_cluster();
         for store in 1..=4 {
-            assert_eq!(due(&mut world, store), []);
+            assert_eq!(steps_after_grace(&mut cluster, store), []);
         }
     }
 
     #[test]
-    fn what_a_cancelled_move_left_is_destroyed() {
-        let mut world = three();
-        let id = world
+    fn leftover_of_cancelled_move_is_destroyed() {
+        let mut cluster = replicated_cluster();
+        let id = cluster
             .start(
                 1,
-                Kind::MoveReplica {
+                OperatorKind::MoveReplica {
                     from: StoreId(2),
                     to: StoreId(4),
                 },
             )
             .unwrap();
-        world.tick();
-        world.heartbeats();
-        assert_eq!(due(&mut world, 4), [], "it is in a plan");
-        world.apply(Command::End {
+        cluster.tick();
+        cluster.heartbeats();
+        assert_eq!(
+            steps_after_grace(&mut cluster, 4),
+            [],
+            "the replica is part of a running operator"
+        );
+        cluster.apply(Command::EndOperator {
             id,
-            status: Status::Cancelled("by hand".into()),
-            now_ms: world.now,
+            status: OperatorStatus::Cancelled("cancelled manually".into()),
+            now_ms: cluster.now,
         });
         assert_eq!(
-            due(&mut world, 4),
+            steps_after_grace(&mut cluster, 4),
             [Step::DestroyReplica {
                 range: RangeId(1),
                 replica: ReplicaId(5)
@@ -271,16 +313,16 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_was_removed_while_its_store_was_away_is_destroyed() {
-        let mut world = three();
-        let away = world.stores.holds.remove(&StoreId(2)).unwrap();
-        world.stores.change(RangeId(1), |members| {
+    fn replica_removed_while_store_was_down_is_destroyed() {
+        let mut cluster = replicated_cluster();
+        let held = cluster.stores.running.remove(&StoreId(2)).unwrap();
+        cluster.stores.change_members(RangeId(1), |members| {
             members.retain(|member| member.store != StoreId(2))
         });
-        world.heartbeats();
-        world.stores.holds.insert(StoreId(2), away);
+        cluster.heartbeats();
+        cluster.stores.running.insert(StoreId(2), held);
         assert_eq!(
-            due(&mut world, 2),
+            steps_after_grace(&mut cluster, 2),
             [Step::DestroyReplica {
                 range: RangeId(1),
                 replica: ReplicaId(3)
@@ -289,65 +331,72 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_newer_than_the_map_is_left_alone() {
-        let mut world = three();
-        // The leader has admitted a replica that the map has not heard of: the map lacks it, and is not newer.
-        let next = world.state.next.range_or_replica;
-        world.apply(Command::AllocateIds { count: 1 });
-        let report = world.reports.replica(StoreId(1), ReplicaId(2)).unwrap().clone();
-        let stranger = ReplicaReport {
+    fn replica_newer_than_map_is_kept() {
+        let mut cluster = replicated_cluster();
+        // The leader has added a replica that the map does not know yet. The map lacks it, but does
+        // not have a newer epoch.
+        let next = cluster.state.next_ids.range_or_replica;
+        cluster.apply(Command::AllocateIds { count: 1 });
+        let report = cluster
+            .reports
+            .replica(StoreId(1), ReplicaId(2))
+            .unwrap()
+            .clone();
+        let unknown = ReplicaReport {
             replica: ReplicaId(next),
-            leading: None,
+            leader_stats: None,
             ..report
         };
-        let store = world.reports.store(StoreId(4)).unwrap();
-        assert!(!is_orphan(&stranger, store, &world.view()));
+        let store = cluster.reports.store(StoreId(4)).unwrap();
+        assert!(!is_orphan(&unknown, store, &cluster.view()));
     }
 
-    /// What the third store is told when it lacks its replica.
-    const CREATED: [Step; 1] = [Step::CreateReplica {
+    /// Steps sent to store 3 when its replica is missing.
+    const CREATE_STEPS: [Step; 1] = [Step::CreateReplica {
         range: RangeId(1),
         replica: ReplicaId(4),
     }];
 
     #[test]
-    fn a_voter_that_its_store_never_got_is_created() {
-        let mut world = three();
-        world.stores.holds.get_mut(&StoreId(3)).unwrap().clear();
-        world.heartbeats();
-        assert_eq!(due(&mut world, 3), CREATED);
+    fn missing_voter_is_created() {
+        let mut cluster = replicated_cluster();
+        cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
+        cluster.heartbeats();
+        assert_eq!(steps_after_grace(&mut cluster, 3), CREATE_STEPS);
     }
 
     #[test]
-    fn it_is_created_while_it_is_to_take_the_leadership_too() {
-        let mut world = three();
-        world.stores.holds.get_mut(&StoreId(3)).unwrap().clear();
-        world.start(1, Kind::TransferLeader { to: StoreId(3) }).unwrap();
-        world.heartbeats();
-        assert_eq!(due(&mut world, 3), CREATED);
+    fn missing_leader_transfer_target_is_created() {
+        let mut cluster = replicated_cluster();
+        cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
+        cluster
+            .start(1, OperatorKind::TransferLeader { to: StoreId(3) })
+            .unwrap();
+        cluster.heartbeats();
+        assert_eq!(steps_after_grace(&mut cluster, 3), CREATE_STEPS);
     }
 
     #[test]
-    fn a_change_left_half_done_is_completed_by_a_leader_that_stays() {
-        let mut world = three();
-        world.stores.change(RangeId(1), |members| {
+    fn joint_config_is_completed_by_a_remaining_voter() {
+        let mut cluster = replicated_cluster();
+        cluster.stores.change_members(RangeId(1), |members| {
             members
                 .iter_mut()
                 .filter(|member| member.store == StoreId(1))
                 .for_each(|member| member.role = Role::Outgoing);
         });
-        assert!(world.state.operators.get(OperatorId(9)).is_none());
-        world.heartbeats();
-        // The leader is the one that leaves.
+        assert!(cluster.state.operators.get(OperatorId(9)).is_none());
+        cluster.heartbeats();
+        // The leader is the outgoing voter, so it transfers leadership first.
         assert_eq!(
-            due(&mut world, 1),
+            steps_after_grace(&mut cluster, 1),
             [Step::TransferLeader {
                 range: RangeId(1),
                 to: ReplicaId(3)
             }]
         );
-        world.stores.truth(RangeId(1)).leader = Some(ReplicaId(3));
-        world.heartbeats();
+        cluster.stores.range_mut(RangeId(1)).leader = Some(ReplicaId(3));
+        cluster.heartbeats();
         let complete = Step::ChangeVoters {
             range: RangeId(1),
             change: VoterChange {
@@ -356,81 +405,101 @@ mod tests {
                 remove: vec![ReplicaId(2)],
             },
         };
-        assert_eq!(due(&mut world, 2), [complete]);
+        assert_eq!(steps_after_grace(&mut cluster, 2), [complete]);
     }
 
     #[test]
-    fn what_is_left_of_a_range_that_was_merged_away_is_destroyed() {
-        let mut world = three();
+    fn leftover_of_merged_range_is_destroyed() {
+        let mut cluster = replicated_cluster();
         let at = Some(Key::new("m").unwrap());
-        world.start(1, Kind::Split { at }).unwrap();
-        world.run();
+        cluster.start(1, OperatorKind::Split { at }).unwrap();
+        cluster.run();
         let (left, right) = (RangeId(1), RangeId(5));
-        let of = |range: RangeId, world: &World| {
-            let replicas = world.state.map.get(range).unwrap().replicas.clone();
+        let report_on_third = |range: RangeId, cluster: &MockCluster| {
+            let replicas = cluster.state.map.get(range).unwrap().replicas.clone();
             let on_third = replicas
                 .iter()
                 .find(|replica| replica.store == StoreId(3))
                 .unwrap()
                 .id;
-            let report = world.stores.report(on_third, range);
+            let report = cluster.stores.report(on_third, range);
             ReplicaReport {
-                leading: None,
+                leader_stats: None,
                 ..report
             }
         };
-        let before = [of(left, &world), of(right, &world)];
-        world.start(5, Kind::Merge { into: left }).unwrap();
-        world.run();
-        assert!(world.state.map.get(right).is_none());
+        let before = [
+            report_on_third(left, &cluster),
+            report_on_third(right, &cluster),
+        ];
+        cluster
+            .start(5, OperatorKind::Merge { into: left })
+            .unwrap();
+        cluster.run();
+        assert!(cluster.state.map.get(right).is_none());
 
-        // Store 3 has yet to apply the merge: its replica of the left range needs what it has of the right one.
-        world.stores.behind.insert(StoreId(3), before.to_vec());
-        assert_eq!(due(&mut world, 3), []);
-        // Its replica of the left range has had a snapshot of the merged range instead.
-        world.stores.behind.insert(StoreId(3), before[1..].to_vec());
-        world.heartbeats();
+        // Store 3 has not applied the merge yet, so its left replica still needs the right one.
+        cluster
+            .stores
+            .stale_reports
+            .insert(StoreId(3), before.to_vec());
+        assert_eq!(steps_after_grace(&mut cluster, 3), []);
+        // The left replica received a snapshot of the merged range instead.
+        cluster
+            .stores
+            .stale_reports
+            .insert(StoreId(3), before[1..].to_vec());
+        cluster.heartbeats();
         let destroy = Step::DestroyReplica {
             range: right,
             replica: before[1].replica,
         };
-        assert_eq!(due(&mut world, 3), std::slice::from_ref(&destroy));
+        assert_eq!(
+            steps_after_grace(&mut cluster, 3),
+            std::slice::from_ref(&destroy)
+        );
 
-        // Or of the merged range after that was split where they had met: one that ends there, and has done with the merge.
+        // The merged range is split again at the same key. The left replica ends there again, but
+        // is past the merge.
         let at = Some(Key::new("m").unwrap());
-        world.start(1, Kind::Split { at }).unwrap();
-        world.run();
-        let after = vec![of(left, &world), before[1].clone()];
-        world.stores.behind.insert(StoreId(3), after);
-        world.heartbeats();
-        assert_eq!(due(&mut world, 3), [destroy]);
+        cluster.start(1, OperatorKind::Split { at }).unwrap();
+        cluster.run();
+        let after = vec![report_on_third(left, &cluster), before[1].clone()];
+        cluster.stores.stale_reports.insert(StoreId(3), after);
+        cluster.heartbeats();
+        assert_eq!(steps_after_grace(&mut cluster, 3), [destroy]);
     }
 
     #[test]
-    fn a_replica_created_too_late_for_its_range_is_destroyed() {
-        let mut world = three();
+    fn replica_created_after_merge_is_destroyed() {
+        let mut cluster = replicated_cluster();
         let at = Some(Key::new("m").unwrap());
-        world.start(1, Kind::Split { at }).unwrap();
-        world.run();
-        let id = world
+        cluster.start(1, OperatorKind::Split { at }).unwrap();
+        cluster.run();
+        let id = cluster
             .start(
                 5,
-                Kind::MoveReplica {
+                OperatorKind::MoveReplica {
                     from: StoreId(2),
                     to: StoreId(4),
                 },
             )
             .unwrap();
-        let now_ms = world.now;
-        let status = Status::Cancelled("by hand".into());
-        world.apply(Command::End { id, status, now_ms });
-        world.start(5, Kind::Merge { into: RangeId(1) }).unwrap();
-        world.run();
+        let now_ms = cluster.now;
+        let status = OperatorStatus::Cancelled("cancelled manually".into());
+        cluster.apply(Command::EndOperator { id, status, now_ms });
+        cluster
+            .start(5, OperatorKind::Merge { into: RangeId(1) })
+            .unwrap();
+        cluster.run();
         let (range, replica) = (RangeId(5), ReplicaId(9));
-        world
+        cluster
             .stores
-            .obey(StoreId(4), Step::CreateReplica { range, replica });
-        world.heartbeats();
-        assert_eq!(due(&mut world, 4), [Step::DestroyReplica { range, replica }]);
+            .execute(StoreId(4), Step::CreateReplica { range, replica });
+        cluster.heartbeats();
+        assert_eq!(
+            steps_after_grace(&mut cluster, 4),
+            [Step::DestroyReplica { range, replica }]
+        );
     }
 }

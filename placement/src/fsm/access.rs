@@ -1,186 +1,196 @@
-//! Who may do what, as the members agree on it. Pure.
+//! Access control: the replicated credentials and the authentication switch. Performs no I/O.
 //!
-//! The first credential closes the cluster: from then on every request needs one. It has to be an admin's without an end, and
-//! the last such one can't be revoked while credentials are demanded, so that nobody locks everybody out.
+//! Creating the first credential enables authentication for all requests. To prevent a lockout,
+//! that credential must be a non-expiring admin, and the last non-expiring admin cannot be revoked
+//! while authentication is required.
 
-use holdfast_common::proto::access::{Credential, Right, Rules};
+use holdfast_common::proto::access::{AccessRules, Credential, Permission};
 use serde::{Deserialize, Serialize};
 
-/// Most credentials: all of them go to every router in one message.
+/// Maximum number of credentials. Routers receive all of them in one message.
 pub const MAX_CREDENTIALS: usize = 1_000;
 
-/// Longest name, in bytes.
+/// Maximum length of a credential name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// Most prefixes of a credential.
+/// Maximum number of key prefixes per credential.
 pub const MAX_PREFIXES: usize = 16;
 
-/// Longest prefix, in bytes.
+/// Maximum length of a key prefix, in bytes.
 pub const MAX_PREFIX_BYTES: usize = 512;
 
-/// Who may do what.
+/// Replicated access control state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
-    /// What routers are told.
-    pub rules: Rules,
-    /// The last id that was minted; they are never used again.
-    minted: u64,
+pub struct AccessControl {
+    /// The rules that are sent to routers.
+    pub rules: AccessRules,
+    /// Last allocated credential ID. IDs are never reused.
+    last_id: u64,
 }
 
-/// Why the rules stay as they are.
+/// Reason for rejecting a change to the access rules.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
-    /// The name is taken.
-    #[error("there is a credential called {0} already: revoke it first, or take another name")]
+pub enum AccessError {
+    /// The name, or the token or certificate, belongs to an existing credential.
+    #[error("credential {0} already exists: revoke it first or choose another name")]
     NameTaken(String),
-    /// There are too many.
-    #[error("there are {MAX_CREDENTIALS} credentials already: revoke some first")]
+    /// [`MAX_CREDENTIALS`] has been reached.
+    #[error("limit of {MAX_CREDENTIALS} credentials reached: revoke some first")]
     TooMany,
-    /// It makes no sense.
+    /// The credential failed validation.
     #[error("{0}")]
     Invalid(String),
-    /// Nobody could administer the cluster any more.
+    /// The change would leave the cluster without an admin.
     #[error(
-        "nobody could administer the cluster any more: there must be an admin for all keys, without an end, while credentials \
-         are demanded; create one first, or stop demanding them (PUT /v1/auth)"
+        "authentication requires at least one non-expiring admin credential for all keys: create \
+         one first, or disable authentication (PUT /v1/auth)"
     )]
     LastAdmin,
-    /// There is no such credential.
-    #[error("there is no credential {0}")]
-    Unknown(u64),
+    /// No credential has this ID.
+    #[error("credential {0} not found")]
+    NotFound(u64),
 }
 
-impl Access {
-    /// Nothing is decided. What will be gets ids and versions above `last`.
-    pub(crate) fn after(last: u64) -> Self {
+impl AccessControl {
+    /// Creates an empty state whose future IDs and rule versions are greater than `last`.
+    pub(crate) fn starting_after(last: u64) -> Self {
         Self {
-            minted: last,
+            last_id: last,
             ..Self::default()
         }
     }
 
-    /// Adds a credential under an id of its own, which it returns; the same command again changes nothing.
+    /// Adds a credential and returns its newly allocated ID. Repeating the command has no effect.
     ///
     /// # Errors
-    /// See [`Refusal`].
-    pub fn grant(&mut self, wanted: &Credential) -> Result<u64, Refusal> {
+    /// See [`AccessError`].
+    pub fn grant(&mut self, requested: &Credential) -> Result<u64, AccessError> {
         let credentials = &self.rules.credentials;
-        if let Some(same) = credentials.iter().find(|known| known.proof == wanted.proof) {
-            let again = Credential {
-                id: same.id,
-                created_ms: same.created_ms,
-                ..wanted.clone()
+        if let Some(existing) = credentials
+            .iter()
+            .find(|existing| existing.authenticator == requested.authenticator)
+        {
+            let retried = Credential {
+                id: existing.id,
+                created_ms: existing.created_ms,
+                ..requested.clone()
             };
-            // Whoever grants something else to the same certificate must not hear that it was done.
-            return if *same == again {
-                Ok(same.id)
+            // Granting different rights to the same certificate must not be reported as a success.
+            return if *existing == retried {
+                Ok(existing.id)
             } else {
-                Err(Refusal::NameTaken(same.name.clone()))
+                Err(AccessError::NameTaken(existing.name.clone()))
             };
         }
-        check(wanted)?;
-        if credentials.iter().any(|known| known.name == wanted.name) {
-            return Err(Refusal::NameTaken(wanted.name.clone()));
+        validate_credential(requested)?;
+        if credentials
+            .iter()
+            .any(|existing| existing.name == requested.name)
+        {
+            return Err(AccessError::NameTaken(requested.name.clone()));
         }
         if credentials.len() >= MAX_CREDENTIALS {
-            return Err(Refusal::TooMany);
+            return Err(AccessError::TooMany);
         }
-        if credentials.is_empty() && !is_lasting_admin(wanted) {
-            return Err(Refusal::LastAdmin);
+        if credentials.is_empty() && !is_permanent_admin(requested) {
+            return Err(AccessError::LastAdmin);
         }
-        self.minted += 1;
-        let first = self.rules.credentials.is_empty();
+        self.last_id += 1;
+        let is_first = self.rules.credentials.is_empty();
         self.rules.credentials.push(Credential {
-            id: self.minted,
-            ..wanted.clone()
+            id: self.last_id,
+            ..requested.clone()
         });
-        self.rules.required |= first;
-        // Larger than before, and than whatever was told before the state was lost: see `after`.
-        self.rules.version = self.minted.max(self.rules.version + 1);
-        Ok(self.minted)
+        self.rules.auth_required |= is_first;
+        // The version must exceed both the current one and any that routers received before the
+        // state was lost: see `starting_after`.
+        self.rules.version = self.last_id.max(self.rules.version + 1);
+        Ok(self.last_id)
     }
 
     /// Removes a credential.
     ///
     /// # Errors
-    /// See [`Refusal`].
-    pub fn revoke(&mut self, id: u64) -> Result<(), Refusal> {
-        let mut rest = self.rules.credentials.clone();
-        rest.retain(|known| known.id != id);
-        if rest.len() == self.rules.credentials.len() {
-            return Err(Refusal::Unknown(id));
+    /// See [`AccessError`].
+    pub fn revoke(&mut self, id: u64) -> Result<(), AccessError> {
+        let mut remaining = self.rules.credentials.clone();
+        remaining.retain(|existing| existing.id != id);
+        if remaining.len() == self.rules.credentials.len() {
+            return Err(AccessError::NotFound(id));
         }
-        if self.rules.required && !rest.iter().any(is_lasting_admin) {
-            return Err(Refusal::LastAdmin);
+        if self.rules.auth_required && !remaining.iter().any(is_permanent_admin) {
+            return Err(AccessError::LastAdmin);
         }
-        self.rules.credentials = rest;
+        self.rules.credentials = remaining;
         self.rules.version += 1;
         Ok(())
     }
 
-    /// Sets whether requests need a credential.
+    /// Enables or disables authentication.
     ///
     /// # Errors
-    /// [`Refusal::LastAdmin`].
-    pub fn demand(&mut self, required: bool) -> Result<(), Refusal> {
-        if required && !self.rules.credentials.iter().any(is_lasting_admin) {
-            return Err(Refusal::LastAdmin);
+    /// [`AccessError::LastAdmin`] when enabling it without a non-expiring admin.
+    pub fn set_required(&mut self, required: bool) -> Result<(), AccessError> {
+        if required && !self.rules.credentials.iter().any(is_permanent_admin) {
+            return Err(AccessError::LastAdmin);
         }
-        if self.rules.required != required {
-            self.rules.required = required;
+        if self.rules.auth_required != required {
+            self.rules.auth_required = required;
             self.rules.version += 1;
         }
         Ok(())
     }
 }
 
-fn is_lasting_admin(credential: &Credential) -> bool {
-    credential.right == Right::Admin && credential.expires_ms.is_none()
+fn is_permanent_admin(credential: &Credential) -> bool {
+    credential.permission == Permission::Admin && credential.expires_ms.is_none()
 }
 
-fn check(wanted: &Credential) -> Result<(), Refusal> {
-    let wrong = |what: String| Err(Refusal::Invalid(what));
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let name = &wanted.name;
-    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(plain) {
-        return wrong(format!(
-            "a name has 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"
+fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
+    let invalid = |message: String| Err(AccessError::Invalid(message));
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let name = &requested.name;
+    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_name_byte) {
+        return invalid(format!(
+            "name must be 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes or underscores"
         ));
     }
-    if wanted.prefixes.len() > MAX_PREFIXES {
-        return wrong(format!("a credential has at most {MAX_PREFIXES} prefixes"));
+    if requested.prefixes.len() > MAX_PREFIXES {
+        return invalid(format!(
+            "a credential can have at most {MAX_PREFIXES} prefixes"
+        ));
     }
-    if let Some(long) = wanted
+    if let Some(too_long) = requested
         .prefixes
         .iter()
         .find(|prefix| prefix.len() > MAX_PREFIX_BYTES)
     {
-        let bytes = long.len();
-        return wrong(format!(
-            "a prefix has {bytes} bytes; at most {MAX_PREFIX_BYTES} are allowed"
+        let bytes = too_long.len();
+        return invalid(format!(
+            "prefix is too long: {bytes} bytes, maximum is {MAX_PREFIX_BYTES}"
         ));
     }
-    if wanted.right == Right::Admin && !wanted.prefixes.is_empty() {
-        return wrong("an admin's credential can't be for prefixes alone".to_owned());
+    if requested.permission == Permission::Admin && !requested.prefixes.is_empty() {
+        return invalid("an admin credential cannot be restricted to prefixes".to_owned());
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::Proof;
+    use holdfast_common::proto::access::Authenticator;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn credential(name: &str, right: Right) -> Credential {
+    fn credential(name: &str, right: Permission) -> Credential {
         let mut hash = [0; 32];
         hash[..name.len()].copy_from_slice(name.as_bytes());
         Credential {
             id: 0,
             name: name.to_owned(),
-            proof: Proof::Token(hash),
-            right,
+            authenticator: Authenticator::Token(hash),
+            permission: right,
             prefixes: Vec::new(),
             expires_ms: None,
             created_ms: 1,
@@ -189,75 +199,87 @@ mod tests {
     }
 
     #[test]
-    fn the_first_credential_is_an_admins_and_closes_the_cluster() {
-        let mut access = Access::default();
-        let reader = credential("reader", Right::ReadOnly);
-        assert_eq!(access.grant(&reader), Err(Refusal::LastAdmin));
-        let passing = Credential {
+    fn first_credential_must_be_admin_and_enables_auth() {
+        let mut access = AccessControl::default();
+        let reader = credential("reader", Permission::ReadOnly);
+        assert_eq!(access.grant(&reader), Err(AccessError::LastAdmin));
+        let expiring = Credential {
             expires_ms: Some(9),
-            ..credential("admin", Right::Admin)
+            ..credential("admin", Permission::Admin)
         };
-        assert_eq!(access.grant(&passing), Err(Refusal::LastAdmin));
-        assert_eq!(access, Access::default());
-        assert_eq!(access.grant(&credential("admin", Right::Admin)), Ok(1));
-        assert!(access.rules.required);
+        assert_eq!(access.grant(&expiring), Err(AccessError::LastAdmin));
+        assert_eq!(access, AccessControl::default());
+        assert_eq!(access.grant(&credential("admin", Permission::Admin)), Ok(1));
+        assert!(access.rules.auth_required);
         assert_eq!(access.grant(&reader), Ok(2));
     }
 
     #[test]
-    fn a_command_that_comes_twice_changes_nothing() {
-        let mut access = Access::default();
-        let admin = credential("admin", Right::Admin);
+    fn grant_is_idempotent() {
+        let mut access = AccessControl::default();
+        let admin = credential("admin", Permission::Admin);
         assert_eq!(access.grant(&admin), Ok(1));
         let before = access.clone();
         assert_eq!(access.grant(&admin), Ok(1));
         assert_eq!(access, before);
-        let namesake = Credential {
-            proof: Proof::Certificate("x".into()),
+        let same_name = Credential {
+            authenticator: Authenticator::Certificate("x".into()),
             ..admin
         };
-        assert_eq!(access.grant(&namesake), Err(Refusal::NameTaken("admin".into())));
+        assert_eq!(
+            access.grant(&same_name),
+            Err(AccessError::NameTaken("admin".into()))
+        );
     }
 
     #[test]
-    fn a_certificate_keeps_its_rights_until_they_are_revoked() {
-        let mut access = Access::default();
-        access.grant(&credential("admin", Right::Admin)).unwrap();
+    fn certificate_rights_cannot_be_overwritten() {
+        let mut access = AccessControl::default();
+        access
+            .grant(&credential("admin", Permission::Admin))
+            .unwrap();
         let reader = Credential {
-            proof: Proof::Certificate("app".into()),
-            ..credential("app", Right::ReadOnly)
+            authenticator: Authenticator::Certificate("app".into()),
+            ..credential("app", Permission::ReadOnly)
         };
         assert_eq!(access.grant(&reader), Ok(2));
         let before = access.clone();
-        assert_eq!(access.grant(&reader), Ok(2), "the same command");
+        assert_eq!(access.grant(&reader), Ok(2), "retry");
         let writer = Credential {
-            right: Right::ReadWrite,
+            permission: Permission::ReadWrite,
             ..reader
         };
-        assert_eq!(access.grant(&writer), Err(Refusal::NameTaken("app".into())));
+        assert_eq!(
+            access.grant(&writer),
+            Err(AccessError::NameTaken("app".into()))
+        );
         assert_eq!(access, before);
     }
 
     #[test]
-    fn the_last_admin_stays_while_credentials_are_demanded() {
-        let mut access = Access::default();
-        access.grant(&credential("admin", Right::Admin)).unwrap();
-        assert_eq!(access.revoke(1), Err(Refusal::LastAdmin));
-        assert_eq!(access.revoke(7), Err(Refusal::Unknown(7)));
-        access.demand(false).unwrap();
+    fn last_admin_cannot_be_revoked_while_auth_is_required() {
+        let mut access = AccessControl::default();
+        access
+            .grant(&credential("admin", Permission::Admin))
+            .unwrap();
+        assert_eq!(access.revoke(1), Err(AccessError::LastAdmin));
+        assert_eq!(access.revoke(7), Err(AccessError::NotFound(7)));
+        access.set_required(false).unwrap();
         access.revoke(1).unwrap();
-        assert!(!access.rules.required, "as it was told");
-        assert_eq!(access.demand(true), Err(Refusal::LastAdmin));
-        let id = access.grant(&credential("admin", Right::Admin)).unwrap();
-        assert_eq!(id, 2, "ids are never used again");
-        assert!(access.rules.required);
+        assert!(!access.rules.auth_required, "authentication stays disabled");
+        assert_eq!(access.set_required(true), Err(AccessError::LastAdmin));
+        let id = access
+            .grant(&credential("admin", Permission::Admin))
+            .unwrap();
+        assert_eq!(id, 2, "IDs are never reused");
+        assert!(access.rules.auth_required);
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        let mut access = Access::default();
-        let admin = credential("admin", Right::Admin);
-        for wrong in [
+    fn invalid_credentials_are_rejected() {
+        let mut access = AccessControl::default();
+        let admin = credential("admin", Permission::Admin);
+        for invalid in [
             Credential {
                 name: String::new(),
                 ..admin.clone()
@@ -272,39 +294,40 @@ mod tests {
             },
             Credential {
                 prefixes: vec![vec![0; 513]],
-                right: Right::ReadOnly,
+                permission: Permission::ReadOnly,
                 ..admin.clone()
             },
             Credential {
                 prefixes: vec![vec![]; 17],
-                right: Right::ReadOnly,
+                permission: Permission::ReadOnly,
                 ..admin.clone()
             },
         ] {
             assert!(
-                matches!(access.grant(&wrong), Err(Refusal::Invalid(_))),
-                "{wrong:?}"
+                matches!(access.grant(&invalid), Err(AccessError::Invalid(_))),
+                "{invalid:?}"
             );
         }
     }
 
     proptest! {
-        /// Whatever is asked: a cluster that demands credentials has somebody who can administer it.
+        /// After any sequence of commands, a cluster that requires authentication has a permanent
+        /// admin.
         #[test]
-        fn nobody_is_ever_locked_out(steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..6), 0..40)) {
-            let mut access = Access::default();
-            for (what, who, id) in steps {
+        fn admin_lockout_is_impossible(steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..6), 0..40)) {
+            let mut access = AccessControl::default();
+            for (action, principal, id) in steps {
                 let before = access.rules.version;
-                let right = [Right::ReadOnly, Right::ReadWrite, Right::Admin, Right::Admin][usize::from(who)];
-                let name = format!("c{who}");
-                let changed = match what {
+                let right = [Permission::ReadOnly, Permission::ReadWrite, Permission::Admin, Permission::Admin][usize::from(principal)];
+                let name = format!("c{principal}");
+                let result = match action {
                     0 | 1 => access.grant(&credential(&name, right)).map(drop),
                     2 => access.revoke(id),
-                    _ => access.demand(id % 2 == 0),
+                    _ => access.set_required(id % 2 == 0),
                 };
-                prop_assert!(changed.is_ok() || access.rules.version == before);
-                let lasting = access.rules.credentials.iter().any(is_lasting_admin);
-                prop_assert!(!access.rules.required || lasting);
+                prop_assert!(result.is_ok() || access.rules.version == before);
+                let has_admin = access.rules.credentials.iter().any(is_permanent_admin);
+                prop_assert!(!access.rules.auth_required || has_admin);
             }
         }
     }

@@ -1,273 +1,304 @@
-//! Commands: the only way in which the replicated state changes, and how each changes it. Pure.
+//! Raft commands of the placement driver, and how each changes the replicated state. Performs no
+//! I/O.
 //!
-//! A command is applied on every member, in the same order, and so must depend on nothing but itself and the state. Times
-//! in it are for people. Every command may be proposed twice (a lost answer, a new leading member), and the second time
-//! either changes nothing or is refused.
+//! Every member applies the same commands in the same order, so the result must depend only on the
+//! command and the state. Timestamps in commands are for display only. Any command may be proposed
+//! twice (after a lost response or a leader change); the duplicate either has no effect or is
+//! rejected.
 
 use holdfast_common::proto::access::Credential;
-use holdfast_common::proto::placement::{Error, IdBlock, Join, Joined, Register, Registered};
+use holdfast_common::proto::placement::{
+    Error, IdBlock, JoinRequest, JoinResponse, RegisterRequest, RegisterResponse,
+};
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::settings::Settings;
-use super::state::{Counters, Member, State, Store, StoreIntent};
-pub use crate::membership::member_slot::Seat;
-use crate::operator::plan::{self, Mint};
+use super::state::{ClusterState, IdCounters, MemberRecord, StoreIntent, StoreRecord};
+pub use crate::membership::member_slot::MemberSlot;
+use crate::operator::plan::{self, IdAllocator};
 use crate::operator::recover::is_irrevocable;
-use crate::operator::{Intent, Kind, Operator, Refusal, Status, bootstrap};
+use crate::operator::{
+    Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, bootstrap,
+};
 
-/// Most ids that one block holds.
+/// Maximum number of IDs per allocation.
 pub const MAX_ID_BLOCK: u32 = 10_000;
 
-/// A command.
+/// A command in the placement driver's Raft log. Commands are the only way to change the state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster: what it is called and who founded it.
-    Found {
-        /// The cluster.
+    /// The first command of a cluster. Sets the cluster ID and the first member.
+    Bootstrap {
+        /// The new cluster's ID.
         cluster: ClusterId,
-        /// The founder's number.
-        number: MemberId,
-        /// The founder.
-        founder: Member,
+        /// ID of the bootstrapping member.
+        member_id: MemberId,
+        /// The bootstrapping member.
+        member: MemberRecord,
     },
-    /// A placement member announces itself.
-    AdmitMember(Join),
+    /// Admits a placement member, or updates its addresses.
+    AdmitMember(JoinRequest),
     /// Removes a placement member.
     RemoveMember {
-        /// Its name.
+        /// Name of the member.
         name: String,
     },
-    /// A store announces itself.
-    Register {
-        /// Who.
-        store: Register,
-        /// Wall time, milliseconds.
+    /// Registers a store, or updates its addresses and labels.
+    RegisterStore {
+        /// The store's request.
+        store: RegisterRequest,
+        /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
-    /// Mints a block of range and replica ids.
+    /// Allocates a block of range and replica IDs.
     AllocateIds {
-        /// How many, 1 to [`MAX_ID_BLOCK`].
+        /// Number of IDs, 1 to [`MAX_ID_BLOCK`].
         count: u32,
     },
-    /// What replicas say of their ranges.
-    Observe(Vec<Descriptor>),
+    /// Merges range descriptors reported by replicas into the map.
+    UpdateRanges(Vec<Descriptor>),
     /// Starts an operator.
-    Start {
-        /// What is wanted.
-        intent: Intent,
-        /// Wall time, milliseconds.
+    StartOperator {
+        /// The requested change.
+        intent: OperatorIntent,
+        /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
-    /// A step of an operator is done.
-    Advance {
+    /// Marks an operator step as finished.
+    AdvanceOperator {
         /// The operator.
         id: OperatorId,
-        /// The number of the step.
+        /// Index of the finished step.
         step: usize,
-        /// Wall time, milliseconds.
+        /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
     /// Ends an operator.
-    End {
+    EndOperator {
         /// The operator.
         id: OperatorId,
-        /// How.
-        status: Status,
-        /// Wall time, milliseconds.
+        /// The final status.
+        status: OperatorStatus,
+        /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
-    /// Says what is to become of a store. One that is to be removed must be decommissioning, and hold nothing.
-    Retire {
+    /// Sets a store's target state. A store can be removed only if it is decommissioning or lost,
+    /// and holds no replicas.
+    SetStoreIntent {
         /// The store.
         store: StoreId,
-        /// What is to become of it.
+        /// The target state.
         intent: StoreIntent,
     },
-    /// Replaces the settings.
-    Configure {
-        /// The version that the new ones were made from.
-        from: u64,
-        /// The new ones; valid.
+    /// Replaces the settings if their version still matches (compare-and-set).
+    UpdateSettings {
+        /// The version that the new settings are based on.
+        expected_version: u64,
+        /// The new settings, already validated.
         settings: Settings,
     },
-    /// Lets somebody in; the id is minted.
+    /// Adds a credential and allocates its ID.
     Grant(Box<Credential>),
-    /// Lets somebody in no more.
+    /// Removes a credential.
     Revoke {
-        /// Of the credential.
+        /// ID of the credential.
         id: u64,
     },
-    /// Sets whether requests need a credential.
-    Demand {
-        /// Whether.
+    /// Enables or disables authentication.
+    SetAuthRequired {
+        /// True if requests need a credential.
         required: bool,
     },
-    /// A store's data is damaged: it never comes back.
-    Lose {
+    /// Marks a store as permanently lost because its data is corrupt.
+    MarkStoreLost {
         /// The store.
         store: StoreId,
-        /// As it registered with.
-        directory: u64,
+        /// The data directory nonce that the store registered with.
+        dir_nonce: u64,
     },
-    /// As `Found`, for a cluster that is there and has lost its placement driver: its id, the founder's number, the founder.
-    Adopt(ClusterId, MemberId, Member),
-    /// Keeps places for placement members that are to come, under these numbers.
-    Invite(Vec<(MemberId, Member)>),
+    /// Like `Bootstrap`, for an existing cluster that has lost its placement driver. Holds the
+    /// cluster ID, and the ID and record of the bootstrapping member.
+    Adopt(ClusterId, MemberId, MemberRecord),
+    /// Reserves slots, under these member IDs, for placement members that have yet to join.
+    ReserveMembers(Vec<(MemberId, MemberRecord)>),
 }
 
-/// The answer to a command.
+/// Result of applying a [`Command`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// Done, or done before.
+pub enum PlacementResult {
+    /// The command took effect, now or earlier.
     Done,
-    /// To `AdmitMember`.
-    Joined(Result<Joined, Error>),
-    /// To `Register`.
-    Registered(Result<Registered, Error>),
-    /// To `AllocateIds`.
+    /// Result of `AdmitMember`.
+    Joined(Result<JoinResponse, Error>),
+    /// Result of `RegisterStore`.
+    Registered(Result<RegisterResponse, Error>),
+    /// Result of `AllocateIds`.
     Ids(Result<IdBlock, Error>),
-    /// To `Start`.
-    Started(Result<OperatorId, Refusal>),
-    /// To `Configure`: whether the version was still the present one.
-    Configured(bool),
-    /// To `End`, `RemoveMember`, `Retire` and `Lose`: whether there was such a thing. To `Invite`: whether the places were free.
-    Found(bool),
-    /// To `Grant`, `Revoke` and `Demand`: the credential's id, or 0.
-    Access(Result<u64, access::Refusal>),
+    /// Result of `StartOperator`.
+    Started(Result<OperatorId, PlanError>),
+    /// Result of `UpdateSettings`: true if the version matched.
+    SettingsUpdated(bool),
+    /// Result of `EndOperator`, `RemoveMember`, `SetStoreIntent` and `MarkStoreLost`: true if the
+    /// target exists and the change is allowed. For `ReserveMembers`: true if the slots were free.
+    Applied(bool),
+    /// Result of `Grant` (the credential's ID), and of `Revoke` and `SetAuthRequired` (0).
+    Access(Result<u64, access::AccessError>),
 }
 
-/// What a command changed, for those who watch.
+/// The parts of the state that a command changed, used to notify watchers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// Ranges that are new or changed.
+pub struct StateChanges {
+    /// New or updated ranges.
     pub ranges: Vec<RangeId>,
-    /// Ranges that are no more.
-    pub gone: Vec<RangeId>,
-    /// Stores that are new or changed.
+    /// Ranges that no longer exist.
+    pub removed_ranges: Vec<RangeId>,
+    /// New or updated stores.
     pub stores: Vec<StoreId>,
-    /// Whether operators or settings changed.
-    pub plans: bool,
-    /// Whether somebody may do something else now.
+    /// True if operators or settings changed.
+    pub scheduling: bool,
+    /// True if the access rules may have changed.
     pub access: bool,
 }
 
-impl Counters {
-    /// Whether all ids in a description were minted.
-    pub fn minted(&self, descriptor: &Descriptor) -> bool {
+impl IdCounters {
+    /// Returns true if all IDs in `descriptor` have been allocated.
+    pub fn are_allocated(&self, descriptor: &Descriptor) -> bool {
         let ids = descriptor
             .replicas
             .iter()
             .map(|replica| replica.id.0)
             .chain([descriptor.id.0]);
-        ids.into_iter().all(|id| (1..self.range_or_replica).contains(&id))
+        ids.into_iter()
+            .all(|id| (1..self.range_or_replica).contains(&id))
     }
 }
 
-impl Mint for Counters {
-    fn mint(&mut self) -> u64 {
+impl IdAllocator for IdCounters {
+    fn allocate(&mut self) -> u64 {
         self.range_or_replica += 1;
         self.range_or_replica - 1
     }
 }
 
-impl State {
+impl ClusterState {
     /// Applies a command.
-    pub fn apply(&mut self, command: &Command, changes: &mut Changes) -> Outcome {
+    pub fn apply(&mut self, command: &Command, changes: &mut StateChanges) -> PlacementResult {
         match command {
-            Command::Found {
+            Command::Bootstrap {
                 cluster,
-                number,
-                founder,
-            } => self.found(*cluster, *number, founder),
-            Command::AdmitMember(join) => Outcome::Joined(self.admit(join)),
-            Command::RemoveMember { name } => Outcome::Found(self.remove_member(name)),
-            Command::Register { store, now_ms } => {
-                Outcome::Registered(self.register(store, *now_ms, changes))
+                member_id,
+                member,
+            } => self.bootstrap(*cluster, *member_id, member),
+            Command::AdmitMember(join) => PlacementResult::Joined(self.admit_member(join)),
+            Command::RemoveMember { name } => PlacementResult::Applied(self.remove_member(name)),
+            Command::RegisterStore { store, now_ms } => {
+                PlacementResult::Registered(self.register_store(store, *now_ms, changes))
             }
-            Command::AllocateIds { count } => Outcome::Ids(self.allocate(*count)),
-            Command::Observe(seen) => {
-                self.observe(seen, changes);
-                Outcome::Done
+            Command::AllocateIds { count } => PlacementResult::Ids(self.allocate_ids(*count)),
+            Command::UpdateRanges(descriptors) => {
+                self.update_ranges(descriptors, changes);
+                PlacementResult::Done
             }
-            Command::Start { intent, now_ms } => {
-                let started = self.start(intent, *now_ms);
-                // Who was refused waits for a change, and must not be woken by the refusal.
-                changes.plans |= started.is_ok();
-                Outcome::Started(started)
+            Command::StartOperator { intent, now_ms } => {
+                let started = self.start_operator(intent, *now_ms);
+                // A rejected caller waits for the next change, so its own rejection must not wake
+                // it.
+                changes.scheduling |= started.is_ok();
+                PlacementResult::Started(started)
             }
-            Command::Advance { id, step, now_ms } => {
-                changes.plans = true;
+            Command::AdvanceOperator { id, step, now_ms } => {
+                changes.scheduling = true;
                 self.operators.advance(*id, *step, *now_ms);
-                Outcome::Done
+                PlacementResult::Done
             }
-            Command::End { id, status, now_ms } => {
-                changes.plans = true;
-                Outcome::Found(self.operators.end(*id, status.clone(), *now_ms))
+            Command::EndOperator { id, status, now_ms } => {
+                changes.scheduling = true;
+                PlacementResult::Applied(self.operators.end(*id, status.clone(), *now_ms))
             }
-            Command::Retire { store, intent } => Outcome::Found(self.retire(*store, *intent, changes)),
-            Command::Configure { from, settings } => {
-                changes.plans = true;
-                Outcome::Configured(self.configure(*from, settings))
+            Command::SetStoreIntent { store, intent } => {
+                PlacementResult::Applied(self.set_store_intent(*store, *intent, changes))
+            }
+            Command::UpdateSettings {
+                expected_version,
+                settings,
+            } => {
+                changes.scheduling = true;
+                PlacementResult::SettingsUpdated(self.update_settings(*expected_version, settings))
             }
             Command::Grant(credential) => {
                 changes.access = true;
-                Outcome::Access(self.access.grant(credential))
+                PlacementResult::Access(self.access.grant(credential))
             }
             Command::Revoke { id } => {
                 changes.access = true;
-                Outcome::Access(self.access.revoke(*id).map(|()| 0))
+                PlacementResult::Access(self.access.revoke(*id).map(|()| 0))
             }
-            Command::Demand { required } => {
+            Command::SetAuthRequired { required } => {
                 changes.access = true;
-                Outcome::Access(self.access.demand(*required).map(|()| 0))
+                PlacementResult::Access(self.access.set_required(*required).map(|()| 0))
             }
-            Command::Lose { store, directory } => Outcome::Found(self.lose(*store, *directory, changes)),
-            Command::Adopt(cluster, number, founder) => self.adopt(*cluster, *number, founder),
-            Command::Invite(members) => Outcome::Found(self.invite(members)),
+            Command::MarkStoreLost { store, dir_nonce } => {
+                PlacementResult::Applied(self.mark_store_lost(*store, *dir_nonce, changes))
+            }
+            Command::Adopt(cluster, member_id, member) => self.adopt(*cluster, *member_id, member),
+            Command::ReserveMembers(members) => {
+                PlacementResult::Applied(self.reserve_members(members))
+            }
         }
     }
 
-    fn found(&mut self, cluster: ClusterId, number: MemberId, founder: &Member) -> Outcome {
+    fn bootstrap(
+        &mut self,
+        cluster: ClusterId,
+        member_id: MemberId,
+        member: &MemberRecord,
+    ) -> PlacementResult {
         if self.cluster.is_none() {
             self.cluster = Some(cluster);
-            self.members.insert(number, founder.clone());
+            self.members.insert(member_id, member.clone());
         }
-        Outcome::Done
+        PlacementResult::Done
     }
 
-    /// A member keeps its number for as long as it keeps its directory. Without the directory it has forgotten for whom it
-    /// voted, so the number must not vote again: the name is refused until somebody removes the member, and gets another
-    /// number then.
-    fn admit(&mut self, join: &Join) -> Result<Joined, Error> {
+    /// Admits a member, or updates a known one.
+    ///
+    /// A member keeps its ID as long as it keeps its data directory. Without the directory it has
+    /// lost its votes, so the ID must never vote again. The name is rejected until an administrator
+    /// removes the member, and then gets a new ID.
+    fn admit_member(&mut self, join: &JoinRequest) -> Result<JoinResponse, Error> {
         let cluster = self.cluster.ok_or(Error::NotBootstrapped)?;
-        if let Some((theirs, _)) = join.known
-            && theirs != cluster
+        if let Some((actual, _)) = join.identity
+            && actual != cluster
         {
             return Err(Error::WrongCluster {
-                ours: cluster,
-                theirs,
+                local: cluster,
+                remote: actual,
             });
         }
-        let member = Member {
+        let member = MemberRecord {
             name: join.name.clone(),
-            directory: join.directory,
+            dir_nonce: join.directory_id,
             rpc_address: join.rpc_address.clone(),
             http_address: join.http_address.clone(),
-            is_running: join.known.is_some(),
+            is_running: join.identity.is_some(),
         };
-        let known = self.members.iter_mut().find(|(_, known)| known.name == join.name);
-        let number = match (known, join.known) {
-            (Some((number, known)), before)
-                if known.directory == join.directory || (known.is_awaited() && before.is_none()) =>
+        let existing = self
+            .members
+            .iter_mut()
+            .find(|(_, existing)| existing.name == join.name);
+        let member_id = match (existing, join.identity) {
+            (Some((member_id, existing)), claimed_identity)
+                if existing.dir_nonce == join.directory_id
+                    || (existing.is_reserved() && claimed_identity.is_none()) =>
             {
-                *known = Member {
-                    is_running: known.is_running || member.is_running,
+                *existing = MemberRecord {
+                    is_running: existing.is_running || member.is_running,
                     ..member
                 };
-                *number
+                *member_id
             }
             (Some(_), _) | (None, Some(_)) => {
                 return Err(Error::MemberReplaced {
@@ -275,89 +306,100 @@ impl State {
                 });
             }
             (None, None) => {
-                let number = self.number_for(&join.name, &join.members)?;
-                self.members.insert(number, member);
-                number
+                let member_id = self.member_id_for(&join.name, &join.members)?;
+                self.members.insert(member_id, member);
+                member_id
             }
         };
-        Ok(Joined {
+        Ok(JoinResponse {
             cluster,
-            member: number,
+            member: member_id,
         })
     }
 
-    fn number_for(&self, name: &str, members: &[String]) -> Result<MemberId, Error> {
+    fn member_id_for(&self, name: &str, members: &[String]) -> Result<MemberId, Error> {
         let position = members.iter().position(|member| member == name);
-        let position =
-            position.ok_or_else(|| Error::Invalid(format!("{name} is not one of its own --members")))?;
-        let seat = u64::try_from(position).unwrap_or(u64::MAX).saturating_add(1);
-        self.free_number(Seat(seat))
-            .ok_or_else(|| Error::Invalid(format!("{name} can't have position {seat} in --members")))
+        let position = position
+            .ok_or_else(|| Error::Invalid(format!("{name} is missing from its own --members")))?;
+        let slot = u64::try_from(position)
+            .unwrap_or(u64::MAX)
+            .saturating_add(1);
+        self.next_member_id(MemberSlot(slot)).ok_or_else(|| {
+            Error::Invalid(format!(
+                "no member ID available for {name} at position {slot} in --members"
+            ))
+        })
     }
 
     fn remove_member(&mut self, name: &str) -> bool {
-        let number = self
+        let member_id = self
             .members
             .iter()
             .find(|(_, member)| member.name == name)
-            .map(|(number, _)| *number);
-        let Some(number) = number else { return false };
-        self.members.remove(&number);
-        self.retired.insert(number);
+            .map(|(member_id, _)| *member_id);
+        let Some(member_id) = member_id else {
+            return false;
+        };
+        self.members.remove(&member_id);
+        self.removed_members.insert(member_id);
         true
     }
 
-    fn register(
+    fn register_store(
         &mut self,
-        store: &Register,
+        store: &RegisterRequest,
         now_ms: u64,
-        changes: &mut Changes,
-    ) -> Result<Registered, Error> {
+        changes: &mut StateChanges,
+    ) -> Result<RegisterResponse, Error> {
         let cluster = self.cluster.ok_or(Error::NotBootstrapped)?;
-        let id = match store.known {
-            Some((theirs, _)) if theirs != cluster => {
+        let id = match store.identity {
+            Some((actual, _)) if actual != cluster => {
                 return Err(Error::WrongCluster {
-                    ours: cluster,
-                    theirs,
+                    local: cluster,
+                    remote: actual,
                 });
             }
-            Some((_, id)) => self.known_store(id, store)?,
-            None => self.new_store(store)?,
+            Some((_, id)) => self.check_existing_store(id, store)?,
+            None => self.allocate_store_id(store)?,
         };
-        let registered = Store {
+        let registered = StoreRecord {
             id,
             name: store.name.clone(),
-            directory: store.directory,
+            dir_nonce: store.directory_id,
             rpc_address: store.rpc_address.clone(),
             http_address: store.http_address.clone(),
             labels: store.labels.clone(),
             intent: self
                 .stores
                 .get(&id)
-                .map_or(StoreIntent::Active, |known| known.intent),
+                .map_or(StoreIntent::Active, |existing| existing.intent),
         };
         if self.stores.get(&id) != Some(&registered) {
             self.stores.insert(id, registered);
             changes.stores.push(id);
         }
         self.create_first_range(id, now_ms, changes);
-        Ok(Registered { cluster, store: id })
+        Ok(RegisterResponse { cluster, store: id })
     }
 
-    fn retire(&mut self, id: StoreId, intent: StoreIntent, changes: &mut Changes) -> bool {
-        let is_empty = !self.map.is_on(id)
+    fn set_store_intent(
+        &mut self,
+        id: StoreId,
+        intent: StoreIntent,
+        changes: &mut StateChanges,
+    ) -> bool {
+        let is_empty = !self.map.has_replica_on(id)
             && !self
                 .operators
                 .running()
-                .any(|operator| operator.stores().any(|store| store == id));
+                .any(|operator| operator.affected_stores().any(|store| store == id));
         let Some(store) = self.stores.get_mut(&id) else {
             return false;
         };
         let allowed = match (store.intent, intent) {
             (StoreIntent::Decommissioning | StoreIntent::Lost, StoreIntent::Removed) => is_empty,
-            (StoreIntent::Removed | StoreIntent::Lost, _) | (_, StoreIntent::Removed | StoreIntent::Lost) => {
-                false
-            }
+            (StoreIntent::Removed | StoreIntent::Lost, _)
+            | (_, StoreIntent::Removed | StoreIntent::Lost) => false,
             _ => true,
         };
         if allowed && store.intent != intent {
@@ -367,103 +409,126 @@ impl State {
         allowed
     }
 
-    fn known_store(&self, id: StoreId, store: &Register) -> Result<StoreId, Error> {
-        if self.is_to_be_adopted(id) {
+    fn check_existing_store(&self, id: StoreId, store: &RegisterRequest) -> Result<StoreId, Error> {
+        if self.is_adoptable_store(id) {
             return self.check_name(&store.name, id).map(|()| id);
         }
-        let known = self.stores.get(&id).filter(|known| known.is_alive());
-        let known = known
-            .filter(|known| known.directory == store.directory)
-            .ok_or_else(|| self.disown(id, |known| known.directory == store.directory))?;
-        self.check_name(&store.name, known.id)?;
-        Ok(known.id)
+        let existing = self.stores.get(&id).filter(|existing| existing.is_alive());
+        let existing = existing
+            .filter(|existing| existing.dir_nonce == store.directory_id)
+            .ok_or_else(|| {
+                self.unregistered_store_error(id, |existing| {
+                    existing.dir_nonce == store.directory_id
+                })
+            })?;
+        self.check_name(&store.name, existing.id)?;
+        Ok(existing.id)
     }
 
-    fn new_store(&mut self, store: &Register) -> Result<StoreId, Error> {
+    fn allocate_store_id(&mut self, store: &RegisterRequest) -> Result<StoreId, Error> {
         if let Some(retry) = self
-            .living_stores()
-            .find(|known| known.directory == store.directory)
+            .live_stores()
+            .find(|existing| existing.dir_nonce == store.directory_id)
         {
             self.check_name(&store.name, retry.id)?;
             return Ok(retry.id);
         }
         self.check_name(&store.name, StoreId::NONE)?;
-        let id = StoreId(self.next.store);
-        self.next.store += 1;
+        let id = StoreId(self.next_ids.store);
+        self.next_ids.store += 1;
         Ok(id)
     }
 
     fn check_name(&self, name: &str, owner: StoreId) -> Result<(), Error> {
         match self
-            .living_stores()
-            .find(|known| known.name == name && known.id != owner)
+            .live_stores()
+            .find(|existing| existing.name == name && existing.id != owner)
         {
-            Some(taken) => Err(Error::NameTaken {
+            Some(conflict) => Err(Error::NameTaken {
                 name: name.to_owned(),
-                store: taken.id,
+                store: conflict.id,
             }),
             None => Ok(()),
         }
     }
 
-    /// The first store of a cluster is told to create the first range. When another one is, [`bootstrap`] says.
-    fn create_first_range(&mut self, on: StoreId, now_ms: u64, changes: &mut Changes) {
-        if self.next.range_or_replica > 1 {
+    /// Starts an operator that creates the first range on the first store to register. See
+    /// [`bootstrap`] for when it is reassigned to another store.
+    fn create_first_range(&mut self, on: StoreId, now_ms: u64, changes: &mut StateChanges) {
+        if self.next_ids.range_or_replica > 1 {
             return;
         }
-        let range = RangeId(self.next.mint());
-        let intent = bootstrap::intent(range, on, "the cluster has its first store".to_owned());
-        changes.plans = true;
-        // It can't be refused: there is no operator yet.
-        let _ = self.start(&intent, now_ms);
+        let range = RangeId(self.next_ids.allocate());
+        let intent = bootstrap::intent(range, on, "first store registered".to_owned());
+        changes.scheduling = true;
+        // Cannot fail: no other operator exists yet.
+        let _ = self.start_operator(&intent, now_ms);
     }
 
-    fn allocate(&mut self, count: u32) -> Result<IdBlock, Error> {
+    fn allocate_ids(&mut self, count: u32) -> Result<IdBlock, Error> {
         if !(1..=MAX_ID_BLOCK).contains(&count) {
-            return Err(Error::Invalid(format!("a block has 1 to {MAX_ID_BLOCK} ids")));
+            return Err(Error::Invalid(format!(
+                "ID block size must be 1 to {MAX_ID_BLOCK}"
+            )));
         }
         if self.stores.is_empty() {
-            return Err(Error::Invalid("there is no store that could use ids".to_owned()));
+            return Err(Error::Invalid(
+                "cannot allocate IDs: no store is registered".to_owned(),
+            ));
         }
-        let first = self.next.range_or_replica;
-        self.next.range_or_replica = first + u64::from(count);
+        let first = self.next_ids.range_or_replica;
+        self.next_ids.range_or_replica = first + u64::from(count);
         Ok(IdBlock { first, count })
     }
 
-    fn observe(&mut self, seen: &[Descriptor], changes: &mut Changes) {
-        let next = self.next;
-        // An id that was never minted belongs to no cluster, or to another one.
-        for descriptor in seen.iter().filter(|descriptor| next.minted(descriptor)) {
+    fn update_ranges(&mut self, descriptors: &[Descriptor], changes: &mut StateChanges) {
+        let next = self.next_ids;
+        // Ignore descriptors with unallocated IDs: they are invalid or come from another cluster.
+        for descriptor in descriptors
+            .iter()
+            .filter(|descriptor| next.are_allocated(descriptor))
+        {
             if !bootstrap::is_expected(self, descriptor) {
                 continue;
             }
-            let learned = self.map.observe(descriptor);
-            changes.ranges.extend(learned.changed.then_some(descriptor.id));
-            changes.gone.extend(learned.gone);
+            let update = self.map.update(descriptor);
+            changes
+                .ranges
+                .extend(update.changed.then_some(descriptor.id));
+            changes.removed_ranges.extend(update.removed);
         }
     }
 
-    fn start(&mut self, intent: &Intent, now_ms: u64) -> Result<OperatorId, Refusal> {
-        let running = self.operators.limited_len();
-        let waits = !is_irrevocable(&intent.kind);
-        if waits && running >= self.settings.max_operators as usize {
-            return Err(Refusal::TooMany(running));
+    fn start_operator(
+        &mut self,
+        intent: &OperatorIntent,
+        now_ms: u64,
+    ) -> Result<OperatorId, PlanError> {
+        let running = self.operators.len_for_limit();
+        let is_limited = !is_irrevocable(&intent.kind);
+        if is_limited && running >= self.settings.max_operators as usize {
+            return Err(PlanError::TooManyOperators(running));
         }
-        let mut next = self.next;
+        let mut next = self.next_ids;
         let steps = plan::plan(self, intent.range, &intent.kind, &mut next)?;
-        let given_up = self.operators.on_range(intent.range).map(|before| before.id);
-        if let Some(before) = given_up {
-            let why = match intent.kind {
-                Kind::CreateFirst { .. } => "its store has left the cluster, and another is told",
-                _ => "the range is brought back from one survivor",
+        let superseded = self
+            .operators
+            .on_range(intent.range)
+            .map(|previous| previous.id);
+        if let Some(previous) = superseded {
+            let reason = match intent.kind {
+                OperatorKind::CreateFirst { .. } => {
+                    "its store left the cluster; reassigned to another store"
+                }
+                _ => "superseded by unsafe recovery of the range",
             };
-            let status = Status::Cancelled(why.to_owned());
-            self.operators.end(before, status, now_ms);
+            let status = OperatorStatus::Cancelled(reason.to_owned());
+            self.operators.end(previous, status, now_ms);
         }
         let id = OperatorId(next.operator);
         next.operator += 1;
-        self.next = next;
-        let (intent, status) = (intent.clone(), Status::Running);
+        self.next_ids = next;
+        let (intent, status) = (intent.clone(), OperatorStatus::Running);
         self.operators.start(Operator {
             id,
             intent,
@@ -476,8 +541,8 @@ impl State {
         Ok(id)
     }
 
-    fn configure(&mut self, from: u64, settings: &Settings) -> bool {
-        if from != self.settings_version {
+    fn update_settings(&mut self, expected_version: u64, settings: &Settings) -> bool {
+        if expected_version != self.settings_version {
             return false;
         }
         self.settings = settings.clone();
@@ -496,200 +561,218 @@ mod tests {
     use holdfast_common::types::range::{Epoch, Replica, Role};
 
     use super::*;
-    use crate::tests::mock_cluster::{World, recovery, register};
+    use crate::tests::mock_cluster::{MockCluster, recovery, register};
 
-    const OURS: ClusterId = ClusterId(7);
+    const CLUSTER: ClusterId = ClusterId(7);
 
-    fn registered(world: &mut World, store: Register) -> Result<u64, Error> {
-        match world.apply(Command::Register { store, now_ms: 0 }) {
-            Outcome::Registered(answer) => answer.map(|registered| registered.store.0),
+    fn try_register(cluster: &mut MockCluster, store: RegisterRequest) -> Result<u64, Error> {
+        match cluster.apply(Command::RegisterStore { store, now_ms: 0 }) {
+            PlacementResult::Registered(response) => {
+                response.map(|try_register| try_register.store.0)
+            }
             other => panic!("{other:?}"),
         }
     }
 
-    fn joined(world: &mut World, join: Join) -> Result<u64, Error> {
-        match world.apply(Command::AdmitMember(join)) {
-            Outcome::Joined(answer) => answer.map(|joined| joined.member.0),
+    fn try_join(cluster: &mut MockCluster, request: JoinRequest) -> Result<u64, Error> {
+        match cluster.apply(Command::AdmitMember(request)) {
+            PlacementResult::Joined(response) => response.map(|try_join| try_join.member.0),
             other => panic!("{other:?}"),
         }
     }
 
-    fn join(name: &str, directory: u64, known: Option<u64>) -> Join {
+    fn join_request(name: &str, dir_nonce: u64, known: Option<u64>) -> JoinRequest {
         let members = ["p", "q", "r"].map(str::to_owned).to_vec();
-        let known = known.map(|number| (OURS, MemberId(number)));
+        let known = known.map(|member_id| (CLUSTER, MemberId(member_id)));
         let (rpc_address, http_address) = (format!("{name}:1"), format!("{name}:2"));
-        Join {
+        JoinRequest {
             name: name.to_owned(),
             members,
-            known,
-            directory,
+            identity: known,
+            directory_id: dir_nonce,
             rpc_address,
             http_address,
         }
     }
 
     #[test]
-    fn a_cluster_is_founded_once() {
-        let mut world = World::new(&[]);
-        let founder = world.state.members[&MemberId(1)].clone();
-        world.apply(Command::Found {
+    fn second_bootstrap_is_ignored() {
+        let mut cluster = MockCluster::new(&[]);
+        let bootstrap_member = cluster.state.members[&MemberId(1)].clone();
+        cluster.apply(Command::Bootstrap {
             cluster: ClusterId(8),
-            number: MemberId(2),
-            founder,
+            member_id: MemberId(2),
+            member: bootstrap_member,
         });
-        assert_eq!((world.state.cluster, world.state.members.len()), (Some(OURS), 1));
+        assert_eq!(
+            (cluster.state.cluster, cluster.state.members.len()),
+            (Some(CLUSTER), 1)
+        );
     }
 
     #[test]
     fn registration_is_idempotent_by_directory() {
-        let mut world = World::new(&["a"]);
+        let mut cluster = MockCluster::new(&["a"]);
         assert_eq!(
-            registered(&mut world, register(1, "a")),
+            try_register(&mut cluster, register(1, "a")),
             Ok(1),
-            "the answer was lost"
+            "retry after a lost response"
         );
-        let moved = Register {
-            known: Some((OURS, StoreId(1))),
+        let moved = RegisterRequest {
+            identity: Some((CLUSTER, StoreId(1))),
             rpc_address: "elsewhere:1".into(),
             ..register(1, "a")
         };
-        assert_eq!(registered(&mut world, moved), Ok(1));
-        assert_eq!(world.state.stores[&StoreId(1)].rpc_address, "elsewhere:1");
-        assert_eq!(registered(&mut world, register(2, "a")), Ok(2));
+        assert_eq!(try_register(&mut cluster, moved), Ok(1));
+        assert_eq!(cluster.state.stores[&StoreId(1)].rpc_address, "elsewhere:1");
+        assert_eq!(try_register(&mut cluster, register(2, "a")), Ok(2));
     }
 
     #[test]
-    fn registrations_that_must_not_be_are_refused() {
-        let mut world = World::new(&["a"]);
-        let wiped = Register {
-            directory: 9,
+    fn invalid_registrations_are_rejected() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let wiped = RegisterRequest {
+            directory_id: 9,
             ..register(1, "a")
         };
         assert_eq!(
-            registered(&mut world, wiped),
+            try_register(&mut cluster, wiped),
             Err(Error::NameTaken {
                 name: "store-1".into(),
                 store: StoreId(1)
             })
         );
-        let foreign = Register {
-            known: Some((ClusterId(8), StoreId(1))),
+        let foreign = RegisterRequest {
+            identity: Some((ClusterId(8), StoreId(1))),
             ..register(1, "a")
         };
         assert_eq!(
-            registered(&mut world, foreign),
+            try_register(&mut cluster, foreign),
             Err(Error::WrongCluster {
-                ours: OURS,
-                theirs: ClusterId(8)
+                local: CLUSTER,
+                remote: ClusterId(8)
             })
         );
-        let unknown = Register {
-            known: Some((OURS, StoreId(5))),
+        let unknown = RegisterRequest {
+            identity: Some((CLUSTER, StoreId(5))),
             ..register(5, "a")
         };
         assert_eq!(
-            registered(&mut world, unknown),
-            Err(Error::Stranger(StoreId(5))),
-            "nobody was given this id: the state that remembers the store is lost"
+            try_register(&mut cluster, unknown),
+            Err(Error::StateLost(StoreId(5))),
+            "the ID was never allocated, so the placement driver must have lost its state"
         );
-        let other_directory = Register {
-            known: Some((OURS, StoreId(1))),
-            directory: 9,
+        let reused_id = RegisterRequest {
+            identity: Some((CLUSTER, StoreId(1))),
+            directory_id: 9,
             ..register(1, "a")
         };
         assert_eq!(
-            registered(&mut world, other_directory),
-            Err(Error::Stranger(StoreId(1))),
-            "another store was given its id"
+            try_register(&mut cluster, reused_id),
+            Err(Error::StateLost(StoreId(1))),
+            "the ID belongs to another store"
         );
-        let nobody = State::default().apply(
-            &Command::Register {
+        let result = ClusterState::default().apply(
+            &Command::RegisterStore {
                 store: register(1, "a"),
                 now_ms: 0,
             },
-            &mut Changes::default(),
+            &mut StateChanges::default(),
         );
-        assert_eq!(nobody, Outcome::Registered(Err(Error::NotBootstrapped)));
+        assert_eq!(
+            result,
+            PlacementResult::Registered(Err(Error::NotBootstrapped))
+        );
     }
 
     #[test]
-    fn a_member_is_known_by_its_directory() {
-        let mut world = World::new(&[]);
-        assert_eq!(joined(&mut world, join("q", 2, None)), Ok(2));
+    fn member_is_identified_by_its_data_directory() {
+        let mut cluster = MockCluster::new(&[]);
+        assert_eq!(try_join(&mut cluster, join_request("q", 2, None)), Ok(2));
         assert_eq!(
-            joined(&mut world, join("q", 2, None)),
+            try_join(&mut cluster, join_request("q", 2, None)),
             Ok(2),
-            "the answer was lost"
+            "retry after a lost response"
         );
-        assert_eq!(joined(&mut world, join("q", 2, Some(2))), Ok(2));
+        assert_eq!(try_join(&mut cluster, join_request("q", 2, Some(2))), Ok(2));
         assert_eq!(
-            joined(&mut world, join("q", 5, None)),
+            try_join(&mut cluster, join_request("q", 5, None)),
             Err(Error::MemberReplaced { name: "q".into() }),
             "wiped"
         );
-        let foreign = Join {
-            known: Some((ClusterId(8), MemberId(2))),
-            ..join("q", 2, None)
+        let foreign = JoinRequest {
+            identity: Some((ClusterId(8), MemberId(2))),
+            ..join_request("q", 2, None)
         };
         assert_eq!(
-            joined(&mut world, foreign),
+            try_join(&mut cluster, foreign),
             Err(Error::WrongCluster {
-                ours: OURS,
-                theirs: ClusterId(8)
+                local: CLUSTER,
+                remote: ClusterId(8)
             })
         );
     }
 
     #[test]
-    fn a_removed_member_comes_back_under_another_number_and_only_with_an_empty_directory() {
-        let mut world = World::new(&[]);
-        joined(&mut world, join("q", 2, None)).unwrap();
+    fn removed_member_rejoins_only_empty_and_with_a_new_id() {
+        let mut cluster = MockCluster::new(&[]);
+        try_join(&mut cluster, join_request("q", 2, None)).unwrap();
         assert_eq!(
-            world.apply(Command::RemoveMember { name: "q".into() }),
-            Outcome::Found(true)
+            cluster.apply(Command::RemoveMember { name: "q".into() }),
+            PlacementResult::Applied(true)
         );
         assert_eq!(
-            joined(&mut world, join("q", 2, Some(2))),
+            try_join(&mut cluster, join_request("q", 2, Some(2))),
             Err(Error::MemberReplaced { name: "q".into() })
         );
-        let number = joined(&mut world, join("q", 5, None)).unwrap();
-        assert_eq!((number, Seat::of(MemberId(number)).position()), (102, Some(1)));
+        let member_id = try_join(&mut cluster, join_request("q", 5, None)).unwrap();
+        assert_eq!(
+            (member_id, MemberSlot::of(MemberId(member_id)).position()),
+            (102, Some(1))
+        );
     }
 
     #[test]
-    fn the_first_range_is_planned_once() {
-        let mut world = World::new(&[]);
-        registered(&mut world, register(1, "a")).unwrap();
-        registered(&mut world, register(2, "a")).unwrap();
-        registered(&mut world, register(1, "a")).unwrap();
-        let firsts: Vec<_> = world
+    fn first_range_is_planned_once() {
+        let mut cluster = MockCluster::new(&[]);
+        try_register(&mut cluster, register(1, "a")).unwrap();
+        try_register(&mut cluster, register(2, "a")).unwrap();
+        try_register(&mut cluster, register(1, "a")).unwrap();
+        let kinds: Vec<_> = cluster
             .state
             .operators
             .running()
             .map(|operator| &operator.intent.kind)
             .collect();
-        assert_eq!(firsts, [&Kind::CreateFirst { on: StoreId(1) }]);
+        assert_eq!(kinds, [&OperatorKind::CreateFirst { on: StoreId(1) }]);
     }
 
     #[test]
-    fn ids_are_never_given_twice() {
-        let mut world = World::new(&["a"]);
-        let mut block = |count| match world.apply(Command::AllocateIds { count }) {
-            Outcome::Ids(answer) => answer,
+    fn ids_are_never_reused() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let mut block = |count| match cluster.apply(Command::AllocateIds { count }) {
+            PlacementResult::Ids(response) => response,
             other => panic!("{other:?}"),
         };
         let (first, second) = (block(10).unwrap(), block(1).unwrap());
-        assert!(first.first > 2, "1 and 2 are the first range and its replica");
+        assert!(
+            first.first > 2,
+            "1 and 2 are the first range and its replica"
+        );
         assert_eq!(second.first, first.first + 10);
         assert!(matches!(block(0), Err(Error::Invalid(_))));
         assert!(matches!(block(MAX_ID_BLOCK + 1), Err(Error::Invalid(_))));
-        let next = world.start(1, Kind::Split { at: None }).unwrap();
-        assert!(world.operator(next).names(ReplicaId(second.first + 2)));
+        let next = cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        assert!(
+            cluster
+                .operator(next)
+                .involves_replica(ReplicaId(second.first + 2))
+        );
     }
 
     #[test]
-    fn ids_that_were_never_minted_are_not_learned() {
-        let mut world = World::new(&["a"]);
+    fn descriptors_with_unallocated_ids_are_ignored() {
+        let mut cluster = MockCluster::new(&["a"]);
         let replica = Replica {
             id: ReplicaId(2),
             store: StoreId(1),
@@ -699,94 +782,104 @@ mod tests {
             bounds: 9,
             membership: 9,
         };
-        let stranger = Descriptor {
+        let unallocated = Descriptor {
             id: RangeId(999),
             span: Span::everything(),
             epoch,
             replicas: vec![replica],
         };
-        let before = world.state.clone();
-        world.apply(Command::Observe(vec![stranger]));
-        assert_eq!(world.state, before);
+        let before = cluster.state.clone();
+        cluster.apply(Command::UpdateRanges(vec![unallocated]));
+        assert_eq!(cluster.state, before);
     }
 
     #[test]
-    fn settings_change_from_the_version_that_was_read() {
-        let mut world = World::new(&[]);
+    fn settings_update_requires_the_current_version() {
+        let mut cluster = MockCluster::new(&[]);
         let settings = Settings {
             replication_factor: 5,
             ..Settings::default()
         };
         assert_eq!(
-            world.apply(Command::Configure {
-                from: 0,
+            cluster.apply(Command::UpdateSettings {
+                expected_version: 0,
                 settings: settings.clone()
             }),
-            Outcome::Configured(true)
+            PlacementResult::SettingsUpdated(true)
         );
         assert_eq!(
-            world.apply(Command::Configure {
-                from: 0,
+            cluster.apply(Command::UpdateSettings {
+                expected_version: 0,
                 settings: Settings::default()
             }),
-            Outcome::Configured(false)
+            PlacementResult::SettingsUpdated(false)
         );
-        assert_eq!(world.state.settings, settings);
+        assert_eq!(cluster.state.settings, settings);
     }
 
     #[test]
-    fn too_many_operators_are_refused() {
-        let mut world = World::new(&["a", "b"]);
-        world.state.settings.max_operators = 1;
-        world.start(1, Kind::AddReplica { to: StoreId(2) }).unwrap();
-        assert_eq!(world.start(9, Kind::Split { at: None }), Err(Refusal::TooMany(1)));
+    fn operator_limit_is_enforced() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        cluster.state.settings.max_operators = 1;
+        cluster
+            .start(1, OperatorKind::AddReplica { to: StoreId(2) })
+            .unwrap();
+        assert_eq!(
+            cluster.start(9, OperatorKind::Split { at: None }),
+            Err(PlanError::TooManyOperators(1))
+        );
     }
 
     #[test]
     fn irrevocable_operators_do_not_count_towards_the_limit() {
-        let mut world = World::new(&["a"]);
-        world.state.settings.max_operators = 1;
-        let range = world.state.map.get(RangeId(1)).unwrap().clone();
-        world.start(1, recovery(&range)).unwrap();
-        let refusal = world.start(1, Kind::Split { at: None }).unwrap_err();
+        let mut cluster = MockCluster::new(&["a"]);
+        cluster.state.settings.max_operators = 1;
+        let range = cluster.state.map.get(RangeId(1)).unwrap().clone();
+        cluster.start(1, recovery(&range)).unwrap();
+        let error = cluster
+            .start(1, OperatorKind::Split { at: None })
+            .unwrap_err();
         assert!(
-            matches!(refusal, Refusal::RangeBusy(..)),
-            "not for the limit: {refusal}"
+            matches!(error, PlanError::RangeBusy(..)),
+            "must not be rejected by the operator limit: {error}"
         );
     }
 
     #[test]
-    fn a_refused_operator_wakes_nobody_who_waits_for_a_change() {
-        let mut world = World::new(&["a"]);
-        let intent = Intent {
+    fn rejected_operator_does_not_notify_watchers() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let intent = OperatorIntent {
             range: RangeId(1),
-            kind: Kind::Split { at: None },
+            kind: OperatorKind::Split { at: None },
             source: "test".into(),
-            why: "the test wants it".into(),
+            reason: "requested by the test".into(),
         };
-        let start = Command::Start { intent, now_ms: 0 };
-        let told = [(); 2].map(|()| {
-            let mut changes = Changes::default();
-            world.state.apply(&start, &mut changes);
-            changes.plans
+        let start = Command::StartOperator { intent, now_ms: 0 };
+        let notified = [(); 2].map(|()| {
+            let mut changes = StateChanges::default();
+            cluster.state.apply(&start, &mut changes);
+            changes.scheduling
         });
-        assert_eq!(told, [true, false]);
+        assert_eq!(notified, [true, false]);
     }
 
     #[test]
-    fn state_and_commands_survive_their_encoding() {
-        let mut world = World::new(&["a", "b"]);
-        world.replicate(&[2]);
-        world.start(1, Kind::Split { at: None }).unwrap();
-        let state: State = proto::decode(&proto::encode(&world.state)).unwrap();
-        assert_eq!(state, world.state);
-        let command = Command::Register {
-            store: Register {
+    fn state_and_commands_round_trip() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        cluster.replicate(&[2]);
+        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        let state: ClusterState = proto::decode(&proto::encode(&cluster.state)).unwrap();
+        assert_eq!(state, cluster.state);
+        let command = Command::RegisterStore {
+            store: RegisterRequest {
                 labels: BTreeMap::new(),
                 ..register(3, "a")
             },
             now_ms: 5,
         };
-        assert_eq!(proto::decode::<Command>(&proto::encode(&command)), Ok(command));
+        assert_eq!(
+            proto::decode::<Command>(&proto::encode(&command)),
+            Ok(command)
+        );
     }
 }

@@ -1,17 +1,22 @@
-//! The map of the key space: which range holds which keys, as far as it is known. Pure.
+//! The range map: the placement driver's routing table from keys to range descriptors. Performs no
+//! I/O.
 //!
-//! The truth about a range lies in its own group; the map learns it from what replicas report, in any order and with any
-//! delay, by [`RangeMap::observe`]. Two rules make the order of reports irrelevant:
+//! Each range's own Raft group is the source of truth. The map learns descriptors from replica
+//! reports through [`RangeMap::update`]. Reports arrive in any order and with any delay; two rules
+//! make the order irrelevant:
 //!
-//! - *Each part of a description is taken by its own version.* Bounds change only with [`Epoch::bounds`], membership only
-//!   with [`Epoch::membership`], so a report that is newer in one part and older in the other is taken in part.
-//! - *A key belongs to the range with the largest bounds version that was seen to hold it.* Every split and merge gives
-//!   the ranges that it makes a larger version than those that it takes from, so along the life of one key the versions of
-//!   its owners strictly grow. A range whose first key was seen in a range of a larger version no longer exists.
+//! - *Each part of a descriptor has its own version.* The span changes only with [`Epoch::bounds`]
+//!   and the replicas only with [`Epoch::membership`]. If a report is newer in one and older in the
+//!   other, only the newer part is used.
+//! - *A key belongs to the range with the highest bounds version that was reported to contain it.*
+//!   Every split and merge gives its output ranges a higher version than its inputs, so the
+//!   versions of a key's successive owners strictly increase. A range whose start key was reported
+//!   in a range with a higher version no longer exists.
 //!
-//! The halves of a split are reported apart, so for a moment the map has a hole (the left half has shrunk, the right one is
-//! not known yet) or an overlap (the right half is known, the left one has not shrunk yet). A hole is answered by nobody, an
-//! overlap by the range that begins last, which is the newer one: a split leaves the beginning of a range where it is.
+//! The two halves of a split are reported separately, so the map can briefly have a hole (the left
+//! half has shrunk but the right half is unknown) or an overlap (the right half is known but the
+//! left has not shrunk). A key in a hole has no owner. A key in an overlap belongs to the range
+//! that starts last, which is the newer one because a split never moves a range's start key.
 //!
 //! [`Epoch::bounds`]: holdfast_common::types::range::Epoch::bounds
 //! [`Epoch::membership`]: holdfast_common::types::range::Epoch::membership
@@ -25,94 +30,98 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize};
 
-/// What is known of all ranges.
+/// The latest known descriptor of every range.
 ///
-/// Invariants, checked by [`RangeMap::validate`]: every range is indexed by the beginning of its span; no two begin at the
-/// same key; no range begins inside another of an equal or larger bounds version.
+/// Invariants, checked by [`RangeMap::validate`]: every range is indexed by its start key; no two
+/// ranges have the same start key; no range starts inside another with an equal or higher bounds
+/// version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RangeMap {
     ranges: BTreeMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
 }
 
-/// What an observation changed.
+/// Effect of merging one descriptor into the map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Learned {
-    /// Whether the observed range is new or was changed.
+pub struct MapUpdate {
+    /// True if the reported range was added or updated.
     pub changed: bool,
-    /// Ranges that are no more.
-    pub gone: Vec<RangeId>,
+    /// Ranges that were superseded and removed.
+    pub removed: Vec<RangeId>,
 }
 
-/// What is wrong with a map; only a bug can cause it.
+/// A violated invariant of the map. Always indicates a bug.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Inconsistency {
+pub enum MapInvariantError {
     /// The index and the ranges disagree.
-    #[error("range {0} is not indexed by the beginning of its span")]
-    Index(RangeId),
-    /// A range begins where a newer one lies.
-    #[error("range {0} begins inside range {1}, which is newer")]
+    #[error("range {0} is not indexed by its start key")]
+    NotIndexed(RangeId),
+    /// A range starts inside a newer range.
+    #[error("range {0} starts inside the newer range {1}")]
     Shadowed(RangeId, RangeId),
 }
 
 impl RangeMap {
-    /// Takes from a description what is newer than what is known.
-    pub fn observe(&mut self, seen: &Descriptor) -> Learned {
-        let mut learned = Learned::default();
-        if !self.would_learn(seen) {
-            return learned;
+    /// Merges the newer parts of a reported descriptor into the map.
+    pub fn update(&mut self, reported: &Descriptor) -> MapUpdate {
+        let mut update = MapUpdate::default();
+        if !self.would_update(reported) {
+            return update;
         }
-        learned.changed = true;
-        let merged = match self.ranges.get(&seen.id) {
-            Some(known) => self.newer_parts(known, seen),
-            None => seen.clone(),
+        update.changed = true;
+        let merged = match self.ranges.get(&reported.id) {
+            Some(current) => self.merge_descriptors(current, reported),
+            None => reported.clone(),
         };
-        if let Some(known) = self.ranges.get(&seen.id) {
-            self.by_start.remove(known.span.start());
+        if let Some(current) = self.ranges.get(&reported.id) {
+            self.by_start.remove(current.span.start());
         }
-        learned.gone = self.replaced_by(&merged);
-        for id in &learned.gone {
-            if let Some(gone) = self.ranges.remove(id) {
-                self.by_start.remove(gone.span.start());
+        update.removed = self.superseded_by(&merged);
+        for id in &update.removed {
+            if let Some(removed) = self.ranges.remove(id) {
+                self.by_start.remove(removed.span.start());
             }
         }
         self.by_start.insert(merged.span.start().clone(), merged.id);
         self.ranges.insert(merged.id, merged);
-        learned
+        update
     }
 
-    /// Whether [`RangeMap::observe`] would change anything.
-    pub fn would_learn(&self, seen: &Descriptor) -> bool {
-        if seen.voters().next().is_none() {
-            // A replica that waits for its first snapshot knows nothing of its range.
+    /// Returns true if [`RangeMap::update`] would change the map.
+    pub fn would_update(&self, reported: &Descriptor) -> bool {
+        if reported.voters().next().is_none() {
+            // An uninitialized replica, waiting for its first snapshot, has no valid descriptor.
             return false;
         }
-        match self.ranges.get(&seen.id) {
-            Some(known) => {
-                seen.epoch.membership > known.epoch.membership || self.has_newer_bounds(known, seen)
+        match self.ranges.get(&reported.id) {
+            Some(current) => {
+                reported.epoch.membership > current.epoch.membership
+                    || self.has_newer_bounds(current, reported)
             }
-            None => !self.was_replaced(seen),
+            None => !self.is_superseded(reported),
         }
     }
 
-    /// The range with this id.
+    /// Returns the range with this ID.
     pub fn get(&self, id: RangeId) -> Option<&Descriptor> {
         self.ranges.get(&id)
     }
 
-    /// The range that holds `key`, unless its owner is not known at present.
-    pub fn at(&self, key: &[u8]) -> Option<&Descriptor> {
-        let upto = (Bound::Unbounded, Bound::Included(key));
-        let (_, nearest) = self.by_start.range::<[u8], _>(upto).next_back()?;
-        self.ranges.get(nearest).filter(|range| range.span.contains(key))
+    /// Returns the range that contains `key`, or `None` if the key is in a hole.
+    pub fn find(&self, key: &[u8]) -> Option<&Descriptor> {
+        let up_to = (Bound::Unbounded, Bound::Included(key));
+        let (_, nearest) = self.by_start.range::<[u8], _>(up_to).next_back()?;
+        self.ranges
+            .get(nearest)
+            .filter(|range| range.span.contains(key))
     }
 
-    /// Every range, in key order.
+    /// Iterates over all ranges in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Descriptor> {
         self.by_start.values().filter_map(|id| self.ranges.get(id))
     }
 
-    /// The ranges that begin at or after `start`, in key order.
+    /// Iterates in key order over the ranges that start at or after `start`.
     pub fn iter_from(&self, start: &[u8]) -> impl Iterator<Item = &Descriptor> {
         let from = (Bound::Included(start), Bound::Unbounded);
         self.by_start
@@ -120,37 +129,38 @@ impl RangeMap {
             .filter_map(|(_, id)| self.ranges.get(id))
     }
 
-    /// Whether any range has a replica on a store.
-    pub fn is_on(&self, store: StoreId) -> bool {
+    /// Returns true if any range has a replica on `store`.
+    pub fn has_replica_on(&self, store: StoreId) -> bool {
         self.iter().any(|range| range.replica_on(store).is_some())
     }
 
-    /// How many ranges are known.
+    /// Returns the number of known ranges.
     pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Whether no range is known yet.
+    /// Returns true if no range is known yet.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The part of its span that a range still holds: a neighbour that was split off it ends it, even if its own word of
-    /// the split has not come yet.
+    /// Returns the span that a range still owns. It ends at the start of any range split off from
+    /// it, even if the range itself has not reported the split yet.
     pub fn effective_span(&self, range: &Descriptor) -> Span {
         let after = (Bound::Excluded(&range.span.start()[..]), Bound::Unbounded);
         match self.by_start.range::<[u8], _>(after).next() {
             Some((next, _)) if range.span.contains(next) => {
-                Span::new(range.span.start().clone(), next.clone()).unwrap_or_else(|_| range.span.clone())
+                Span::new(range.span.start().clone(), next.clone())
+                    .unwrap_or_else(|_| range.span.clone())
             }
             _ => range.span.clone(),
         }
     }
 
-    /// The parts of the key space whose owner is not known at present, in order.
+    /// Returns the spans without a known owner, in key order.
     pub fn holes(&self) -> Vec<Span> {
         let mut holes = Vec::new();
-        // Where the next range has to begin; none once the end of the key space is reached.
+        // Expected start of the next range, or `None` at the end of the key space.
         let mut expected = Some(Bytes::new());
         for range in self.iter() {
             let Some(from) = expected else { break };
@@ -169,71 +179,72 @@ impl RangeMap {
     /// Checks the invariants.
     ///
     /// # Errors
-    /// The first that does not hold.
-    pub fn validate(&self) -> Result<(), Inconsistency> {
+    /// Returns the first violation.
+    pub fn validate(&self) -> Result<(), MapInvariantError> {
         if let Some((_, id)) = self.by_start.iter().find(|(start, id)| {
             self.ranges
                 .get(id)
                 .is_none_or(|range| range.span.start() != *start)
         }) {
-            return Err(Inconsistency::Index(*id));
+            return Err(MapInvariantError::NotIndexed(*id));
         }
         for range in self.ranges.values() {
             if self.by_start.get(range.span.start()) != Some(&range.id) {
-                return Err(Inconsistency::Index(range.id));
+                return Err(MapInvariantError::NotIndexed(range.id));
             }
             if let Some(newer) = self
-                .holder(range)
+                .other_owner_of_start(range)
                 .filter(|other| other.epoch.bounds >= range.epoch.bounds)
             {
-                return Err(Inconsistency::Shadowed(range.id, newer.id));
+                return Err(MapInvariantError::Shadowed(range.id, newer.id));
             }
         }
         Ok(())
     }
 
-    /// Whether the first key of a range was seen in another that came to hold it later: then the description is a memory of
-    /// a range that was merged away.
-    fn was_replaced(&self, seen: &Descriptor) -> bool {
-        self.holder(seen)
-            .is_some_and(|other| other.epoch.bounds >= seen.epoch.bounds)
+    /// Returns true if another, later range owns the start key of `reported`. The descriptor is
+    /// then a stale report of a range that was merged away.
+    fn is_superseded(&self, reported: &Descriptor) -> bool {
+        self.other_owner_of_start(reported)
+            .is_some_and(|other| other.epoch.bounds >= reported.epoch.bounds)
     }
 
-    fn has_newer_bounds(&self, known: &Descriptor, seen: &Descriptor) -> bool {
-        seen.epoch.bounds > known.epoch.bounds && !self.was_replaced(seen)
+    fn has_newer_bounds(&self, current: &Descriptor, reported: &Descriptor) -> bool {
+        reported.epoch.bounds > current.epoch.bounds && !self.is_superseded(reported)
     }
 
-    /// `known`, with each part replaced that is newer in `seen`.
-    fn newer_parts(&self, known: &Descriptor, seen: &Descriptor) -> Descriptor {
-        let mut merged = known.clone();
-        if self.has_newer_bounds(known, seen) {
-            merged.span = seen.span.clone();
-            merged.epoch.bounds = seen.epoch.bounds;
+    /// Returns `current` with each part replaced that is newer in `reported`.
+    fn merge_descriptors(&self, current: &Descriptor, reported: &Descriptor) -> Descriptor {
+        let mut merged = current.clone();
+        if self.has_newer_bounds(current, reported) {
+            merged.span = reported.span.clone();
+            merged.epoch.bounds = reported.epoch.bounds;
         }
-        if seen.epoch.membership > known.epoch.membership {
-            merged.replicas = seen.replicas.clone();
-            merged.epoch.membership = seen.epoch.membership;
+        if reported.epoch.membership > current.epoch.membership {
+            merged.replicas = reported.replicas.clone();
+            merged.epoch.membership = reported.epoch.membership;
         }
         merged
     }
 
-    /// The known ranges that can't exist any more beside `newer`.
-    fn replaced_by(&self, newer: &Descriptor) -> Vec<RangeId> {
+    /// Returns the known ranges that `newer` supersedes.
+    fn superseded_by(&self, newer: &Descriptor) -> Vec<RangeId> {
         let inside = self
             .iter_from(newer.span.start())
             .take_while(|other| newer.span.contains(other.span.start()));
-        let replaced = inside.filter(|other| other.id != newer.id && other.epoch.bounds < newer.epoch.bounds);
+        let replaced =
+            inside.filter(|other| other.id != newer.id && other.epoch.bounds < newer.epoch.bounds);
         replaced.map(|other| other.id).collect()
     }
 
-    /// The other range that holds the first key of `range`, if one does. If several overlap there, the one that begins
-    /// last is the newest, by the invariants.
-    fn holder(&self, range: &Descriptor) -> Option<&Descriptor> {
+    /// Returns another range that contains the start key of `range`, if any. If several do, returns
+    /// the one that starts last, which by the invariants is the newest.
+    fn other_owner_of_start(&self, range: &Descriptor) -> Option<&Descriptor> {
         let start = &range.span.start()[..];
-        let upto = (Bound::Unbounded, Bound::Included(start));
+        let up_to = (Bound::Unbounded, Bound::Included(start));
         let mut earlier = self
             .by_start
-            .range::<[u8], _>(upto)
+            .range::<[u8], _>(up_to)
             .rev()
             .filter_map(|(_, id)| self.ranges.get(id));
         earlier.find(|other| other.id != range.id && other.span.contains(start))
@@ -242,7 +253,8 @@ impl RangeMap {
 
 #[cfg(test)]
 mod tests {
-    //! The map is fed the whole history of a cluster in any order, with repetitions, and must end where the cluster is.
+    //! Range map tests. Given a cluster's whole history in any order and with duplicates, the map
+    //! must converge to the final state.
 
     use holdfast_common::types::ids::{ReplicaId, StoreId};
     use holdfast_common::types::key::Key;
@@ -266,10 +278,10 @@ mod tests {
         }
     }
 
-    fn map(seen: &[Descriptor]) -> RangeMap {
+    fn map(reported: &[Descriptor]) -> RangeMap {
         let mut map = RangeMap::default();
-        for range in seen {
-            map.observe(range);
+        for range in reported {
+            map.update(range);
             map.validate().unwrap();
         }
         map
@@ -282,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_may_be_reported_from_either_side_first() {
+    fn split_halves_can_be_reported_in_either_order() {
         let (whole, left, right) = (
             range(1, "a", "z", 1, 1),
             range(1, "a", "m", 2, 1),
@@ -291,13 +303,17 @@ mod tests {
 
         let right_first = map(&[whole.clone(), right.clone()]);
         assert_eq!(spans(&right_first), ["1[a, m)", "2[m, z)"]);
-        assert_eq!(right_first.at(b"x").unwrap().id, RangeId(2));
+        assert_eq!(right_first.find(b"x").unwrap().id, RangeId(2));
 
         let left_first = map(&[whole.clone(), left.clone()]);
         assert_eq!(spans(&left_first), ["1[a, m)"]);
-        assert_eq!(left_first.at(b"x"), None);
+        assert_eq!(left_first.find(b"x"), None);
         assert_eq!(
-            left_first.holes().iter().map(Span::to_string).collect::<Vec<_>>(),
+            left_first
+                .holes()
+                .iter()
+                .map(Span::to_string)
+                .collect::<Vec<_>>(),
             ["[, a)", "[m, ∞)"]
         );
 
@@ -307,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_report_does_not_undo_a_split() {
+    fn stale_report_does_not_undo_a_split() {
         let (whole, left, right) = (
             range(1, "a", "z", 1, 1),
             range(1, "a", "m", 2, 1),
@@ -315,15 +331,15 @@ mod tests {
         );
         let mut map = map(&[left, right]);
         let before = map.clone();
-        assert_eq!(map.observe(&whole), Learned::default());
+        assert_eq!(map.update(&whole), MapUpdate::default());
         assert_eq!(map, before);
     }
 
     #[test]
-    fn each_part_of_a_description_is_taken_by_its_own_version() {
+    fn bounds_and_membership_are_versioned_separately() {
         let mut map = map(&[range(1, "a", "z", 1, 7)]);
-        // A replica that lags in membership tells of a split.
-        map.observe(&range(1, "a", "m", 2, 3));
+        // A replica with stale membership reports a split.
+        map.update(&range(1, "a", "m", 2, 3));
         let known = map.get(RangeId(1)).unwrap();
         assert_eq!(
             (known.epoch, known.replicas[0].id),
@@ -339,92 +355,95 @@ mod tests {
     }
 
     #[test]
-    fn a_merged_range_does_not_come_back() {
+    fn merged_range_is_not_resurrected() {
         let (left, right, merged) = (
             range(1, "a", "m", 2, 1),
             range(2, "m", "z", 4, 5),
             range(1, "a", "z", 5, 1),
         );
         let mut map = map(&[left, right.clone()]);
-        assert_eq!(map.observe(&merged).gone, [RangeId(2)]);
-        assert_eq!(map.observe(&right), Learned::default());
+        assert_eq!(map.update(&merged).removed, [RangeId(2)]);
+        assert_eq!(map.update(&right), MapUpdate::default());
         assert_eq!(spans(&map), ["1[a, z)"]);
     }
 
     #[test]
-    fn a_replica_without_a_snapshot_teaches_nothing() {
+    fn uninitialized_replica_is_ignored() {
         let mut empty = range(1, "", "", 0, 0);
         empty.replicas.clear();
         assert!(map(&[empty]).is_empty());
     }
 
-    /// What a cluster may do to its ranges.
+    /// A change to the ranges of the model cluster.
     #[derive(Clone, Debug)]
     enum Event {
-        Split { which: Index, at: u8 },
-        Merge { which: Index },
-        ChangeMembers { which: Index },
+        Split { target: Index, at: u8 },
+        Merge { target: Index },
+        ChangeMembers { target: Index },
     }
 
     fn event() -> impl Strategy<Value = Event> {
         prop_oneof![
-            3 => (any::<Index>(), any::<u8>()).prop_map(|(which, at)| Event::Split { which, at }),
-            1 => any::<Index>().prop_map(|which| Event::Merge { which }),
-            2 => any::<Index>().prop_map(|which| Event::ChangeMembers { which }),
+            3 => (any::<Index>(), any::<u8>()).prop_map(|(target, at)| Event::Split { target, at }),
+            1 => any::<Index>().prop_map(|target| Event::Merge { target }),
+            2 => any::<Index>().prop_map(|target| Event::ChangeMembers { target }),
         ]
     }
 
-    /// The ranges as they are, in key order, and every description that was ever true.
+    /// Model cluster: the current ranges in key order, and every descriptor that ever existed.
     struct Cluster {
-        now: Vec<Descriptor>,
-        ever: Vec<Descriptor>,
-        next: u64,
+        current: Vec<Descriptor>,
+        history: Vec<Descriptor>,
+        next_id: u64,
     }
 
     impl Cluster {
-        fn live(events: &[Event]) -> Self {
+        fn from_events(events: &[Event]) -> Self {
             let first = range(1, "", "", 1, 1);
             let mut cluster = Self {
-                now: vec![first.clone()],
-                ever: vec![first],
-                next: 2,
+                current: vec![first.clone()],
+                history: vec![first],
+                next_id: 2,
             };
             for event in events {
                 cluster.apply(event);
-                cluster.ever.extend(cluster.now.clone());
+                cluster.history.extend(cluster.current.clone());
             }
             cluster
         }
 
         fn apply(&mut self, event: &Event) {
-            let count = self.now.len();
+            let count = self.current.len();
             match event {
-                Event::Split { which, at } => {
-                    let i = which.index(count);
-                    let Some((left, right)) = self.now[i].span.split_at(&Key::new(vec![*at]).unwrap()) else {
+                Event::Split { target, at } => {
+                    let i = target.index(count);
+                    let Some((left, right)) =
+                        self.current[i].span.split_at(&Key::new(vec![*at]).unwrap())
+                    else {
                         return;
                     };
-                    let mut born = self.now[i].clone();
-                    self.now[i].span = left;
-                    self.now[i].epoch.bounds += 1;
-                    (born.id, born.span) = (RangeId(self.next), right);
-                    born.epoch = Epoch {
-                        bounds: self.now[i].epoch.bounds,
+                    let mut new_range = self.current[i].clone();
+                    self.current[i].span = left;
+                    self.current[i].epoch.bounds += 1;
+                    (new_range.id, new_range.span) = (RangeId(self.next_id), right);
+                    new_range.epoch = Epoch {
+                        bounds: self.current[i].epoch.bounds,
                         membership: 5,
                     };
-                    self.next += 1;
-                    self.now.insert(i + 1, born);
+                    self.next_id += 1;
+                    self.current.insert(i + 1, new_range);
                 }
-                Event::Merge { which } if count > 1 => {
-                    let i = which.index(count - 1);
-                    let right = self.now.remove(i + 1);
-                    let left = &mut self.now[i];
-                    left.span = Span::new(left.span.start().clone(), right.span.end().clone()).unwrap();
+                Event::Merge { target } if count > 1 => {
+                    let i = target.index(count - 1);
+                    let right = self.current.remove(i + 1);
+                    let left = &mut self.current[i];
+                    left.span =
+                        Span::new(left.span.start().clone(), right.span.end().clone()).unwrap();
                     left.epoch.bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
                 }
                 Event::Merge { .. } => {}
-                Event::ChangeMembers { which } => {
-                    let range = &mut self.now[which.index(count)];
+                Event::ChangeMembers { target } => {
+                    let range = &mut self.current[target.index(count)];
                     range.epoch.membership += 3;
                     range.replicas[0].id = ReplicaId(range.id.0 * 1_000 + range.epoch.membership);
                 }
@@ -434,47 +453,47 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_order_of_reports_the_map_ends_where_the_cluster_is(
+        fn map_converges_for_any_report_order(
             events in prop::collection::vec(event(), 1..40),
             order in prop::collection::vec(any::<Index>(), 0..200),
         ) {
-            let cluster = Cluster::live(&events);
+            let cluster = Cluster::from_events(&events);
             let mut map = RangeMap::default();
-            let old = order.iter().map(|index| &cluster.ever[index.index(cluster.ever.len())]);
-            for seen in old.chain(&cluster.now).chain(&cluster.ever) {
+            let old = order.iter().map(|index| &cluster.history[index.index(cluster.history.len())]);
+            for reported in old.chain(&cluster.current).chain(&cluster.history) {
                 let before = map.clone();
-                let learned = map.observe(seen);
+                let update = map.update(reported);
                 map.validate().map_err(|error| TestCaseError::fail(error.to_string()))?;
-                prop_assert_eq!(learned.changed, before != map);
+                prop_assert_eq!(update.changed, before != map);
                 for known in before.iter() {
-                    // Nothing that was known is forgotten, unless the range is gone.
+                    // A known range is either reported as removed or keeps at least its epoch.
                     let now = map.get(known.id);
-                    prop_assert!(now.map_or(learned.gone.contains(&known.id), |now| now.epoch.is_at_least(known.epoch)));
+                    prop_assert!(now.map_or(update.removed.contains(&known.id), |now| now.epoch.is_at_least(known.epoch)));
                 }
             }
-            prop_assert_eq!(map.iter().cloned().collect::<Vec<_>>(), cluster.now);
+            prop_assert_eq!(map.iter().cloned().collect::<Vec<_>>(), cluster.current);
             prop_assert_eq!(map.holes(), Vec::new());
         }
 
         #[test]
-        fn without_merges_a_key_is_never_found_in_an_older_owner_than_is_known(
+        fn without_merges_lookup_never_returns_an_older_owner(
             events in prop::collection::vec(event(), 1..30),
             known in prop::collection::vec(any::<Index>(), 1..30),
             key in any::<u8>(),
         ) {
             let splits: Vec<_> = events.into_iter().filter(|event| matches!(event, Event::Split { .. })).collect();
-            let cluster = Cluster::live(&splits);
+            let cluster = Cluster::from_events(&splits);
             let mut map = RangeMap::default();
             let mut newest: Option<&Descriptor> = None;
             for index in &known {
-                let seen = &cluster.ever[index.index(cluster.ever.len())];
-                map.observe(seen);
-                if seen.span.contains(&[key]) && newest.is_none_or(|newest| newest.epoch.bounds < seen.epoch.bounds) {
-                    newest = Some(seen);
+                let reported = &cluster.history[index.index(cluster.history.len())];
+                map.update(reported);
+                if reported.span.contains(&[key]) && newest.is_none_or(|newest| newest.epoch.bounds < reported.epoch.bounds) {
+                    newest = Some(reported);
                 }
             }
-            let found = map.at(&[key]);
-            prop_assert!(found.is_none_or(|found| newest.is_some_and(|newest| found.epoch.bounds >= newest.epoch.bounds)));
+            let owner = map.find(&[key]);
+            prop_assert!(owner.is_none_or(|owner| newest.is_some_and(|newest| owner.epoch.bounds >= newest.epoch.bounds)));
         }
     }
 }

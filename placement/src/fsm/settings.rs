@@ -1,70 +1,76 @@
-//! The live settings of a cluster: replicated, shown by `GET /v1/config`, changed by `PATCH /v1/config`. Pure.
+//! Live cluster settings: replicated, read with `GET /v1/config` and changed with
+//! `PATCH /v1/config`. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Everything that can be changed while the cluster runs. Times in milliseconds, sizes in bytes.
+/// Settings that can be changed while the cluster runs. Durations are in milliseconds and sizes in
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Voters that every range should have, 1 to 7; an even number survives no more failures than one less.
+    /// Number of voting replicas per range, 1 to 7. An even number tolerates no more failures than
+    /// the odd number below it.
     pub replication_factor: u8,
-    /// Size past which a range is split, at least 1 MiB.
+    /// Size above which a range is split. At least 1 MiB.
     pub split_bytes: u64,
-    /// Size below which a range is merged with a neighbour, if both together stay below half of `split_bytes`; 0 to never.
+    /// Size below which a range is merged with a neighbor, provided that the result is below half
+    /// of `split_bytes`. 0 disables merging.
     pub merge_bytes: u64,
-    /// Requests a second that two ranges may have together and still be merged.
+    /// Maximum combined request rate, per second, at which two ranges are merged.
     pub merge_ops_per_second: u64,
-    /// Time that the bounds of both must have been what they are.
+    /// Minimum time for which the bounds of both ranges must be unchanged before they are merged.
     pub merge_after_ms: u64,
-    /// Time between a store's heartbeats, 100 ms to 60 s.
+    /// Interval between store heartbeats, 100 ms to 60 s.
     pub heartbeat_interval_ms: u64,
-    /// Silence after which a store is suspected: no leadership is given to it.
+    /// Time without a heartbeat after which a store is suspect and receives no new leaders.
     pub store_suspect_after_ms: u64,
-    /// Silence after which a store is down: it is given nothing.
+    /// Time without a heartbeat after which a store is down and receives no leaders or replicas.
     pub store_down_after_ms: u64,
-    /// Time that a store may be down before its replicas are replaced.
+    /// Time that a store can be down before its replicas are replaced.
     pub store_replace_after_ms: u64,
-    /// Most operators under way.
+    /// Maximum number of running operators.
     pub max_operators: u32,
-    /// Most operators under way that move data to or from one store.
+    /// Maximum number of running operators that move data to or from one store.
     pub max_operators_per_store: u32,
-    /// Operations a second past which a range is split, at least 10.
+    /// Operations per second above which a range is split. At least 10.
     pub split_operations_per_second: u64,
-    /// Bytes read and written a second past which a range is split, at least 64 KiB.
+    /// Bytes read and written per second above which a range is split. At least 64 KiB.
     pub split_bytes_per_second: u64,
-    /// How long a range must have been busy before it is split for that.
+    /// Time for which a range must exceed a load threshold before it is split.
     pub split_load_after_ms: u64,
-    /// Bytes per second that a store sends of replicas that move, all together: 64 KiB to 1 TiB.
+    /// Per-store rate limit for sending data of moving replicas, in bytes per second: 64 KiB to 1
+    /// TiB.
     pub move_bytes_per_second: u64,
-    /// Labels such as `zone=a`, the most wanted first: leaders are where a voter's store has the first of them that any has.
+    /// Store labels such as `zone=a`, most preferred first. A range's leader is placed on a store
+    /// with the first label that matches any of its voters.
     pub leader_preference: Vec<String>,
-    /// Which schedulers may act.
+    /// Enables or disables each scheduler.
     pub schedulers: Schedulers,
 }
 
-/// The schedulers, on or off.
+/// On/off switch for each scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedulers {
-    /// Brings ranges to the replication factor.
+    /// Adds and removes replicas to maintain the replication factor.
     pub repair: bool,
-    /// Splits ranges that have grown too large.
+    /// Splits ranges that exceed `split_bytes`.
     pub split: bool,
-    /// Merges small, cold neighbours.
+    /// Merges adjacent small, cold ranges.
     pub merge: bool,
-    /// Spreads replicas over the stores.
+    /// Balances replicas across stores.
     pub balance: bool,
-    /// Spreads leaderships over the stores.
+    /// Balances leaders across stores.
     pub balance_leaders: bool,
-    /// Splits ranges of which too much is asked.
+    /// Splits ranges under high load.
     pub split_by_load: bool,
-    /// Spreads load over the stores.
+    /// Balances load across stores by moving hot ranges.
     pub hot: bool,
 }
 
 impl Schedulers {
-    /// None may act.
+    /// All schedulers disabled.
     pub(crate) const OFF: Self = Self {
         repair: false,
         split: false,
@@ -108,56 +114,59 @@ impl Default for Settings {
     }
 }
 
-/// Why settings were not taken.
+/// Reason for rejecting a settings change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
-    /// An unknown name or a value of another type.
+pub enum SettingsError {
+    /// A setting is unknown or has the wrong type.
     #[error("{0}")]
     Malformed(String),
-    /// A value out of its bounds.
+    /// A value is outside its allowed range.
     #[error("{name} must be {expected}")]
-    OutOfBounds {
-        /// The setting.
+    OutOfRange {
+        /// Name of the setting.
         name: &'static str,
-        /// What it may be.
+        /// Description of the allowed values.
         expected: &'static str,
     },
 }
 
 impl Settings {
-    /// The settings with a JSON merge patch (RFC 7396) applied.
+    /// Returns the settings with a JSON merge patch (RFC 7396) applied.
     ///
     /// # Errors
-    /// The patch names what there is not, or the result is not valid.
-    pub fn patched(&self, patch: &Value) -> Result<Self, Invalid> {
-        let malformed = |error: serde_json::Error| Invalid::Malformed(error.to_string());
+    /// Fails if the patch names an unknown setting or the result is invalid.
+    pub fn patched(&self, patch: &Value) -> Result<Self, SettingsError> {
+        let malformed = |error: serde_json::Error| SettingsError::Malformed(error.to_string());
         if !patch.is_object() {
-            return Err(Invalid::Malformed("expected an object of settings".to_owned()));
+            return Err(SettingsError::Malformed(
+                "expected a JSON object of settings".to_owned(),
+            ));
         }
         let mut document = serde_json::to_value(self).map_err(malformed)?;
-        merge(&mut document, patch);
+        merge_patch(&mut document, patch);
         let settings: Self = serde_json::from_value(document).map_err(malformed)?;
         settings.validate()?;
-        // What was set before there was this bound stays until somebody changes it.
-        if settings.store_down_after_ms > MAX_DOWN_MS.max(self.store_down_after_ms) {
-            return Err(Invalid::OutOfBounds {
+        // A stored value that already exceeds the limit stays valid, but cannot be raised.
+        if settings.store_down_after_ms > MAX_STORE_DOWN_AFTER_MS.max(self.store_down_after_ms) {
+            return Err(SettingsError::OutOfRange {
                 name: "store_down_after_ms",
-                expected: "at most 600,000; for more patience set store_replace_after_ms",
+                expected: "at most 600,000; to wait longer before replacing replicas, set \
+                           store_replace_after_ms",
             });
         }
         Ok(settings)
     }
 
-    /// Checks the bounds.
+    /// Checks that every setting is within its allowed range.
     ///
     /// # Errors
-    /// The first setting that is out of them.
-    pub fn validate(&self) -> Result<(), Invalid> {
-        let check = |holds: bool, name, expected| {
-            if holds {
+    /// Returns the first setting that is not.
+    pub fn validate(&self) -> Result<(), SettingsError> {
+        let check = |condition: bool, name, expected| {
+            if condition {
                 Ok(())
             } else {
-                Err(Invalid::OutOfBounds { name, expected })
+                Err(SettingsError::OutOfRange { name, expected })
             }
         };
         check(
@@ -171,7 +180,7 @@ impl Settings {
             "1 MiB to 1 TiB",
         )?;
         check(
-            self.merge_after_ms <= MAX_TIME_MS,
+            self.merge_after_ms <= MAX_DURATION_MS,
             "merge_after_ms",
             "at most 30 days",
         )?;
@@ -180,18 +189,22 @@ impl Settings {
             "heartbeat_interval_ms",
             "100 to 60,000",
         )?;
-        let beats = self.store_suspect_after_ms / 2 >= self.heartbeat_interval_ms;
+        let covers_two_heartbeats = self.store_suspect_after_ms / 2 >= self.heartbeat_interval_ms;
         check(
-            beats,
+            covers_two_heartbeats,
             "store_suspect_after_ms",
             "at least twice heartbeat_interval_ms",
         )?;
-        let later = self.store_down_after_ms > self.store_suspect_after_ms;
-        check(later, "store_down_after_ms", "longer than store_suspect_after_ms")?;
-        let later = self.store_replace_after_ms >= self.store_down_after_ms
-            && self.store_replace_after_ms <= MAX_TIME_MS;
+        let is_ordered = self.store_down_after_ms > self.store_suspect_after_ms;
         check(
-            later,
+            is_ordered,
+            "store_down_after_ms",
+            "greater than store_suspect_after_ms",
+        )?;
+        let is_ordered = self.store_replace_after_ms >= self.store_down_after_ms
+            && self.store_replace_after_ms <= MAX_DURATION_MS;
+        check(
+            is_ordered,
             "store_replace_after_ms",
             "at least store_down_after_ms and at most 30 days",
         )?;
@@ -225,30 +238,34 @@ impl Settings {
             "move_bytes_per_second",
             "64 KiB to 1 TiB",
         )?;
-        let is_label = |label: &String| label.split_once('=').is_some_and(|(name, _)| !name.is_empty());
+        let is_label = |label: &String| {
+            label
+                .split_once('=')
+                .is_some_and(|(name, _)| !name.is_empty())
+        };
         check(
-            self.leader_preference.len() <= MAX_PREFERENCES && self.leader_preference.iter().all(is_label),
+            self.leader_preference.len() <= MAX_PREFERENCES
+                && self.leader_preference.iter().all(is_label),
             "leader_preference",
             "at most 16 labels such as \"zone=a\"",
         )
     }
 }
 
-/// Most labels in [`Settings::leader_preference`].
+/// Maximum number of labels in [`Settings::leader_preference`].
 const MAX_PREFERENCES: usize = 16;
 
-/// Longest time that may be set: 30 days.
-const MAX_TIME_MS: u64 = 30 * 24 * 3_600_000;
+/// Maximum for duration settings: 30 days.
+const MAX_DURATION_MS: u64 = 30 * 24 * 3_600_000;
 
-/// Longest silence of a store that may be set to pass before it counts as down: a new leading member waits for so long before it
-/// changes anything.
-const MAX_DOWN_MS: u64 = 600_000;
+/// Maximum for `store_down_after_ms`. A new leader may wait this long before it changes anything.
+const MAX_STORE_DOWN_AFTER_MS: u64 = 600_000;
 
-fn merge(target: &mut Value, patch: &Value) {
+fn merge_patch(target: &mut Value, patch: &Value) {
     match (target, patch) {
         (Value::Object(target), Value::Object(patch)) => {
             for (name, value) in patch {
-                merge(target.entry(name.clone()).or_insert(Value::Null), value);
+                merge_patch(target.entry(name.clone()).or_insert(Value::Null), value);
             }
         }
         (target, value) => *target = value.clone(),
@@ -262,12 +279,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         assert_eq!(Settings::default().validate(), Ok(()));
     }
 
     #[test]
-    fn a_patch_changes_what_it_names() {
+    fn patch_changes_only_the_named_settings() {
         let patched = Settings::default()
             .patched(&json!({"replication_factor": 5, "schedulers": {"repair": false}}))
             .unwrap();
@@ -283,33 +300,36 @@ mod tests {
     }
 
     #[test]
-    fn unknown_names_wrong_types_and_bad_values_are_refused() {
+    fn invalid_patches_are_rejected() {
         let patch = |patch: Value| Settings::default().patched(&patch);
         assert!(matches!(
             patch(json!({"replication_facto": 5})),
-            Err(Invalid::Malformed(_))
+            Err(SettingsError::Malformed(_))
         ));
         assert!(matches!(
             patch(json!({"schedulers": {"nothing": true}})),
-            Err(Invalid::Malformed(_))
+            Err(SettingsError::Malformed(_))
         ));
         assert!(matches!(
             patch(json!({"split_bytes": "many"})),
-            Err(Invalid::Malformed(_))
+            Err(SettingsError::Malformed(_))
         ));
-        assert!(matches!(patch(json!([1])), Err(Invalid::Malformed(_))));
+        assert!(matches!(
+            patch(json!([1])),
+            Err(SettingsError::Malformed(_))
+        ));
         assert!(matches!(
             patch(json!({"replication_factor": 0})),
-            Err(Invalid::OutOfBounds { .. })
+            Err(SettingsError::OutOfRange { .. })
         ));
         assert!(matches!(
             patch(json!({"store_down_after_ms": 1})),
-            Err(Invalid::OutOfBounds { .. })
+            Err(SettingsError::OutOfRange { .. })
         ));
         assert!(patch(json!({"store_down_after_ms": 600_000})).is_ok());
         assert!(matches!(
             patch(json!({"store_down_after_ms": 600_001, "store_replace_after_ms": 900_000})),
-            Err(Invalid::OutOfBounds {
+            Err(SettingsError::OutOfRange {
                 name: "store_down_after_ms",
                 ..
             })
@@ -317,7 +337,7 @@ mod tests {
         for label in [json!(["zone"]), json!(["=a"])] {
             assert!(matches!(
                 patch(json!({"leader_preference": label})),
-                Err(Invalid::OutOfBounds { .. })
+                Err(SettingsError::OutOfRange { .. })
             ));
         }
         assert!(patch(json!({"leader_preference": ["zone=a"]})).is_ok());

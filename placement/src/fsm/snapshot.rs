@@ -1,12 +1,12 @@
-//! The state on disk and on its way to a follower: one file, the same for both.
+//! Snapshot file of the placement state. The same format is stored on disk and sent to followers.
 //!
 //! ```text
 //! "HFPLACE" version(1) length(8, LE) xxh3-64(8, LE) body
 //! ```
 //!
-//! The body is a postcard [`Image`]. The state lives in memory; the file holds it as of some entry, and the Raft log what
-//! came after. A file is replaced by renaming a complete, synced one over it, so there is always a whole one; whatever
-//! fails its checksum is refused, never half believed.
+//! The body is a postcard-encoded [`StateSnapshot`]: the in-memory state as of one log entry. The
+//! Raft log holds the later entries. The file is replaced by renaming a complete, synced file over
+//! it, so it is never partially written. A file with a bad checksum is rejected as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -24,54 +24,54 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::state::State;
+use super::state::ClusterState;
 
 const MAGIC: &[u8; 7] = b"HFPLACE";
-const FORMAT: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 const HEADER_BYTES: usize = 24;
 
-/// Largest body that is read: far more than a map of a million ranges takes.
+/// Maximum accepted body size. Far more than a map of a million ranges needs.
 const MAX_BODY_BYTES: u64 = 4 << 30;
 
-/// What is written and read at a time.
+/// Size of each write to the file.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-const FILE: &str = "SNAPSHOT";
+const SNAPSHOT_FILE: &str = "SNAPSHOT";
 
-/// Why a snapshot can't be used.
+/// Error reading or writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Reading or writing failed.
+    /// An I/O operation failed.
     #[error("{path}: {source}", path = path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file is not what was written.
-    #[error("{path} is damaged: {reason}; remove the member and start it again with an empty directory", path = path.display())]
-    Damaged {
+    /// The file is corrupt.
+    #[error("{path} is corrupt: {reason}; remove the member and restart it with an empty directory", path = path.display())]
+    Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the corruption.
         reason: String,
     },
 }
 
-/// The state as of one entry of the log.
+/// The replicated state and Raft membership as of one log entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Image {
+pub struct StateSnapshot {
     applied: Option<wire::LogId>,
     membership_log_id: Option<wire::LogId>,
     membership: wire::Membership,
-    /// The state.
-    pub state: State,
+    /// The replicated state.
+    pub state: ClusterState,
 }
 
-impl Image {
-    /// The state after the entry that `meta` names.
-    pub fn new(meta: &SnapshotMeta, state: State) -> Self {
+impl StateSnapshot {
+    /// Creates a snapshot of `state` at the log position in `meta`.
+    pub fn new(meta: &SnapshotMeta, state: ClusterState) -> Self {
         let membership = meta.last_membership.membership();
         let configs = membership
             .get_joint_config()
@@ -90,10 +90,10 @@ impl Image {
         }
     }
 
-    /// Where in the log it belongs.
+    /// Returns the snapshot's log position and membership.
     ///
     /// # Errors
-    /// The membership is none that a group can have.
+    /// Fails if the stored membership is invalid.
     pub fn meta(&self) -> Result<SnapshotMeta, String> {
         let configs: Vec<BTreeSet<_>> = self
             .membership
@@ -114,66 +114,69 @@ impl Image {
         };
         Ok(SnapshotMeta {
             last_log_id: self.applied.map(from_wire),
-            last_membership: StoredMembership::new(self.membership_log_id.map(from_wire), membership),
+            last_membership: StoredMembership::new(
+                self.membership_log_id.map(from_wire),
+                membership,
+            ),
         })
     }
 
-    /// The whole file.
+    /// Encodes the complete file, including the header.
     pub fn encode(&self) -> Bytes {
         let body = proto::encode(self);
         let mut file = Vec::with_capacity(HEADER_BYTES + body.len());
         file.extend_from_slice(MAGIC);
-        file.push(FORMAT);
+        file.push(FORMAT_VERSION);
         file.extend_from_slice(&(body.len() as u64).to_le_bytes());
         file.extend_from_slice(&xxh3_64(&body).to_le_bytes());
         file.extend_from_slice(&body);
         file.into()
     }
 
-    /// Reads a file.
+    /// Reads and verifies a snapshot file.
     ///
     /// # Errors
-    /// It can't be read, or is not whole.
+    /// Fails if the file is unreadable, truncated or corrupt.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let damaged = |reason: &str| Error::Damaged {
+        let corrupt = |reason: &str| Error::Corrupt {
             path: path.to_owned(),
             reason: reason.to_owned(),
         };
         let mut file = File::open(path).map_err(|source| io_error(path, source))?;
         let mut header = [0; HEADER_BYTES];
         file.read_exact(&mut header)
-            .map_err(|_| damaged("it ends within its header"))?;
+            .map_err(|_| corrupt("truncated header"))?;
         let (magic, rest) = header.split_at(MAGIC.len());
         let (format, rest) = rest.split_at(1);
-        if magic != MAGIC || format != [FORMAT] {
-            return Err(damaged(&format!(
-                "it is not a snapshot of format version {FORMAT}"
+        if magic != MAGIC || format != [FORMAT_VERSION] {
+            return Err(corrupt(&format!(
+                "not a snapshot of format version {FORMAT_VERSION}"
             )));
         }
         let (length, checksum) = rest.split_at(8);
-        let number = |bytes: &[u8]| {
+        let read_u64 = |bytes: &[u8]| {
             bytes
                 .try_into()
                 .map(u64::from_le_bytes)
-                .map_err(|_| damaged("its header"))
+                .map_err(|_| corrupt("invalid header"))
         };
-        let (length, checksum) = (number(length)?, number(checksum)?);
+        let (length, checksum) = (read_u64(length)?, read_u64(checksum)?);
         if length > MAX_BODY_BYTES {
-            return Err(damaged("it claims an implausible length"));
+            return Err(corrupt("body length exceeds the limit"));
         }
         let mut body = Vec::new();
         file.take(length + 1)
             .read_to_end(&mut body)
             .map_err(|source| io_error(path, source))?;
         if body.len() as u64 != length || xxh3_64(&body) != checksum {
-            return Err(damaged("its length or checksum is wrong"));
+            return Err(corrupt("length or checksum mismatch"));
         }
-        proto::decode(&body).map_err(|error| damaged(&error.to_string()))
+        proto::decode(&body).map_err(|error| corrupt(&error.to_string()))
     }
 }
 
-/// On its way to a follower.
-impl Spool for Image {
+/// Writes the file that is sent to a follower.
+impl Spool for StateSnapshot {
     fn spool(&self, path: &Path) -> io::Result<u64> {
         let encoded = self.encode();
         write_synced(path, &encoded)?;
@@ -181,67 +184,68 @@ impl Spool for Image {
     }
 }
 
-/// The directory that holds the last snapshot. Clones share it.
+/// The directory that holds the latest snapshot. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Snapshots {
+pub struct SnapshotStore {
     dir: PathBuf,
-    /// Where in the log the last snapshot belongs, as far as it was written or loaded here. Held while the file is replaced.
-    last: Arc<Mutex<Option<wire::LogId>>>,
+    /// Log position of the latest snapshot that this process saved or loaded. The lock is held
+    /// while the file is replaced.
+    last_log_id: Arc<Mutex<Option<wire::LogId>>>,
 }
 
-impl Snapshots {
-    /// Makes the directory if it is not there.
+impl SnapshotStore {
+    /// Opens the directory, creating it if needed.
     ///
     /// # Errors
-    /// The disk.
+    /// Fails on an I/O error.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|source| io_error(dir, source))?;
         Ok(Self {
             dir: dir.to_owned(),
-            last: Arc::default(),
+            last_log_id: Arc::default(),
         })
     }
 
-    /// Where the last snapshot is.
+    /// Returns the path of the snapshot file.
     pub fn path(&self) -> PathBuf {
-        self.dir.join(FILE)
+        self.dir.join(SNAPSHOT_FILE)
     }
 
-    /// The last snapshot, if there is one.
+    /// Loads the latest snapshot, if there is one.
     ///
     /// # Errors
-    /// It can't be read, or is damaged.
-    pub fn load(&self) -> Result<Option<Image>, Error> {
-        let (path, mut last) = (self.path(), self.last.lock());
+    /// Fails if the file is unreadable or corrupt.
+    pub fn load(&self) -> Result<Option<StateSnapshot>, Error> {
+        let (path, mut last_log_id) = (self.path(), self.last_log_id.lock());
         match path.try_exists() {
             Ok(true) => {
-                let image = Image::read(&path)?;
-                *last = image.applied;
-                Ok(Some(image))
+                let snapshot = StateSnapshot::read(&path)?;
+                *last_log_id = snapshot.applied;
+                Ok(Some(snapshot))
             }
             Ok(false) => Ok(None),
             Err(source) => Err(io_error(&path, source)),
         }
     }
 
-    /// Replaces the last snapshot, unless that is a newer one: one may be built while another is installed. Durable when it
-    /// returns. Blocks.
+    /// Durably replaces the stored snapshot, unless the stored one is newer: one snapshot may be
+    /// built while another is installed. Performs blocking I/O.
     ///
     /// # Errors
-    /// The disk.
-    pub fn save(&self, image: &Image) -> Result<(), Error> {
-        let mut last = self.last.lock();
-        if image.applied < *last {
+    /// Fails on an I/O error.
+    pub fn save(&self, snapshot: &StateSnapshot) -> Result<(), Error> {
+        let mut last_log_id = self.last_log_id.lock();
+        if snapshot.applied < *last_log_id {
             return Ok(());
         }
-        let (path, new) = (self.path(), self.dir.join(format!("{FILE}.new")));
+        let (path, temporary) = (self.path(), self.dir.join(format!("{SNAPSHOT_FILE}.new")));
         let replace = || {
-            write_synced(&new, &image.encode())?;
-            fs::rename(&new, &path)?;
+            write_synced(&temporary, &snapshot.encode())?;
+            fs::rename(&temporary, &path)?;
             File::open(&self.dir)?.sync_all()
         };
         replace().map_err(|source| io_error(&path, source))?;
-        *last = image.applied;
+        *last_log_id = snapshot.applied;
         Ok(())
     }
 }
@@ -274,15 +278,15 @@ fn io_error(path: &Path, source: io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Credential, Limits, Proof, Right};
+    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
     use holdfast_common::types::ids::{ReplicaId, StoreId};
 
     use super::*;
-    use crate::tests::mock_cluster::World;
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn image() -> Image {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
+    fn sample_snapshot() -> StateSnapshot {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
         let nodes = [1, 2].map(|id| (ReplicaId(id), Node { store: StoreId(id) }));
         let configs = vec![
             BTreeSet::from([ReplicaId(1)]),
@@ -291,55 +295,55 @@ mod tests {
         let membership = Membership::new(configs, BTreeMap::from(nodes)).unwrap();
         let last_log_id = Some(LogId::new_term_index(3, 9));
         let last_membership = StoredMembership::new(Some(LogId::new_term_index(2, 5)), membership);
-        Image::new(
+        StateSnapshot::new(
             &SnapshotMeta {
                 last_log_id,
                 last_membership,
             },
-            world.state,
+            cluster.state,
         )
     }
 
     #[test]
-    fn what_is_saved_is_loaded() {
+    fn snapshot_round_trips() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(dir.path()).unwrap();
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
         assert!(snapshots.load().unwrap().is_none());
-        let image = image();
-        snapshots.save(&image).unwrap();
+        let snapshot = sample_snapshot();
+        snapshots.save(&snapshot).unwrap();
         let loaded = snapshots.load().unwrap().unwrap();
-        assert_eq!(loaded, image);
+        assert_eq!(loaded, snapshot);
         let meta = loaded.meta().unwrap();
-        assert_eq!(Image::new(&meta, image.state.clone()), image);
+        assert_eq!(StateSnapshot::new(&meta, snapshot.state.clone()), snapshot);
         assert!(meta.last_membership.membership().get_joint_config().len() == 2);
     }
 
     #[test]
-    fn who_may_do_what_is_saved_with_the_rest() {
+    fn snapshot_includes_access_rules() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(dir.path()).unwrap();
-        let mut image = image();
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
+        let mut snapshot = sample_snapshot();
         let admin = Credential {
             id: 0,
             name: "admin".into(),
-            proof: Proof::Token([7; 32]),
-            right: Right::Admin,
+            authenticator: Authenticator::Token([7; 32]),
+            permission: Permission::Admin,
             prefixes: Vec::new(),
             expires_ms: None,
             created_ms: 1,
-            limits: Limits::default(),
+            limits: RateLimits::default(),
         };
-        image.state.access.grant(&admin).unwrap();
-        snapshots.save(&image).unwrap();
-        assert_eq!(snapshots.load().unwrap().unwrap(), image);
+        snapshot.state.access.grant(&admin).unwrap();
+        snapshots.save(&snapshot).unwrap();
+        assert_eq!(snapshots.load().unwrap().unwrap(), snapshot);
     }
 
     #[test]
-    fn an_older_snapshot_does_not_take_the_place_of_a_newer_one() {
+    fn older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = Snapshots::open(dir.path()).unwrap();
-        let newer = image();
-        let older = Image {
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
+        let newer = sample_snapshot();
+        let older = StateSnapshot {
             applied: Some(wire::LogId { term: 2, index: 30 }),
             ..newer.clone()
         };
@@ -347,38 +351,41 @@ mod tests {
         snapshots.clone().save(&newer).unwrap();
         snapshots.save(&older).unwrap();
         assert_eq!(snapshots.load().unwrap(), Some(newer.clone()));
-        // After a restart, too.
-        let again = Snapshots::open(dir.path()).unwrap();
-        again.load().unwrap();
-        again.save(&older).unwrap();
-        assert_eq!(again.load().unwrap(), Some(newer));
+        // The same holds after a restart.
+        let reopened = SnapshotStore::open(dir.path()).unwrap();
+        reopened.load().unwrap();
+        reopened.save(&older).unwrap();
+        assert_eq!(reopened.load().unwrap(), Some(newer));
     }
 
     #[test]
-    fn a_snapshot_of_nothing_has_no_membership() {
-        let image = Image::new(&SnapshotMeta::default(), State::default());
-        assert_eq!(image.meta().unwrap(), SnapshotMeta::default());
+    fn empty_snapshot_has_no_membership() {
+        let snapshot = StateSnapshot::new(&SnapshotMeta::default(), ClusterState::default());
+        assert_eq!(snapshot.meta().unwrap(), SnapshotMeta::default());
     }
 
     #[test]
-    fn every_flipped_byte_and_every_cut_is_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("damaged");
-        let whole = image().encode();
-        for at in (0..whole.len()).step_by(whole.len() / 60) {
-            let mut flipped = whole.to_vec();
-            flipped[at] ^= 0x40;
-            for content in [&flipped[..], &whole[..at]] {
+        let encoded = sample_snapshot().encode();
+        for offset in (0..encoded.len()).step_by(encoded.len() / 60) {
+            let mut flipped = encoded.to_vec();
+            flipped[offset] ^= 0x40;
+            for content in [&flipped[..], &encoded[..offset]] {
                 fs::write(&path, content).unwrap();
                 assert!(
-                    matches!(Image::read(&path), Err(Error::Damaged { .. })),
-                    "byte {at}"
+                    matches!(StateSnapshot::read(&path), Err(Error::Corrupt { .. })),
+                    "byte {offset}"
                 );
             }
         }
-        let mut longer = whole.to_vec();
+        let mut longer = encoded.to_vec();
         longer.push(0);
         fs::write(&path, longer).unwrap();
-        assert!(matches!(Image::read(&path), Err(Error::Damaged { .. })));
+        assert!(matches!(
+            StateSnapshot::read(&path),
+            Err(Error::Corrupt { .. })
+        ));
     }
 }

@@ -1,151 +1,158 @@
-//! The replicated state of the placement driver: what every member agrees on. Pure.
+//! Replicated state of the placement driver. Performs no I/O.
 //!
-//! It changes only by [`State::apply`], in [`command`](crate::fsm::command). What changes by the second (who leads which range,
-//! how large it is, who is alive) is not here: the leading member gathers it from heartbeats in
-//! [`Reports`](crate::cluster::reports::Reports).
+//! It changes only through [`ClusterState::apply`], in [`crate::fsm::command`]. Fast-changing data
+//! (range leaders, range sizes, store liveness) is not replicated: the leader collects it from
+//! heartbeats in [`StoreReports`](crate::cluster::reports::StoreReports).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 
-use super::access::Access;
+use super::access::AccessControl;
 use super::range_map;
 use super::range_map::RangeMap;
 use super::settings::Settings;
 use crate::operator::Operators;
 
-/// Everything that the members agree on.
+/// The cluster metadata that all placement members replicate.
 ///
-/// Invariants, checked by [`State::validate`]: no id at or above its counter is in use; no two living stores and no two
-/// members share a name or a directory; at most one operator is under way for a range; the map's own.
+/// Invariants, checked by [`ClusterState::validate`]: every ID in use is below its counter; no two
+/// live stores, and no two members, share a name or a data directory; each range has at most one
+/// running operator; and the invariants of the range map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct State {
-    /// The cluster; none until its first command.
+pub struct ClusterState {
+    /// The cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// The members of the placement driver, by number.
-    pub members: BTreeMap<MemberId, Member>,
-    /// Numbers of members that were removed: never used again.
-    pub retired: BTreeSet<MemberId>,
-    /// The stores, present and past.
-    pub stores: BTreeMap<StoreId, Store>,
-    /// What is known of the ranges.
+    /// The placement members, by ID.
+    pub members: BTreeMap<MemberId, MemberRecord>,
+    /// IDs of removed members. They are never reused.
+    pub removed_members: BTreeSet<MemberId>,
+    /// All stores, including removed ones.
+    pub stores: BTreeMap<StoreId, StoreRecord>,
+    /// The range map.
     pub map: RangeMap,
-    /// Planned changes.
+    /// Running and recently finished operators.
     pub operators: Operators,
     /// Live settings.
     pub settings: Settings,
-    /// Raised with every change of the settings.
+    /// Incremented on every settings change.
     pub settings_version: u64,
-    /// The next ids to mint.
-    pub next: Counters,
-    /// Who may do what.
-    pub access: Access,
+    /// The next IDs to allocate.
+    pub next_ids: IdCounters,
+    /// Credentials and the authentication switch.
+    pub access: AccessControl,
 }
 
-/// The next ids to mint. They only grow.
+/// The next IDs to allocate. The counters only increase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
-    /// Of stores.
+pub struct IdCounters {
+    /// Next store ID.
     pub store: u64,
-    /// Of ranges and replicas, which share one sequence.
+    /// Next range or replica ID. Both share one sequence.
     pub range_or_replica: u64,
-    /// Of operators.
+    /// Next operator ID.
     pub operator: u64,
 }
 
-/// A member of the placement driver.
+/// Replicated record of a placement member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// Its name.
+pub struct MemberRecord {
+    /// The member name.
     pub name: String,
-    /// Random, minted with its data directory: another directory is another member.
-    pub directory: u64,
-    /// What to dial for RPC.
+    /// Random nonce of its data directory. A different directory means a different member.
+    pub dir_nonce: u64,
+    /// Advertised RPC address.
     pub rpc_address: String,
-    /// Where it serves the admin API.
+    /// Advertised admin API address.
     pub http_address: String,
-    /// Whether it has come back with its number, so that its replica runs: only then is there somebody to replicate to.
+    /// True once the member has announced itself with its ID. Only then is its replica running and
+    /// able to receive log entries.
     pub is_running: bool,
 }
 
-impl Member {
-    /// One that was named and has never started: whoever comes under its name is it.
-    pub fn awaited(name: &str, rpc_address: &str) -> Self {
+impl MemberRecord {
+    /// Creates the record of a member that was added but has never started. The first process to
+    /// join under this name takes it.
+    pub fn reserved(name: &str, rpc_address: &str) -> Self {
         Self {
             name: name.to_owned(),
-            directory: 0,
+            dir_nonce: 0,
             rpc_address: rpc_address.to_owned(),
             http_address: String::new(),
             is_running: false,
         }
     }
 
-    /// Whether it has never started.
-    pub fn is_awaited(&self) -> bool {
-        self.directory == 0
+    /// Returns true if the member has never started.
+    pub fn is_reserved(&self) -> bool {
+        self.dir_nonce == 0
     }
 }
 
-/// A store.
+/// Replicated record of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Store {
-    /// Its id.
+pub struct StoreRecord {
+    /// The store ID.
     pub id: StoreId,
-    /// Its name.
+    /// The store name.
     pub name: String,
-    /// Random, minted with its data directory.
-    pub directory: u64,
-    /// What to dial for RPC.
+    /// Random nonce of its data directory.
+    pub dir_nonce: u64,
+    /// Advertised RPC address.
     pub rpc_address: String,
-    /// Where it serves health, metrics and debug.
+    /// HTTP address of its health, metrics and debug endpoints.
     pub http_address: String,
-    /// Labels such as zone=a.
+    /// Labels such as `zone=a`.
     pub labels: BTreeMap<String, String>,
-    /// What is to become of it.
+    /// The target state.
     pub intent: StoreIntent,
 }
 
-/// What is to become of a store.
+/// Target state of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreIntent {
-    /// It holds replicas and leads.
+    /// Holds replicas and leaders.
     Active,
-    /// It gives its leaderships away.
+    /// Its leaders are transferred away.
     Draining,
-    /// It gives everything away.
+    /// Its leaders and replicas are moved away.
     Decommissioning,
-    /// It has left, and its name is free.
+    /// No longer part of the cluster. Its name can be reused.
     Removed,
-    /// Its data is damaged: it never comes back, and others get its replicas. Its name is free.
+    /// Permanently failed because its data is corrupt. Its replicas are replaced, and its name can
+    /// be reused.
     Lost,
 }
 
-impl Store {
-    /// Whether it goes as soon as it holds nothing.
+impl StoreRecord {
+    /// Returns true if the store is removed as soon as it has no replicas.
     pub fn is_leaving(&self) -> bool {
-        matches!(self.intent, StoreIntent::Decommissioning | StoreIntent::Lost)
+        matches!(
+            self.intent,
+            StoreIntent::Decommissioning | StoreIntent::Lost
+        )
     }
 
-    /// Whether it may still be heard of.
+    /// Returns true unless the store is removed or lost. Does not depend on heartbeats.
     pub fn is_alive(&self) -> bool {
         !matches!(self.intent, StoreIntent::Removed | StoreIntent::Lost)
     }
 }
 
-impl Default for State {
+impl Default for ClusterState {
     fn default() -> Self {
         Self {
             cluster: None,
             members: BTreeMap::new(),
-            retired: BTreeSet::new(),
+            removed_members: BTreeSet::new(),
             stores: BTreeMap::new(),
             map: RangeMap::default(),
             operators: Operators::default(),
             settings: Settings::default(),
             settings_version: 0,
-            access: Access::default(),
-            next: Counters {
+            access: AccessControl::default(),
+            next_ids: IdCounters {
                 store: 1,
                 range_or_replica: 1,
                 operator: 1,
@@ -154,113 +161,124 @@ impl Default for State {
     }
 }
 
-/// What is wrong with a state; only a bug can cause it.
+/// A violated invariant of the state. Always indicates a bug.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Inconsistency {
-    /// An id was not minted, or is to be minted again.
-    #[error("{0} is in use and was never minted")]
-    NeverMinted(String),
-    /// Two stores or members can't be told apart.
+pub enum StateInvariantError {
+    /// An ID is in use but not below its counter, so it would be allocated again.
+    #[error("{0} is in use but was never allocated")]
+    UnallocatedId(String),
+    /// A value that must be unique is used twice.
     #[error("{0} is used twice")]
-    Twice(String),
-    /// The map.
+    Duplicate(String),
+    /// An invariant of the range map is violated.
     #[error(transparent)]
-    Map(#[from] range_map::Inconsistency),
+    Map(#[from] range_map::MapInvariantError),
 }
 
-impl State {
-    /// The stores that have not left.
-    pub fn present_stores(&self) -> impl Iterator<Item = &Store> {
+impl ClusterState {
+    /// Returns the stores that have not been removed.
+    pub fn present_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores
             .values()
             .filter(|store| store.intent != StoreIntent::Removed)
     }
 
-    /// Those of them that may still be heard of.
-    pub fn living_stores(&self) -> impl Iterator<Item = &Store> {
+    /// Returns the stores that are neither removed nor lost.
+    pub fn live_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores.values().filter(|store| store.is_alive())
     }
 
-    /// Voters that every range was asked to have. By this it is told how ranges are: that there are too few stores is not to be hidden.
-    pub fn asked_voters(&self) -> usize {
+    /// Returns the configured number of voters per range. Range health is reported against this
+    /// number, so that a shortage of stores stays visible.
+    pub fn replication_factor(&self) -> usize {
         usize::from(self.settings.replication_factor)
     }
 
-    /// Voters that schedulers aim at: as many as were asked for, or as there are stores for them.
-    pub fn wanted_voters(&self) -> usize {
-        // One that was lost counts until its replicas have gone to another: that there are too few stores is not to be hidden.
-        let staying =
-            |store: &&Store| !matches!(store.intent, StoreIntent::Decommissioning | StoreIntent::Removed);
-        self.asked_voters()
+    /// Returns the number of voters that schedulers aim for: the replication factor, capped at the
+    /// number of stores.
+    pub fn target_voters(&self) -> usize {
+        // A lost store counts until its replicas are replaced, so that a shortage of stores stays
+        // visible.
+        let staying = |store: &&StoreRecord| {
+            !matches!(
+                store.intent,
+                StoreIntent::Decommissioning | StoreIntent::Removed
+            )
+        };
+        self.replication_factor()
             .min(self.stores.values().filter(staying).count())
     }
 
-    /// Whether no operator that could still make this replica a member of its range is, or will be, under way. Ids are
-    /// minted when an operator starts, so one that was minted and is in no running plan is in no plan ever again.
-    pub fn is_out_of_plans(&self, replica: ReplicaId) -> bool {
-        replica.0 < self.next.range_or_replica
-            && !self.operators.running().any(|operator| operator.names(replica))
+    /// Returns true if no current or future operator can add this replica to its range. Replica IDs
+    /// are allocated when an operator starts, so an allocated ID that is in no running operator
+    /// never appears in one again.
+    pub fn is_unplanned_replica(&self, replica: ReplicaId) -> bool {
+        replica.0 < self.next_ids.range_or_replica
+            && !self
+                .operators
+                .running()
+                .any(|operator| operator.involves_replica(replica))
     }
 
     /// Checks the invariants.
     ///
     /// # Errors
-    /// The first that does not hold.
-    pub fn validate(&self) -> Result<(), Inconsistency> {
+    /// Returns the first violation.
+    pub fn validate(&self) -> Result<(), StateInvariantError> {
         self.map.validate()?;
         self.validate_counters()?;
-        let mut once = BTreeSet::new();
-        let mut check = |what: String| {
-            if once.insert(what.clone()) {
+        let mut seen = BTreeSet::new();
+        let mut check = |description: String| {
+            if seen.insert(description.clone()) {
                 Ok(())
             } else {
-                Err(Inconsistency::Twice(what))
+                Err(StateInvariantError::Duplicate(description))
             }
         };
-        for store in self.living_stores() {
+        for store in self.live_stores() {
             check(format!("store name {}", store.name))?;
-            check(format!("store directory {}", store.directory))?;
+            check(format!("store directory {}", store.dir_nonce))?;
         }
         for member in self.members.values() {
             check(format!("member name {}", member.name))?;
         }
-        for member in self.members.values().filter(|member| !member.is_awaited()) {
-            check(format!("member directory {}", member.directory))?;
+        for member in self.members.values().filter(|member| !member.is_reserved()) {
+            check(format!("member directory {}", member.dir_nonce))?;
         }
         for operator in self.operators.running() {
             for range in operator.ranges() {
-                check(format!("range {range} under operators"))?;
+                check(format!("operator target range {range}"))?;
             }
         }
         Ok(())
     }
 
-    fn validate_counters(&self) -> Result<(), Inconsistency> {
-        let check = |fine: bool, what: String| {
-            if fine {
+    fn validate_counters(&self) -> Result<(), StateInvariantError> {
+        let check = |is_allocated: bool, description: String| {
+            if is_allocated {
                 Ok(())
             } else {
-                Err(Inconsistency::NeverMinted(what))
+                Err(StateInvariantError::UnallocatedId(description))
             }
         };
         for id in self.stores.keys() {
-            check(id.0 < self.next.store, format!("store {id}"))?;
+            check(id.0 < self.next_ids.store, format!("store {id}"))?;
         }
         for range in self.map.iter() {
             check(
-                range.id.0 < self.next.range_or_replica,
+                range.id.0 < self.next_ids.range_or_replica,
                 format!("range {}", range.id),
             )?;
             for replica in &range.replicas {
                 check(
-                    replica.id.0 < self.next.range_or_replica,
+                    replica.id.0 < self.next_ids.range_or_replica,
                     format!("replica {}", replica.id),
                 )?;
             }
         }
         for operator in self.operators.running() {
             check(
-                operator.id.0 < self.next.operator,
+                operator.id.0 < self.next_ids.operator,
                 format!("operator {}", operator.id),
             )?;
         }

@@ -1,8 +1,10 @@
-//! The replicated state as openraft drives it: a thin shell around [`State::apply`].
+//! The openraft state machine of the placement driver: a thin adapter around
+//! [`ClusterState::apply`].
 //!
-//! The state lives in memory, in [`Shared`], where the rest of the process reads it. A restart loads the last snapshot and
-//! has the log replayed behind it. A command that does not decode, or a disk that fails, ends the group and with it the
-//! process: going on would make this member's state another than its peers'.
+//! The state is held in memory in [`SharedState`], where the rest of the process reads it. A
+//! restart loads the latest snapshot and replays the log after it. An undecodable command or a disk
+//! failure stops the group and the process, because continuing would make this member's state
+//! diverge from its peers'.
 
 use std::io;
 use std::sync::Arc;
@@ -11,138 +13,145 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use holdfast_common::proto;
 use holdfast_common::raft::types::{
-    Answer, Command as Encoded, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, Told,
-    TypeConfig,
+    ApplyResult, Command as Encoded, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta,
+    StoredMembership, TimedApplyResult, TypeConfig,
 };
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::command::{Changes, Command, Outcome};
+use super::command::{Command, PlacementResult, StateChanges};
 use super::snapshot;
-use super::snapshot::{Image, Snapshots};
-use super::state::State;
-use crate::membership::member_list::Addresses;
-use crate::server::map_watch::Hub;
+use super::snapshot::{SnapshotStore, StateSnapshot};
+use super::state::ClusterState;
+use crate::membership::member_list::AddressBook;
+use crate::server::map_watch::WatchHub;
 
-/// What this member has applied, for everyone in the process to read.
+/// This member's applied state, readable by the whole process.
 #[derive(Clone)]
-pub struct Shared(Arc<Inner>);
+pub struct SharedState(Arc<Inner>);
 
 struct Inner {
-    applied: RwLock<Applied>,
-    hub: Hub,
-    addresses: Addresses,
+    applied: RwLock<AppliedData>,
+    hub: WatchHub,
+    addresses: AddressBook,
 }
 
 #[derive(Default)]
-struct Applied {
-    state: State,
-    last: Option<LogId>,
+struct AppliedData {
+    state: ClusterState,
+    last_applied: Option<LogId>,
     membership: StoredMembership,
 }
 
-impl Shared {
-    /// The state now. Hold it briefly: entries are applied in between.
-    pub fn state(&self) -> impl std::ops::Deref<Target = State> + '_ {
+impl SharedState {
+    /// Read-locks the state. Hold the guard briefly, because it blocks apply.
+    pub fn state(&self) -> impl std::ops::Deref<Target = ClusterState> + '_ {
         RwLockReadGuard::map(self.0.applied.read(), |applied| &applied.state)
     }
 
-    /// The last entry that is in the state.
+    /// Returns the ID of the last applied entry.
     pub fn applied(&self) -> Option<LogId> {
-        self.0.applied.read().last
+        self.0.applied.read().last_applied
     }
 
-    /// The members that the group has agreed on: a change that it may yet lose with its leader is not in it.
+    /// Returns the applied membership. It excludes uncommitted changes, which a leader change could
+    /// discard.
     pub fn membership(&self) -> StoredMembership {
         self.0.applied.read().membership.clone()
     }
 
-    /// What to dial for the members that it has told of.
-    pub fn addresses(&self) -> &Addresses {
+    /// Returns the member addresses learned from the state and the log.
+    pub fn addresses(&self) -> &AddressBook {
         &self.0.addresses
     }
 
-    /// Where changes are told.
-    pub fn hub(&self) -> &Hub {
+    /// Returns the hub that notifies watchers of changes.
+    pub fn hub(&self) -> &WatchHub {
         &self.0.hub
     }
 }
 
-/// The state machine.
-pub struct Machine {
-    shared: Shared,
-    snapshots: Snapshots,
+/// The Raft state machine of the placement group.
+pub struct PlacementStateMachine {
+    shared: SharedState,
+    snapshots: SnapshotStore,
 }
 
-impl Machine {
-    /// Loads the last snapshot.
+impl PlacementStateMachine {
+    /// Loads the latest snapshot, if there is one.
     ///
     /// # Errors
-    /// It can't be read, or is damaged.
-    pub fn open(snapshots: Snapshots) -> Result<Self, snapshot::Error> {
-        let mut applied = Applied::default();
-        if let Some(image) = snapshots.load()? {
-            let damaged = |reason| snapshot::Error::Damaged {
+    /// Fails if the snapshot is unreadable or corrupt.
+    pub fn open(snapshots: SnapshotStore) -> Result<Self, snapshot::Error> {
+        let mut applied = AppliedData::default();
+        if let Some(state_snapshot) = snapshots.load()? {
+            let to_error = |reason| snapshot::Error::Corrupt {
                 path: snapshots.path(),
                 reason,
             };
-            let meta = image.meta().map_err(damaged)?;
-            applied = Applied {
-                state: image.state,
-                last: meta.last_log_id,
+            let meta = state_snapshot.meta().map_err(to_error)?;
+            applied = AppliedData {
+                state: state_snapshot.state,
+                last_applied: meta.last_log_id,
                 membership: meta.last_membership,
             };
         }
-        let addresses = Addresses::default();
-        addresses.learn(&applied.state.members);
-        let shared = Shared(Arc::new(Inner {
+        let addresses = AddressBook::default();
+        addresses.update_from_state(&applied.state.members);
+        let shared = SharedState(Arc::new(Inner {
             applied: RwLock::new(applied),
-            hub: Hub::default(),
+            hub: WatchHub::default(),
             addresses,
         }));
         Ok(Self { shared, snapshots })
     }
 
-    /// What it has applied.
-    pub fn shared(&self) -> Shared {
+    /// Returns a handle to the applied state.
+    pub fn shared(&self) -> SharedState {
         self.shared.clone()
     }
 
-    fn apply_entry(&self, id: LogId, payload: Payload) -> io::Result<Outcome> {
+    fn apply_entry(&self, id: LogId, payload: Payload) -> io::Result<PlacementResult> {
         let mut applied = self.shared.0.applied.write();
-        let mut changes = Changes::default();
-        let outcome = match payload {
-            Payload::Blank => Outcome::Done,
+        let mut changes = StateChanges::default();
+        let result = match payload {
+            Payload::Blank => PlacementResult::Done,
             Payload::Normal(Encoded(bytes)) => {
-                let command: Command =
-                    proto::decode(&bytes).map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
-                let outcome = applied.state.apply(&command, &mut changes);
-                if matches!(command, Command::Invite(_) | Command::AdmitMember(_)) {
-                    self.shared.0.addresses.learn(&applied.state.members);
+                let command: Command = proto::decode(&bytes)
+                    .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
+                let result = applied.state.apply(&command, &mut changes);
+                if matches!(
+                    command,
+                    Command::ReserveMembers(_) | Command::AdmitMember(_)
+                ) {
+                    self.shared
+                        .0
+                        .addresses
+                        .update_from_state(&applied.state.members);
                 }
-                outcome
+                result
             }
             Payload::Membership(membership) => {
                 applied.membership = StoredMembership::new(Some(id), membership);
-                Outcome::Done
+                PlacementResult::Done
             }
         };
-        applied.last = Some(id);
+        applied.last_applied = Some(id);
         drop(applied);
         self.shared.0.hub.publish(changes);
-        Ok(outcome)
+        Ok(result)
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = PlacementSnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.shared.0.applied.read();
-        Ok((applied.last, applied.membership.clone()))
+        Ok((applied.last_applied, applied.membership.clone()))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -151,42 +160,52 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let outcome = self.apply_entry(entry.log_id, entry.payload)?;
+            let result = self.apply_entry(entry.log_id, entry.payload)?;
             failpoint::reached(Step::CommandApplied);
             if let Some(responder) = responder {
-                responder.send(Answer(Told::Encoded(proto::encode(&outcome)), Duration::ZERO));
+                responder.send(TimedApplyResult(
+                    ApplyResult::Encoded(proto::encode(&result)),
+                    Duration::ZERO,
+                ));
             }
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> PlacementSnapshotBuilder {
+        PlacementSnapshotBuilder {
             shared: self.shared.clone(),
             snapshots: self.snapshots.clone(),
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
         let SnapshotData::Staged(path) = snapshot else {
-            return Err(corrupt("a snapshot to install is a file"));
+            return Err(corrupt("snapshot to install must be a staged file"));
         };
         let snapshots = self.snapshots.clone();
-        let announced = meta.clone();
-        let image = blocking(move || {
-            let image = Image::read(&path).map_err(io::Error::other)?;
-            if image.meta().map_err(|error| corrupt(&error))? != announced {
-                return Err(corrupt("the snapshot is not the one that was announced"));
+        let expected_meta = meta.clone();
+        let state_snapshot = blocking(move || {
+            let state_snapshot = StateSnapshot::read(&path).map_err(io::Error::other)?;
+            if state_snapshot.meta().map_err(|error| corrupt(&error))? != expected_meta {
+                return Err(corrupt("snapshot does not match its announced metadata"));
             }
-            snapshots.save(&image).map_err(io::Error::other)?;
+            snapshots.save(&state_snapshot).map_err(io::Error::other)?;
             std::fs::remove_file(&path)?;
-            Ok(image)
+            Ok(state_snapshot)
         })
         .await?;
-        self.shared.0.addresses.learn(&image.state.members);
-        *self.shared.0.applied.write() = Applied {
-            state: image.state,
-            last: meta.last_log_id,
+        self.shared
+            .0
+            .addresses
+            .update_from_state(&state_snapshot.state.members);
+        *self.shared.0.applied.write() = AppliedData {
+            state: state_snapshot.state,
+            last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
         self.shared.0.hub.restart();
@@ -194,69 +213,71 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        if self.shared.0.applied.read().last.is_none() {
+        if self.shared.0.applied.read().last_applied.is_none() {
             return Ok(None);
         }
         let shared = self.shared.clone();
-        let image = blocking(move || Ok(shared.image())).await?;
-        let meta = image.meta().map_err(|error| corrupt(&error))?;
-        Ok(Some(as_snapshot(meta, image)))
+        let state_snapshot = blocking(move || Ok(shared.to_snapshot())).await?;
+        let meta = state_snapshot.meta().map_err(|error| corrupt(&error))?;
+        Ok(Some(as_snapshot(meta, state_snapshot)))
     }
 }
 
-impl Shared {
-    fn image(&self) -> Image {
+impl SharedState {
+    fn to_snapshot(&self) -> StateSnapshot {
         let applied = self.0.applied.read();
         let meta = SnapshotMeta {
-            last_log_id: applied.last,
+            last_log_id: applied.last_applied,
             last_membership: applied.membership.clone(),
         };
-        Image::new(&meta, applied.state.clone())
+        StateSnapshot::new(&meta, applied.state.clone())
     }
 }
 
-/// Saves snapshots.
-pub struct Builder {
-    shared: Shared,
-    snapshots: Snapshots,
+/// Builds and persists snapshots.
+pub struct PlacementSnapshotBuilder {
+    shared: SharedState,
+    snapshots: SnapshotStore,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for PlacementSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
-    /// The log may be purged up to the snapshot that this returns, so it is on disk by then.
+    /// Persists the snapshot before returning, because the log may then be purged up to it.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
-        let (meta, image) = blocking(move || {
-            let image = shared.image();
-            let meta = image.meta().map_err(|error| corrupt(&error))?;
-            snapshots.save(&image).map_err(io::Error::other)?;
-            failpoint::reached(Step::DriverSaved);
-            Ok((meta, image))
+        let (meta, state_snapshot) = blocking(move || {
+            let state_snapshot = shared.to_snapshot();
+            let meta = state_snapshot.meta().map_err(|error| corrupt(&error))?;
+            snapshots.save(&state_snapshot).map_err(io::Error::other)?;
+            failpoint::reached(Step::PlacementSnapshotSaved);
+            Ok((meta, state_snapshot))
         })
         .await?;
-        Ok(as_snapshot(meta, image))
+        Ok(as_snapshot(meta, state_snapshot))
     }
 }
 
-fn as_snapshot(meta: SnapshotMeta, image: Image) -> Snapshot {
+fn as_snapshot(meta: SnapshotMeta, state_snapshot: StateSnapshot) -> Snapshot {
     Snapshot {
         meta,
-        snapshot: SnapshotData::Local(Arc::new(image)),
+        snapshot: SnapshotData::Local(Arc::new(state_snapshot)),
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     holdfast_common::env::blocking::run(work).await?
 }
 
-fn corrupt(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+fn corrupt(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    //! The machine through its snapshots: saved, loaded, sent, installed.
+    //! Tests of saving, loading, sending and installing state machine snapshots.
 
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
@@ -265,42 +286,43 @@ mod tests {
     use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 
     use super::*;
-    use crate::fsm::state::Member;
+    use crate::fsm::state::MemberRecord;
     use crate::tests::mock_cluster::register;
 
-    fn open(dir: &Path) -> Machine {
-        Machine::open(Snapshots::open(dir).unwrap()).unwrap()
+    fn open(dir: &Path) -> PlacementStateMachine {
+        PlacementStateMachine::open(SnapshotStore::open(dir).unwrap()).unwrap()
     }
 
     fn log_id(index: u64) -> LogId {
         LogId::new_term_index(1, index)
     }
 
-    /// A machine that has applied a founding, a membership and some stores.
-    fn lived(dir: &Path) -> Machine {
+    /// Returns a state machine that has applied a membership, a bootstrap and 50 store
+    /// registrations.
+    fn populated(dir: &Path) -> PlacementStateMachine {
         let machine = open(dir);
         let nodes = BTreeMap::from([(ReplicaId(1), Node { store: StoreId(1) })]);
         let membership = Membership::new(vec![BTreeSet::from([ReplicaId(1)])], nodes).unwrap();
         machine
             .apply_entry(log_id(1), Payload::Membership(membership))
             .unwrap();
-        let founder = Member {
+        let bootstrap_member = MemberRecord {
             name: "p".into(),
-            directory: 1,
+            dir_nonce: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,
         };
-        let found = Command::Found {
+        let bootstrap = Command::Bootstrap {
             cluster: ClusterId(7),
-            number: MemberId(1),
-            founder,
+            member_id: MemberId(1),
+            member: bootstrap_member,
         };
-        let stores = (1..=50).map(|number| Command::Register {
-            store: register(number, "a"),
+        let stores = (1..=50).map(|store_number| Command::RegisterStore {
+            store: register(store_number, "a"),
             now_ms: 0,
         });
-        for (i, command) in [found].into_iter().chain(stores).enumerate() {
+        for (i, command) in [bootstrap].into_iter().chain(stores).enumerate() {
             machine
                 .apply_entry(
                     log_id(2 + i as u64),
@@ -312,13 +334,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restart_begins_at_the_last_snapshot() {
+    async fn restart_loads_the_latest_snapshot() {
         let dir = tempfile::tempdir().unwrap();
-        let mut machine = lived(dir.path());
+        let mut machine = populated(dir.path());
         let before = machine.applied_state().await.unwrap();
         assert!(
             open(dir.path()).shared().state().stores.is_empty(),
-            "nothing was saved yet"
+            "no snapshot was saved yet"
         );
         let built = machine
             .get_snapshot_builder()
@@ -327,21 +349,22 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(built.meta.last_log_id, before.0);
-        let mut again = open(dir.path());
-        assert_eq!(again.applied_state().await.unwrap(), before);
-        assert_eq!(*again.shared().state(), *machine.shared().state());
+        let mut reopened = open(dir.path());
+        assert_eq!(reopened.applied_state().await.unwrap(), before);
+        assert_eq!(*reopened.shared().state(), *machine.shared().state());
     }
 
     #[tokio::test]
-    async fn a_follower_installs_what_the_leader_sends() {
-        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut leader, mut follower) = (lived(from.path()), open(to.path()));
+    async fn follower_installs_the_leaders_snapshot() {
+        let (leader_dir, follower_dir) =
+            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (mut leader, mut follower) = (populated(leader_dir.path()), open(follower_dir.path()));
         assert!(follower.get_current_snapshot().await.unwrap().is_none());
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
         let SnapshotData::Local(spool) = current.snapshot else {
-            panic!("a leader's own snapshot is local")
+            panic!("expected a local snapshot")
         };
-        let file = to.path().join("received");
+        let file = follower_dir.path().join("received");
         let length = Spool::spool(&*spool, &file).unwrap();
         assert_eq!(std::fs::metadata(&file).unwrap().len(), length);
 
@@ -357,21 +380,22 @@ mod tests {
         );
         drop(follower);
         assert_eq!(
-            *open(to.path()).shared().state(),
+            *open(follower_dir.path()).shared().state(),
             *leader.shared().state(),
-            "it is durable"
+            "the installed snapshot is durable"
         );
     }
 
     #[tokio::test]
-    async fn a_snapshot_of_another_moment_or_damaged_is_refused_and_nothing_changes() {
-        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut leader, mut follower) = (lived(from.path()), open(to.path()));
+    async fn mismatched_or_corrupt_snapshot_is_rejected() {
+        let (leader_dir, follower_dir) =
+            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (mut leader, mut follower) = (populated(leader_dir.path()), open(follower_dir.path()));
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
         let SnapshotData::Local(spool) = current.snapshot else {
-            panic!("a leader's own snapshot is local")
+            panic!("expected a local snapshot")
         };
-        let file = to.path().join("received");
+        let file = follower_dir.path().join("received");
         spool.spool(&file).unwrap();
         let other = SnapshotMeta {
             last_log_id: Some(log_id(9)),
@@ -393,11 +417,17 @@ mod tests {
                 .is_err()
         );
         assert_eq!(follower.applied_state().await.unwrap().0, None);
-        assert!(Snapshots::open(to.path()).unwrap().load().unwrap().is_none());
+        assert!(
+            SnapshotStore::open(follower_dir.path())
+                .unwrap()
+                .load()
+                .unwrap()
+                .is_none()
+        );
     }
 
     #[tokio::test]
-    async fn a_command_that_does_not_decode_is_fatal() {
+    async fn undecodable_command_is_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let machine = open(dir.path());
         assert!(

@@ -1,19 +1,21 @@
-//! How a member comes into its cluster: by founding it, by being admitted, or by coming back.
+//! Startup of a placement member: bootstrap a cluster, join one, or restart.
 //!
-//! **Founding.** A member that is told to bootstrap asks every other member in its list, until each has answered, whether it
-//! belongs to a cluster or was told to bootstrap too. One that does is reason to refuse; only when all are empty is a cluster
-//! id minted. So as long as one member's directory survives, a second cluster can't be founded in its place. The group
-//! begins with the founder as its only voter. A founder that is to take over a cluster which has lost all of them does the same, but for the id,
-//! and for its own number: see `adoption`.
+//! **Bootstrap.** A member started with `--bootstrap` probes every other configured member until
+//! each has responded. If any of them belongs to a cluster or is bootstrapping too, the bootstrap
+//! is rejected. A cluster ID is generated only if all are empty, so a second cluster cannot replace
+//! the first while any member's data directory survives. The Raft group starts with the
+//! bootstrapping member as its only voter. Adopting a cluster that has lost all placement members
+//! works the same way, except for the cluster ID and the member ID: see `adoption`.
 //!
-//! **Admission.** Every other member asks to be admitted. The leading member records the number of its data directory in
-//! the replicated state before it answers, and only then does the new member take part in the group: first as a learner, then
-//! as a voter. A member whose directory was lost comes back with another number and is refused: it has forgotten for whom
-//! it voted and what it acknowledged. An operator can remove it, after which it is admitted under a new number, as
-//! somebody who never voted.
+//! **Join.** Every other member sends a join request. The leader records the nonce of the member's
+//! data directory in the replicated state before responding. Only then does the member take part in
+//! the group, first as a learner and then as a voter. A member that has lost its directory presents
+//! a different nonce and is rejected, because it has lost its votes and the entries it
+//! acknowledged. Once an administrator removes it, it can join under a new member ID, which has
+//! never voted.
 //!
-//! **Coming back.** A member announces itself at every start, so that its addresses are known, and so that one that was
-//! removed meanwhile learns of it.
+//! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
+//! member that was removed in the meantime find out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,176 +23,197 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{self, PlacementClient};
-use holdfast_common::proto::placement::{Error as Refusal, Join, Joined, MemberStatus, Probe};
+use holdfast_common::proto::placement::{
+    Error as PlacementError, JoinRequest, JoinResponse, MemberStatus, ProbeRequest,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use parking_lot::RwLock;
 
 use super::identity;
-use super::identity::{DataDir, Phase};
-use super::member_slot::Seat;
+use super::identity::{DataDir, JoinPhase};
+use super::member_slot::MemberSlot;
 use crate::recovery::adoption;
-use crate::server::config::{Config, Invalid, Peers};
+use crate::server::config::{Config, ConfigError, ConfiguredMembers};
 
-/// How long a member is given to say who it is.
-const PROBE_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for probing a member's status.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two rounds of asking.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// Delay between rounds of probes.
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How long the leading member is looked for before that is worth a line in the log.
-const JOIN_WITHIN: Duration = Duration::from_secs(5);
+/// Time spent looking for the leader before logging a message and trying again.
+const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a member can't come into its cluster.
+/// Reason why a member cannot bootstrap or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The directory has a past.
-    #[error("--bootstrap refused: {name} belongs to cluster {cluster} already; start it without --bootstrap")]
-    Bootstrapped {
-        /// This member.
+    /// The data directory already belongs to a cluster.
+    #[error(
+        "--bootstrap rejected: {name} already belongs to cluster {cluster}; start it without \
+         --bootstrap"
+    )]
+    AlreadyBootstrapped {
+        /// Name of this member.
         name: String,
-        /// Its cluster.
+        /// The cluster it belongs to.
         cluster: ClusterId,
     },
-    /// Another member has a past.
+    /// Another member already belongs to a cluster.
     #[error(
-        "--bootstrap refused: member {peer} belongs to cluster {cluster} already, and a second cluster must not be founded beside it; \
-         empty the data directory of {name} and start it without --bootstrap to join that cluster"
+        "--bootstrap rejected: member {peer} already belongs to cluster {cluster}; to join that \
+         cluster, empty the data directory of {name} and start it without --bootstrap"
     )]
     ClusterExists {
-        /// This member.
+        /// Name of this member.
         name: String,
-        /// The other.
+        /// Name of the other member.
         peer: String,
-        /// Its cluster.
+        /// The other member's cluster.
         cluster: ClusterId,
     },
-    /// Another member was told to bootstrap, too.
+    /// Another member was also started with `--bootstrap`.
     #[error(
-        "--bootstrap refused: member {peer} was told to bootstrap, too; empty one of the two directories and give the flag to one member only"
+        "--bootstrap rejected: member {peer} is also bootstrapping; empty one of the two data \
+         directories and pass the flag to only one member"
     )]
-    TwoFounders {
-        /// The other.
+    ConcurrentBootstrap {
+        /// Name of the other member.
         peer: String,
     },
-    /// The member at an address is not the one that is expected there.
-    #[error("the member at {address} is called {theirs}, not {expected}: check --members")]
-    OtherMember {
-        /// Where.
+    /// The member at an address has a different name than configured.
+    #[error("the member at {address} is named {actual}, expected {expected}: check --members")]
+    NameMismatch {
+        /// The probed address.
         address: String,
-        /// Who is expected.
+        /// The name in `--members`.
         expected: String,
-        /// Who answers.
-        theirs: String,
+        /// The name in the response.
+        actual: String,
     },
-    /// The cluster does not want this member.
+    /// The cluster rejected this member.
     #[error("{0}")]
-    Refused(Refusal),
-    /// The members that answer belong to another cluster.
+    Rejected(PlacementError),
+    /// The peers, the certificate or the data directory belong to different clusters.
     #[error("{0}; check --members and the data directory")]
     WrongCluster(String),
-    /// The leading member says otherwise than the directory.
-    #[error("the directory is member {ours:?}'s, the leading member says {theirs:?}")]
-    Contradiction {
-        /// Cluster and number of the directory.
-        ours: (ClusterId, MemberId),
-        /// Cluster and number of the answer.
-        theirs: (ClusterId, MemberId),
+    /// The leader's record of this member differs from the data directory.
+    #[error(
+        "member identity mismatch: the data directory has {local:?}, the placement leader has \
+         {actual:?}"
+    )]
+    IdentityMismatch {
+        /// Cluster and member ID in the data directory.
+        local: (ClusterId, MemberId),
+        /// Cluster and member ID in the leader's response.
+        actual: (ClusterId, MemberId),
     },
-    /// The directory.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] identity::Error),
-    /// The configuration.
+    /// The configuration is invalid.
     #[error(transparent)]
-    Config(#[from] Invalid),
+    Config(#[from] ConfigError),
 }
 
-/// What a member tells whoever asks who it is.
-pub type Status = Arc<RwLock<MemberStatus>>;
+/// The status that this member returns to probes.
+pub type SharedStatus = Arc<RwLock<MemberStatus>>;
 
-/// A member on its way in.
-pub struct Newcomer<'a> {
-    /// Its configuration.
+/// Drives a starting member through bootstrap or join.
+pub struct Bootstrapper<'a> {
+    /// This member's configuration.
     pub config: &'a Config,
-    /// All members.
-    pub peers: &'a Peers,
-    /// For asking them.
+    /// All configured members.
+    pub peers: &'a ConfiguredMembers,
+    /// RPC client for contacting them.
     pub client: &'a Client,
-    /// What it answers when it is asked.
-    pub status: &'a Status,
+    /// The status returned to probes, updated as the phase changes.
+    pub status: &'a SharedStatus,
     /// Set as soon as the cluster is known.
     pub cluster: &'a ClusterIdCell,
-    /// The cluster that this member's certificate names, if it has one: the only one that it founds or belongs to.
-    pub certified: Option<ClusterId>,
+    /// The cluster named in this member's certificate, if any. The member may bootstrap or belong
+    /// to only this cluster.
+    pub cert_cluster: Option<ClusterId>,
 }
 
-impl Newcomer<'_> {
-    /// Takes note of `--bootstrap`. To be called before others can ask who this member is.
+impl Bootstrapper<'_> {
+    /// Records `--bootstrap` in the data directory. Must be called before the member serves probes.
     ///
     /// # Errors
-    /// The directory belongs to a cluster already, or the disk fails.
+    /// Fails on an I/O error, if `--bootstrap` is given for a directory that already belongs to a
+    /// cluster, or if the certificate is for another cluster.
     pub fn prepare(&self, dir: &mut DataDir) -> Result<(), Error> {
-        if let (Some((known, _)), Some(certified)) = (dir.phase().known(), self.certified)
-            && known != certified
+        if let (Some((dir_cluster, _)), Some(cert_cluster)) = (dir.phase().ids(), self.cert_cluster)
+            && dir_cluster != cert_cluster
         {
             return Err(Error::WrongCluster(format!(
-                "the certificate is of cluster {certified}, the directory belongs to cluster {known}"
+                "the certificate is for cluster {cert_cluster}, but the data directory belongs to \
+                 cluster {dir_cluster}"
             )));
         }
-        let adopted = self.config.adopted()?.filter(|_| self.config.bootstrap);
-        if let (Some(adopted), Some(certified)) = (adopted, self.certified)
-            && adopted != certified
+        let adopted = self
+            .config
+            .adopt_cluster_id()?
+            .filter(|_| self.config.bootstrap);
+        if let (Some(adopted), Some(cert_cluster)) = (adopted, self.cert_cluster)
+            && adopted != cert_cluster
         {
             return Err(Error::WrongCluster(format!(
-                "the certificate is of cluster {certified}, and cluster {adopted} is to be taken over"
+                "the certificate is for cluster {cert_cluster}, but --adopt names cluster {adopted}"
             )));
         }
         match (dir.phase(), self.config.bootstrap) {
-            (Phase::Founding { cluster, .. } | Phase::Admitted { cluster, .. }, true) => {
-                return Err(Error::Bootstrapped {
+            (JoinPhase::Founding { cluster, .. } | JoinPhase::Admitted { cluster, .. }, true) => {
+                return Err(Error::AlreadyBootstrapped {
                     name: self.config.name.clone(),
                     cluster,
                 });
             }
-            (_, true) => {
-                dir.enter(adopted.map_or(Phase::Bootstrapping, |cluster| Phase::Adopting { cluster }))?
-            }
+            (_, true) => dir.set_phase(adopted.map_or(JoinPhase::Bootstrapping, |cluster| {
+                JoinPhase::Adopting { cluster }
+            }))?,
             (_, false) => {}
         }
-        self.tell_status(dir.phase());
+        self.publish_status(dir.phase());
         Ok(())
     }
 
-    /// Returns once the member has a cluster and a number, which `dir` remembers. May wait for others for as long as it takes.
+    /// Returns the cluster and member ID once they are persisted in `dir`. Waits indefinitely for
+    /// other members.
     ///
     /// # Errors
-    /// It never will.
-    pub async fn enter(&self, dir: &mut DataDir) -> Result<(ClusterId, MemberId), Error> {
-        let known = match dir.phase() {
-            Phase::Founding { cluster, member } | Phase::Admitted { cluster, member } => (cluster, member),
-            Phase::Bootstrapping => self.found(dir, None).await?,
-            Phase::Adopting { cluster } => self.found(dir, Some(cluster)).await?,
-            Phase::New => self.join(dir).await?,
+    /// Returns only errors that retrying cannot fix.
+    pub async fn bootstrap_or_join(
+        &self,
+        dir: &mut DataDir,
+    ) -> Result<(ClusterId, MemberId), Error> {
+        let identity = match dir.phase() {
+            JoinPhase::Founding { cluster, member } | JoinPhase::Admitted { cluster, member } => {
+                (cluster, member)
+            }
+            JoinPhase::Bootstrapping => self.bootstrap(dir, None).await?,
+            JoinPhase::Adopting { cluster } => self.bootstrap(dir, Some(cluster)).await?,
+            JoinPhase::New => self.join(dir).await?,
         };
-        if let Err(other) = self.cluster.set(known.0) {
+        if let Err(other) = self.cluster.set(identity.0) {
             return Err(Error::WrongCluster(format!(
-                "this is cluster {other}, the directory belongs to cluster {}",
-                known.0
+                "this is cluster {other}, but the data directory belongs to cluster {}",
+                identity.0
             )));
         }
-        self.tell_status(dir.phase());
-        // Connections from before name no cluster.
+        self.publish_status(dir.phase());
+        // Drop connections whose handshake carried no cluster ID.
         self.peers
             .others(&self.config.name)
             .iter()
-            .for_each(|(_, address)| self.client.forget(address));
-        Ok(known)
+            .for_each(|(_, address)| self.client.disconnect(address));
+        Ok(identity)
     }
 
-    fn tell_status(&self, phase: Phase) {
-        let cluster = phase.known().map(|(cluster, _)| cluster);
-        let bootstrapping = matches!(phase, Phase::Bootstrapping | Phase::Adopting { .. });
+    fn publish_status(&self, phase: JoinPhase) {
+        let cluster = phase.ids().map(|(cluster, _)| cluster);
+        let bootstrapping = matches!(phase, JoinPhase::Bootstrapping | JoinPhase::Adopting { .. });
         *self.status.write() = MemberStatus {
             name: self.config.name.clone(),
             cluster,
@@ -198,56 +221,57 @@ impl Newcomer<'_> {
         };
     }
 
-    /// Makes sure that no member belongs to a cluster, and mints one or takes over `adopted`.
-    async fn found(
+    /// Verifies that no member belongs to a cluster, then generates a cluster ID or uses `adopted`.
+    async fn bootstrap(
         &self,
         dir: &mut DataDir,
         adopted: Option<ClusterId>,
     ) -> Result<(ClusterId, MemberId), Error> {
-        let mut waiting: BTreeMap<String, String> =
+        let mut pending: BTreeMap<String, String> =
             self.peers.others(&self.config.name).into_iter().collect();
         let mut rounds = 0_u32;
-        while !waiting.is_empty() {
-            for (name, address) in waiting.clone() {
+        while !pending.is_empty() {
+            for (name, address) in pending.clone() {
                 if let Some(status) = probe(self.client, &address).await {
                     self.check_peer(&name, &address, status)?;
-                    waiting.remove(&name);
+                    pending.remove(&name);
                 }
             }
-            if !waiting.is_empty() {
+            if !pending.is_empty() {
                 if rounds % 50 == 10 {
-                    tracing::info!(members = ?waiting.keys(), "not bootstrapping before these members say that they belong to no cluster");
+                    tracing::info!(members = ?pending.keys(), "waiting for these members to \
+                        confirm that they belong to no cluster before bootstrapping");
                 }
                 rounds = rounds.wrapping_add(1);
-                clock::sleep(clock::jittered(ROUND_PAUSE)).await;
+                clock::sleep(clock::jittered(PROBE_RETRY_DELAY)).await;
             }
         }
-        let number = self.peers.first_number(&self.config.name);
-        let member = number.ok_or_else(|| {
-            Error::Refused(Refusal::Invalid(format!(
+        let member_id = self.peers.initial_member_id(&self.config.name);
+        let member = member_id.ok_or_else(|| {
+            Error::Rejected(PlacementError::Invalid(format!(
                 "{} is not in --members",
                 self.config.name
             )))
         })?;
         let cluster = adopted
-            .or(self.certified)
+            .or(self.cert_cluster)
             .unwrap_or_else(|| ClusterId(clock::random_id()));
         let member = match adopted {
-            Some(_) => Seat::of(member).number(adoption::generation(clock::wall_ms())),
+            Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,
         };
-        self.settle(dir, Phase::Founding { cluster, member })?;
-        tracing::info!(%cluster, taken_over = adopted.is_some(), "founding a cluster");
+        self.persist_phase(dir, JoinPhase::Founding { cluster, member })?;
+        tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
         Ok((cluster, member))
     }
 
     fn check_peer(&self, expected: &str, address: &str, status: MemberStatus) -> Result<(), Error> {
         if status.name != expected {
             let (address, expected) = (address.to_owned(), expected.to_owned());
-            return Err(Error::OtherMember {
+            return Err(Error::NameMismatch {
                 address,
                 expected,
-                theirs: status.name,
+                actual: status.name,
             });
         }
         if let Some(cluster) = status.cluster {
@@ -258,12 +282,12 @@ impl Newcomer<'_> {
             });
         }
         if status.bootstrapping {
-            return Err(Error::TwoFounders { peer: status.name });
+            return Err(Error::ConcurrentBootstrap { peer: status.name });
         }
         Ok(())
     }
 
-    /// Asks to be admitted until it is.
+    /// Sends join requests until the leader admits or rejects this member.
     async fn join(&self, dir: &mut DataDir) -> Result<(ClusterId, MemberId), Error> {
         let others = self
             .peers
@@ -272,84 +296,100 @@ impl Newcomer<'_> {
             .map(|(_, address)| address)
             .collect();
         tracing::info!(
-            "waiting to be admitted by the leading placement member; a first start needs one member with --bootstrap"
+            "waiting to join the placement group; a new cluster needs one member started with \
+             --bootstrap"
         );
-        let joined = announce(self.config, self.peers, self.client, others, dir.nonce(), None).await?;
-        self.settle(
+        let joined = announce(
+            self.config,
+            self.peers,
+            self.client,
+            others,
+            dir.nonce(),
+            None,
+        )
+        .await?;
+        self.persist_phase(
             dir,
-            Phase::Admitted {
+            JoinPhase::Admitted {
                 cluster: joined.cluster,
                 member: joined.member,
             },
         )?;
-        tracing::info!(cluster = %joined.cluster, member = %joined.member, "admitted");
+        tracing::info!(cluster = %joined.cluster, member = %joined.member, "joined the placement \
+            group");
         Ok((joined.cluster, joined.member))
     }
 
-    /// Makes room for the log, then records what the member is: one that is found without its log has lost it.
-    fn settle(&self, dir: &mut DataDir, phase: Phase) -> Result<(), Error> {
-        let raft = dir.raft();
-        std::fs::create_dir_all(&raft).map_err(|source| identity::Error::Io { path: raft, source })?;
-        dir.enter(phase)?;
+    /// Creates the Raft log directory, then persists `phase`. With this order, a member that has an
+    /// ID but no log directory must have lost its log.
+    fn persist_phase(&self, dir: &mut DataDir, phase: JoinPhase) -> Result<(), Error> {
+        let raft = dir.raft_dir();
+        std::fs::create_dir_all(&raft)
+            .map_err(|source| identity::Error::Io { path: raft, source })?;
+        dir.set_phase(phase)?;
         Ok(())
     }
 }
 
-/// Asks a member who it is; none if it does not say.
+/// Requests a member's status. Returns `None` if there is no valid response.
 pub(crate) async fn probe(client: &Client, address: &str) -> Option<MemberStatus> {
     let call = client.call(
         address,
         Lane::Fast,
         method::PLACEMENT_PROBE,
-        proto::encode(&Probe {}),
-        clock::now() + PROBE_WITHIN,
+        proto::encode(&ProbeRequest {}),
+        clock::now() + PROBE_TIMEOUT,
     );
     match call.await.map(|body| proto::decode(&body)) {
         Ok(Ok(status)) => Some(status),
         Ok(Err(error)) => {
-            tracing::debug!(address, %error, "a member says something else than who it is");
+            tracing::debug!(address, %error, "invalid response to member probe");
             None
         }
         Err(error) => {
-            tracing::debug!(address, %error, "a member does not say who it is");
+            tracing::debug!(address, %error, "member probe failed");
             None
         }
     }
 }
 
-/// Announces a member until the leading one has taken note.
+/// Sends a join request, retrying until the leader has recorded it.
 ///
 /// # Errors
-/// The cluster does not want it.
+/// Fails if the leader rejects the member or belongs to another cluster.
 pub async fn announce(
     config: &Config,
-    peers: &Peers,
+    peers: &ConfiguredMembers,
     client: &Client,
-    to: Vec<String>,
-    directory: u64,
-    known: Option<(ClusterId, MemberId)>,
-) -> Result<Joined, Error> {
-    let join = Join {
+    endpoints: Vec<String>,
+    dir_nonce: u64,
+    identity: Option<(ClusterId, MemberId)>,
+) -> Result<JoinResponse, Error> {
+    let join = JoinRequest {
         name: config.name.clone(),
         members: peers.names(),
-        known,
-        directory,
+        identity,
+        directory_id: dir_nonce,
         rpc_address: config.rpc_address(),
         http_address: config.http_address(),
     };
-    let driver = PlacementClient::new(to, client.clone());
+    let placement = PlacementClient::new(endpoints, client.clone());
     loop {
-        match driver
-            .call(method::PLACEMENT_JOIN, &join, clock::now() + JOIN_WITHIN)
+        match placement
+            .call(
+                method::PLACEMENT_JOIN,
+                &join,
+                clock::now() + JOIN_ATTEMPT_TIMEOUT,
+            )
             .await
         {
             Ok(joined) => return Ok(joined),
-            Err(placement_client::Error::Refused(refusal)) => return Err(Error::Refused(refusal)),
+            Err(placement_client::Error::Rejected(error)) => return Err(Error::Rejected(error)),
             Err(placement_client::Error::WrongCluster(error)) => {
                 return Err(Error::WrongCluster(error.to_string()));
             }
-            Err(placement_client::Error::GaveUp { last }) => {
-                tracing::info!(last, "no leading placement member yet")
+            Err(placement_client::Error::DeadlineExceeded { last_error: last }) => {
+                tracing::info!(last, "no placement leader yet")
             }
         }
     }

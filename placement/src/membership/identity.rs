@@ -1,9 +1,10 @@
-//! Whose a data directory is.
+//! The `IDENTITY` file and lock of a placement member's data directory.
 //!
-//! A member's directory carries `IDENTITY`: its name, a random number minted with it, the names of all members, and how far
-//! it has come ([`Phase`]). It is refused when it holds data without an identity, when it is another member's, when the list
-//! of members does not begin as it did, when another process uses it, and when it is a copy: `IDENTITY` names its own inode,
-//! which a copy does not have. Two processes with one identity would vote twice.
+//! `IDENTITY` holds the member's name, a random nonce generated with the directory, the names of
+//! all members, and the [`JoinPhase`]. A directory is rejected if it has data but no identity,
+//! belongs to another member, has a member list that is not a prefix of `--members`, is locked by
+//! another process, or is a copy. Copies are detected because `IDENTITY` records its own inode. Two
+//! processes with the same identity could vote twice.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,30 +23,31 @@ const FORMAT: u32 = 2;
 const IDENTITY_FILE: &str = "IDENTITY";
 const TEMPORARY_FILE: &str = "IDENTITY.new";
 
-/// Where the Raft log is.
+/// Subdirectory of the Raft log.
 const RAFT_DIR: &str = "raft";
 
-/// Why a directory can't be used.
+/// Reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Reading or writing failed.
+    /// An I/O operation failed.
     #[error("{path}: {source}", path = path.display())]
     Io {
-        /// What was read or written.
+        /// The file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it.
-    #[error("{path} is used by another process: stop that one, or choose another directory", path = .0.display())]
+    /// Another process holds the lock.
+    #[error("{path} is in use by another process: stop that process or choose another directory", path = .0.display())]
     InUse(PathBuf),
-    /// There is data and nothing that says whose.
-    #[error("{path} holds data but no IDENTITY: it is not a placement member's directory, or it was damaged", path = .0.display())]
+    /// The directory is not empty but has no `IDENTITY` file.
+    #[error("{path} is not empty but has no IDENTITY file: it is corrupt or not a placement \
+             member's data directory", path = .0.display())]
     NoIdentity(PathBuf),
     /// The directory has a format version that this build does not support.
     #[error(
-        "{path} has data format version {found}, but this build supports only version {FORMAT}: run the \
-         build that wrote the directory, or start with an empty directory",
+        "{path} has data format version {found}, but this build supports only version {FORMAT}: \
+         run the build that wrote the directory, or start with an empty directory",
         path = path.display()
     )]
     UnsupportedFormat {
@@ -54,79 +56,84 @@ pub enum Error {
         /// The version in the file.
         found: u32,
     },
-    /// `IDENTITY` can't be read.
+    /// `IDENTITY` cannot be parsed or is for another role.
     #[error("{path}: {reason}; restore the file", path = path.display())]
     Unreadable {
-        /// The file.
+        /// The `IDENTITY` file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the problem.
         reason: String,
     },
-    /// The directory is another member's.
-    #[error("{path} belongs to the placement member {theirs:?}, not {ours:?}: point it at its own directory", path = path.display())]
-    OtherName {
-        /// The directory.
+    /// The directory belongs to another member.
+    #[error("{path} belongs to placement member {stored:?}, not {configured:?}: check --name and \
+             --data-dir", path = path.display())]
+    NameMismatch {
+        /// The data directory.
         path: PathBuf,
-        /// The name in it.
-        theirs: String,
-        /// The name given.
-        ours: String,
+        /// The name in `IDENTITY`.
+        stored: String,
+        /// The configured name.
+        configured: String,
     },
-    /// The members were others, or in another order.
-    #[error("--members names {ours:?}, {path} knows {theirs:?}: the same members must be named everywhere, in the same order, and others behind them", path = path.display())]
-    OtherMembers {
-        /// The directory.
+    /// The stored member list is not a prefix of `--members`.
+    #[error("--members lists {configured:?}, but {path} has {stored:?}: list the same members in \
+             the same order everywhere, and append new ones at the end", path = path.display())]
+    MembersMismatch {
+        /// The data directory.
         path: PathBuf,
-        /// The names in it.
-        theirs: Vec<String>,
-        /// The names given.
-        ours: Vec<String>,
+        /// The names in `IDENTITY`.
+        stored: Vec<String>,
+        /// The configured names.
+        configured: Vec<String>,
     },
     /// The directory is a copy of another.
     #[error(
-        "{path} is a copy of a placement member's directory, and two members must not share an identity: start with an empty directory. \
-         If the original is gone for good, remove the \"inode\" line from IDENTITY", path = .0.display()
+        "{path} is a copy of a placement member's data directory, and two members must not share \
+         an identity: start with an empty directory, or remove the \"inode\" line from IDENTITY if \
+         the original is permanently gone", path = .0.display()
     )]
     Copied(PathBuf),
-    /// The Raft log of a member is not there.
+    /// The member has joined a cluster, but its Raft log is missing.
     #[error(
-        "{path} has an IDENTITY but has lost its Raft log: restore it, or remove the member and start it again with an empty directory", path = .0.display()
+        "{path} has an IDENTITY file but no Raft log: restore the log, or remove the member and \
+         restart it with an empty directory", path = .0.display()
     )]
-    LostLog(PathBuf),
+    MissingLog(PathBuf),
 }
 
-/// How far a member has come.
+/// Progress of a member through bootstrap or join. The variant and field names are stored in
+/// `IDENTITY`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
-    /// It belongs to nobody yet.
+pub enum JoinPhase {
+    /// Not part of any cluster yet.
     New,
-    /// It was told to found a cluster, and makes sure first that there is none.
+    /// Started with `--bootstrap`, and verifying that no cluster exists.
     Bootstrapping,
-    /// It was told to take over this cluster, and makes sure first that no member of it is left.
+    /// Started with `--adopt`, and verifying that no placement member of the cluster remains.
     Adopting {
-        /// The cluster.
+        /// The cluster to adopt.
         cluster: ClusterId,
     },
-    /// It founds this cluster: it may have begun the Raft group or not.
+    /// Initializing the cluster. The Raft group may or may not be initialized yet.
     Founding {
-        /// The cluster.
+        /// The cluster ID.
         cluster: ClusterId,
-        /// Its number.
+        /// This member's ID.
         member: MemberId,
     },
-    /// It is a member.
+    /// A member of the cluster.
     Admitted {
-        /// Of this cluster.
+        /// The cluster ID.
         cluster: ClusterId,
-        /// Under this number.
+        /// This member's ID.
         member: MemberId,
     },
 }
 
-impl Phase {
-    /// The cluster and the number, once it has them.
-    pub fn known(self) -> Option<(ClusterId, MemberId)> {
+impl JoinPhase {
+    /// Returns the cluster and member ID, once they are assigned.
+    pub fn ids(self) -> Option<(ClusterId, MemberId)> {
         match self {
             Self::New | Self::Bootstrapping | Self::Adopting { .. } => None,
             Self::Founding { cluster, member } | Self::Admitted { cluster, member } => {
@@ -136,95 +143,96 @@ impl Phase {
     }
 }
 
-/// The content of `IDENTITY`.
+/// Contents of `IDENTITY`, stored as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Stored {
+struct MemberIdentityFile {
     format: u32,
     role: String,
     name: String,
-    /// Random, minted with the directory.
+    /// Random nonce generated when the directory was initialized.
     directory: u64,
     members: Vec<String>,
-    phase: Phase,
-    /// The inode of the file itself.
+    phase: JoinPhase,
+    /// Inode of this file, used to detect copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inode: Option<u64>,
 }
 
 const ROLE: &str = "placement";
 
-/// A directory that this process, and no other, uses; the lock goes with the value.
+/// An exclusively locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    stored: Stored,
+    identity: MemberIdentityFile,
     /// Holds the lock.
     _lock: File,
 }
 
 impl DataDir {
-    /// Takes the directory `path` for the member named `name` of these; an empty or missing one becomes its own.
+    /// Locks `path` for the member `name` and verifies its identity. Initializes an empty or
+    /// missing directory.
     ///
     /// # Errors
-    /// It is another's, or the disk fails.
+    /// Fails on an I/O error, or if the directory is rejected for one of the reasons in [`Error`].
     pub fn claim(path: &Path, name: &str, members: &[String]) -> Result<Self, Error> {
         fs::create_dir_all(path).map_err(|source| io_error(path, source))?;
         let lock = lock(path)?;
-        let fresh = || Stored {
+        let fresh = || MemberIdentityFile {
             format: FORMAT,
             role: ROLE.to_owned(),
             name: name.to_owned(),
             directory: clock::random_id(),
             members: members.to_vec(),
-            phase: Phase::New,
+            phase: JoinPhase::New,
             inode: None,
         };
-        let stored = match read(path)? {
-            Some((stored, inode)) => check(path, fresh(), stored, inode)?,
-            None if is_empty(path)? => write(path, fresh())?,
+        let identity = match read_identity(path)? {
+            Some((identity, inode)) => check_identity(path, fresh(), identity, inode)?,
+            None if is_empty(path)? => write_identity(path, fresh())?,
             None => return Err(Error::NoIdentity(path.to_owned())),
         };
-        if stored.phase.known().is_some() && !path.join(RAFT_DIR).is_dir() {
-            return Err(Error::LostLog(path.to_owned()));
+        if identity.phase.ids().is_some() && !path.join(RAFT_DIR).is_dir() {
+            return Err(Error::MissingLog(path.to_owned()));
         }
         Ok(Self {
             path: path.to_owned(),
-            stored,
+            identity,
             _lock: lock,
         })
     }
 
-    /// A directory within it.
+    /// Returns the path of a subdirectory.
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Where the Raft log is.
-    pub fn raft(&self) -> PathBuf {
+    /// Returns the directory of the Raft log.
+    pub fn raft_dir(&self) -> PathBuf {
         self.path.join(RAFT_DIR)
     }
 
-    /// Random, minted with the directory.
+    /// Returns the random nonce that identifies this directory.
     pub fn nonce(&self) -> u64 {
-        self.stored.directory
+        self.identity.directory
     }
 
-    /// How far the member has come.
-    pub fn phase(&self) -> Phase {
-        self.stored.phase
+    /// Returns the persisted phase.
+    pub fn phase(&self) -> JoinPhase {
+        self.identity.phase
     }
 
-    /// Records how far the member has come. Durable when it returns.
+    /// Durably records the phase.
     ///
     /// # Errors
-    /// The disk fails.
-    pub fn enter(&mut self, phase: Phase) -> Result<(), Error> {
-        self.stored = write(
+    /// Fails on an I/O error.
+    pub fn set_phase(&mut self, phase: JoinPhase) -> Result<(), Error> {
+        self.identity = write_identity(
             &self.path,
-            Stored {
+            MemberIdentityFile {
                 phase,
-                ..self.stored.clone()
+                ..self.identity.clone()
             },
         )?;
         Ok(())
@@ -232,11 +240,12 @@ impl DataDir {
 }
 
 fn lock(dir: &Path) -> Result<File, Error> {
-    let held = data_dir::hold(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
-    held.ok_or_else(|| Error::InUse(dir.to_owned()))
+    let lock_file = data_dir::lock(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
+    lock_file.ok_or_else(|| Error::InUse(dir.to_owned()))
 }
 
-/// Whether there is nothing that a member would have put there; a cut first write of the identity is nothing.
+/// Returns true if the directory holds no member data. The leftover of an interrupted first write
+/// of `IDENTITY` is ignored.
 fn is_empty(dir: &Path) -> Result<bool, Error> {
     for entry in fs::read_dir(dir).map_err(|source| io_error(dir, source))? {
         let name = entry.map_err(|source| io_error(dir, source))?.file_name();
@@ -247,7 +256,7 @@ fn is_empty(dir: &Path) -> Result<bool, Error> {
     Ok(true)
 }
 
-fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
+fn read_identity(dir: &Path) -> Result<Option<(MemberIdentityFile, u64)>, Error> {
     let path = dir.join(IDENTITY_FILE);
     let text = match fs::read(&path) {
         Ok(text) => text,
@@ -261,10 +270,10 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     if let Some(found) = data_dir::format_version(&text).filter(|found| *found != FORMAT) {
         return Err(Error::UnsupportedFormat { path, found });
     }
-    match serde_json::from_slice::<Stored>(&text) {
+    match serde_json::from_slice::<MemberIdentityFile>(&text) {
         Ok(stored) if stored.role == ROLE => Ok(Some((stored, inode))),
         Ok(stored) => {
-            let reason = format!("the role is {}, not {ROLE}", stored.role);
+            let reason = format!("role is {}, expected {ROLE}", stored.role);
             Err(Error::Unreadable { path, reason })
         }
         Err(error) => Err(Error::Unreadable {
@@ -274,35 +283,40 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     }
 }
 
-fn check(dir: &Path, ours: Stored, stored: Stored, inode: u64) -> Result<Stored, Error> {
+fn check_identity(
+    dir: &Path,
+    configured: MemberIdentityFile,
+    stored: MemberIdentityFile,
+    inode: u64,
+) -> Result<MemberIdentityFile, Error> {
     let path = dir.to_owned();
-    if stored.name != ours.name {
-        return Err(Error::OtherName {
+    if stored.name != configured.name {
+        return Err(Error::NameMismatch {
             path,
-            theirs: stored.name,
-            ours: ours.name,
+            stored: stored.name,
+            configured: configured.name,
         });
     }
-    // More may follow. Who those are that came later is known to the group.
-    if !ours.members.starts_with(&stored.members) {
-        return Err(Error::OtherMembers {
+    // `--members` may list more members. The replicated state tracks those added later.
+    if !configured.members.starts_with(&stored.members) {
+        return Err(Error::MembersMismatch {
             path,
-            theirs: stored.members,
-            ours: ours.members,
+            stored: stored.members,
+            configured: configured.members,
         });
     }
     match stored.inode {
-        Some(written) if written != inode => Err(Error::Copied(path)),
+        Some(recorded_inode) if recorded_inode != inode => Err(Error::Copied(path)),
         Some(_) => Ok(stored),
-        // The operator vouched for the copy: it is the original from here on.
-        None => write(dir, stored),
+        // An administrator removed the inode to accept the copy, which now becomes the original.
+        None => write_identity(dir, stored),
     }
 }
 
-/// Replaces `IDENTITY`, so that after a crash the old or the new one is there.
-fn write(dir: &Path, mut stored: Stored) -> Result<Stored, Error> {
+/// Atomically replaces `IDENTITY`: a crash leaves either the old or the new file.
+fn write_identity(dir: &Path, mut stored: MemberIdentityFile) -> Result<MemberIdentityFile, Error> {
     let (path, temporary) = (dir.join(IDENTITY_FILE), dir.join(TEMPORARY_FILE));
-    let replace = || -> io::Result<Stored> {
+    let replace = || -> io::Result<MemberIdentityFile> {
         let mut file = File::create(&temporary)?;
         stored.inode = Some(file.metadata()?.ino());
         let mut text = serde_json::to_vec_pretty(&stored)?;
@@ -327,7 +341,7 @@ fn io_error(path: &Path, source: io::Error) -> Error {
 mod tests {
     use super::*;
 
-    const ADMITTED: Phase = Phase::Admitted {
+    const ADMITTED: JoinPhase = JoinPhase::Admitted {
         cluster: ClusterId(7),
         member: MemberId(2),
     };
@@ -341,41 +355,44 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_directory_becomes_the_members_own_and_stays_it() {
+    fn empty_directory_is_claimed_and_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = claim(dir.path()).unwrap();
-        assert_eq!(first.phase(), Phase::New);
+        assert_eq!(first.phase(), JoinPhase::New);
         let nonce = first.nonce();
         assert!(matches!(claim(dir.path()), Err(Error::InUse(_))));
-        fs::create_dir(first.raft()).unwrap();
-        first.enter(ADMITTED).unwrap();
+        fs::create_dir(first.raft_dir()).unwrap();
+        first.set_phase(ADMITTED).unwrap();
         drop(first);
-        let again = claim(dir.path()).unwrap();
-        assert_eq!((again.nonce(), again.phase()), (nonce, ADMITTED));
+        let reopened = claim(dir.path()).unwrap();
+        assert_eq!((reopened.nonce(), reopened.phase()), (nonce, ADMITTED));
     }
 
     #[test]
-    fn what_is_anothers_is_refused() {
+    fn foreign_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         drop(claim(dir.path()).unwrap());
         assert!(matches!(
             DataDir::claim(dir.path(), "a", &members()),
-            Err(Error::OtherName { .. })
+            Err(Error::NameMismatch { .. })
         ));
         assert!(matches!(
             DataDir::claim(dir.path(), "b", &members()[..1]),
-            Err(Error::OtherMembers { .. })
+            Err(Error::MembersMismatch { .. })
         ));
-        let other_order = ["b", "a", "c"].map(str::to_owned);
+        let reordered = ["b", "a", "c"].map(str::to_owned);
         assert!(matches!(
-            DataDir::claim(dir.path(), "b", &other_order),
-            Err(Error::OtherMembers { .. })
+            DataDir::claim(dir.path(), "b", &reordered),
+            Err(Error::MembersMismatch { .. })
         ));
         let foreign = tempfile::tempdir().unwrap();
         fs::write(foreign.path().join("something"), "else").unwrap();
         assert!(matches!(claim(foreign.path()), Err(Error::NoIdentity(_))));
         fs::write(foreign.path().join(IDENTITY_FILE), "{}").unwrap();
-        assert!(matches!(claim(foreign.path()), Err(Error::Unreadable { .. })));
+        assert!(matches!(
+            claim(foreign.path()),
+            Err(Error::Unreadable { .. })
+        ));
     }
 
     #[test]
@@ -393,33 +410,33 @@ mod tests {
     }
 
     #[test]
-    fn members_that_came_later_may_be_named_or_not() {
+    fn members_added_later_are_optional() {
         let dir = tempfile::tempdir().unwrap();
         drop(claim(dir.path()).unwrap());
-        let mut more = members();
-        more.extend(["d".into(), "e".into()]);
-        drop(DataDir::claim(dir.path(), "b", &more).unwrap());
+        let mut extended = members();
+        extended.extend(["d".into(), "e".into()]);
+        drop(DataDir::claim(dir.path(), "b", &extended).unwrap());
         claim(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_copy_is_refused_until_the_operator_vouches_for_it() {
+    fn copy_is_rejected_until_the_inode_is_removed() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         drop(claim(original.path()).unwrap());
         let identity = fs::read_to_string(original.path().join(IDENTITY_FILE)).unwrap();
         fs::write(copy.path().join(IDENTITY_FILE), &identity).unwrap();
         assert!(matches!(claim(copy.path()), Err(Error::Copied(_))));
-        let mut vouched: serde_json::Value = serde_json::from_str(&identity).unwrap();
-        vouched.as_object_mut().unwrap().remove("inode");
-        fs::write(copy.path().join(IDENTITY_FILE), vouched.to_string()).unwrap();
+        let mut edited: serde_json::Value = serde_json::from_str(&identity).unwrap();
+        edited.as_object_mut().unwrap().remove("inode");
+        fs::write(copy.path().join(IDENTITY_FILE), edited.to_string()).unwrap();
         claim(copy.path()).unwrap();
         claim(copy.path()).unwrap();
     }
 
     #[test]
-    fn a_member_without_its_log_is_refused() {
+    fn missing_raft_log_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        claim(dir.path()).unwrap().enter(ADMITTED).unwrap();
-        assert!(matches!(claim(dir.path()), Err(Error::LostLog(_))));
+        claim(dir.path()).unwrap().set_phase(ADMITTED).unwrap();
+        assert!(matches!(claim(dir.path()), Err(Error::MissingLog(_))));
     }
 }

@@ -1,184 +1,226 @@
-//! Who has which place among the members.
+//! The list of placement members by slot, and their addresses.
 //!
-//! `--members` names those with whom a member was first started; those that were added since are in the replicated state, and before that in the
-//! log. So the older members need not be told of them, and one that starts again with what it was given then finds them all the same.
+//! `--members` lists the members that a process was first started with. Members added later are in
+//! the replicated state, and before that in the Raft log. Existing members therefore need no
+//! configuration change, and find the new ones even after a restart with their original flags.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast_common::proto::placement::{Error, Join};
+use holdfast_common::proto::placement::{Error, JoinRequest};
 use holdfast_common::types::ids::MemberId;
 use parking_lot::RwLock;
 
-use super::member_slot::Seat;
+use super::member_slot::MemberSlot;
 use crate::fsm::command::Command;
-use crate::fsm::state::{Member, State};
-use crate::server::config::{Invalid, Peers};
+use crate::fsm::state::{ClusterState, MemberRecord};
+use crate::server::config::{ConfigError, ConfiguredMembers};
 
-/// What to dial for members, as far as this one has been told. An address whose member was not agreed on, or has left, does no harm: nobody answers
-/// to a number that is not his.
+/// Member addresses learned from the replicated state and the Raft log.
+///
+/// The address of an uncommitted or removed member is harmless, because a process ignores Raft
+/// messages for any member ID but its own.
 #[derive(Debug, Default)]
-pub struct Addresses(RwLock<BTreeMap<Seat, Arc<str>>>);
+pub struct AddressBook(RwLock<BTreeMap<MemberSlot, Arc<str>>>);
 
-impl Addresses {
-    /// Takes in what the state says.
-    pub fn learn(&self, members: &BTreeMap<MemberId, Member>) {
-        let mut told = self.0.write();
-        for (number, member) in members {
-            told.insert(Seat::of(*number), member.rpc_address.as_str().into());
+impl AddressBook {
+    /// Records the addresses in the replicated state, overwriting earlier ones.
+    pub fn update_from_state(&self, members: &BTreeMap<MemberId, MemberRecord>) {
+        let mut addresses = self.0.write();
+        for (member_id, member) in members {
+            addresses.insert(
+                MemberSlot::of(*member_id),
+                member.rpc_address.as_str().into(),
+            );
         }
     }
 
-    /// Takes in what a command in the log says of members that the state does not know yet.
-    pub fn hear(&self, command: &Command) {
-        let mut told = self.0.write();
+    /// Records the addresses in a log entry, for slots that have none yet.
+    pub fn update_from_command(&self, command: &Command) {
+        let mut addresses = self.0.write();
         match command {
-            Command::Invite(members) => {
-                for (number, member) in members {
+            Command::ReserveMembers(members) => {
+                for (member_id, member) in members {
                     let address = || member.rpc_address.as_str().into();
-                    told.entry(Seat::of(*number)).or_insert_with(address);
+                    addresses
+                        .entry(MemberSlot::of(*member_id))
+                        .or_insert_with(address);
                 }
             }
             Command::AdmitMember(join) => {
-                let mut seats = (1..).map(Seat).zip(&join.members);
-                if let Some((seat, _)) = seats.find(|(_, name)| **name == join.name) {
+                let mut slots = (1..).map(MemberSlot).zip(&join.members);
+                if let Some((slot, _)) = slots.find(|(_, name)| **name == join.name) {
                     let address = || join.rpc_address.as_str().into();
-                    told.entry(seat).or_insert_with(address);
+                    addresses.entry(slot).or_insert_with(address);
                 }
             }
             _ => {}
         }
     }
 
-    /// What to dial for the member with this number.
-    pub fn address(&self, number: MemberId) -> Option<Arc<str>> {
-        self.0.read().get(&Seat::of(number)).cloned()
+    /// Returns the RPC address of a member's slot.
+    pub fn address(&self, member_id: MemberId) -> Option<Arc<str>> {
+        self.0.read().get(&MemberSlot::of(member_id)).cloned()
     }
 
-    /// What to dial for those behind so many places.
-    pub fn behind(&self, places: usize) -> Vec<Arc<str>> {
-        let told = self.0.read();
-        let behind = told.iter().filter(|(seat, _)| seat.position() >= Some(places));
-        behind.map(|(_, address)| address.clone()).collect()
+    /// Returns the addresses in the slots after the first `slot_count`.
+    pub fn addresses_after(&self, slot_count: usize) -> Vec<Arc<str>> {
+        let addresses = self.0.read();
+        let later = addresses
+            .iter()
+            .filter(|(slot, _)| slot.position() >= Some(slot_count));
+        later.map(|(_, address)| address.clone()).collect()
     }
 }
 
-/// The members' names and what to dial for each, in the order of their places. One is free whose member was removed, unless the command line says
-/// who comes back there.
+/// Names and RPC addresses of the members, in slot order. The slot of a removed member is vacant
+/// unless `--members` lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Places(Vec<Option<(String, String)>>);
+pub struct MemberList(Vec<Option<(String, String)>>);
 
-impl Places {
-    /// Those that the command line gives, and those that the state has beyond.
-    pub fn of(given: &Peers, state: &State) -> Self {
-        let named = |name: String| {
-            let address = given.address_of(&name)?.to_owned();
+impl MemberList {
+    /// Combines `--members` with the additional members in the replicated state.
+    pub fn new(configured: &ConfiguredMembers, state: &ClusterState) -> Self {
+        let entry_for = |name: String| {
+            let address = configured.address_of(&name)?.to_owned();
             Some((name, address))
         };
-        let mut places: Vec<_> = given.names().into_iter().map(named).collect();
-        let used = state.members.keys().chain(&state.retired);
-        let used = used.filter_map(|number| Seat::of(*number).position()).max();
-        let count = used.map_or(0, |last| last + 1).max(places.len());
-        places.resize(count, None);
-        for (number, member) in &state.members {
-            let Some(position) = Seat::of(*number).position() else {
+        let mut entries: Vec<_> = configured.names().into_iter().map(entry_for).collect();
+        let used = state.members.keys().chain(&state.removed_members);
+        let used = used
+            .filter_map(|member_id| MemberSlot::of(*member_id).position())
+            .max();
+        let count = used.map_or(0, |last| last + 1).max(entries.len());
+        entries.resize(count, None);
+        for (member_id, member) in &state.members {
+            let Some(position) = MemberSlot::of(*member_id).position() else {
                 continue;
             };
-            let place = &mut places[position];
-            if place.as_ref().is_none_or(|(name, _)| *name != member.name) {
-                *place = Some((member.name.clone(), member.rpc_address.clone()));
+            let entry = &mut entries[position];
+            if entry.as_ref().is_none_or(|(name, _)| *name != member.name) {
+                *entry = Some((member.name.clone(), member.rpc_address.clone()));
             }
         }
-        Self(places)
+        Self(entries)
     }
 
-    /// All members as `--members` has them.
-    pub fn named(&self) -> Vec<String> {
-        let taken = self.0.iter().flatten();
-        taken.map(|(name, address)| format!("{name}={address}")).collect()
+    /// Returns all members as `NAME=RPC`, the format of `--members`.
+    pub fn to_member_args(&self) -> Vec<String> {
+        let occupied = self.0.iter().flatten();
+        occupied
+            .map(|(name, address)| format!("{name}={address}"))
+            .collect()
     }
 
-    /// What to dial for each.
+    /// Returns the RPC address of each member.
     pub fn addresses(&self) -> Vec<String> {
-        let taken = self.0.iter().flatten();
-        taken.map(|(_, address)| address.clone()).collect()
+        let occupied = self.0.iter().flatten();
+        occupied.map(|(_, address)| address.clone()).collect()
     }
 
-    /// Checks the list with which a member comes for the first time: whoever is in it has to be in the same place here. It may end before the
-    /// others. One that comes back has its number, whatever it is told.
+    /// Validates the member list in a first join request. Each listed member must be in the same
+    /// slot as here, but the list may be shorter. A restarting member already has its ID, so its
+    /// list is not checked.
     ///
     /// # Errors
-    /// Why it can't come with that.
-    pub fn check(&self, join: &Join) -> Result<(), Error> {
-        if join.known.is_some() {
+    /// Fails if the list conflicts with this one or is longer.
+    pub fn check_join(&self, join: &JoinRequest) -> Result<(), Error> {
+        if join.identity.is_some() {
             return Ok(());
         }
-        let mut both = join.members.iter().zip(&self.0);
-        if both.any(|(name, place)| place.as_ref().is_some_and(|(known, _)| known != name)) {
+        let mut pairs = join.members.iter().zip(&self.0);
+        if pairs.any(|(name, entry)| {
+            entry
+                .as_ref()
+                .is_some_and(|(existing_name, _)| existing_name != name)
+        }) {
             return Err(Error::Invalid(format!(
-                "--members must name the same members in the same order everywhere: here they are {:?}",
-                self.named()
+                "--members must list the same members in the same order everywhere: the placement \
+                 leader has {:?}",
+                self.to_member_args()
             )));
         }
         match join.members.get(self.0.len()) {
             Some(unknown) => Err(Error::Invalid(format!(
-                "{unknown} is no member: first run `holdfast placement add` with all that are to come"
+                "{unknown} is not a member: first run `holdfast placement add` with all new members"
             ))),
             None => Ok(()),
         }
     }
 
-    /// Who is to be invited, and under which numbers, so that these `NAME=RPC` are members, too: nobody who is one.
+    /// Returns the IDs and records to reserve in order to add the `NAME=RPC` items in `requested`.
+    /// Existing members are skipped.
     ///
     /// # Errors
-    /// One is at another address, there would be another number of members than may be, or a place is free: whose it was is not known any more, and
-    /// others may still name him.
-    pub fn invite(&self, wanted: &[String], state: &State) -> Result<Vec<(MemberId, Member)>, Invalid> {
-        let wrong = |what: String| Invalid::Members(what);
+    /// Fails if a member exists with a different address, if the resulting member count is not
+    /// allowed, or if a slot is vacant. The name of a vacant slot's former member is no longer
+    /// known, and other members may still list it.
+    pub fn plan_additions(
+        &self,
+        requested: &[String],
+        state: &ClusterState,
+    ) -> Result<Vec<(MemberId, MemberRecord)>, ConfigError> {
+        let invalid = |message: String| ConfigError::Members(message);
         if self.0.contains(&None) {
-            let why = "one was removed: first start one in its place, with an empty data directory and the same --members";
-            return Err(wrong(why.to_owned()));
+            let reason = "a removed member's slot is vacant: first start a replacement with an \
+                empty data directory and the same --members";
+            return Err(invalid(reason.to_owned()));
         }
-        let (mut places, mut invited) = (self.0.clone(), Vec::new());
-        for item in wanted {
+        let (mut entries, mut reserved) = (self.0.clone(), Vec::new());
+        for item in requested {
             let pair = item.split_once('=');
-            let (name, address) = pair.ok_or_else(|| wrong(format!("{item:?} is not NAME=RPC")))?;
-            if let Some((_, known)) = places.iter().flatten().find(|(known, _)| known == name) {
-                if known != address {
-                    return Err(wrong(format!("{name} is one already, at {known}")));
+            let (name, address) =
+                pair.ok_or_else(|| invalid(format!("{item:?} is not in the form NAME=RPC")))?;
+            if let Some((_, existing)) = entries
+                .iter()
+                .flatten()
+                .find(|(existing, _)| existing == name)
+            {
+                if existing != address {
+                    return Err(invalid(format!(
+                        "{name} is already a member, at {existing}"
+                    )));
                 }
                 continue;
             }
-            let seat = (1..).map(Seat).nth(places.len());
-            let number = seat.and_then(|seat| state.free_number(seat));
-            let number = number.ok_or_else(|| wrong(format!("there is no place for {name}")))?;
-            invited.push((number, Member::awaited(name, address)));
-            places.push(Some((name.to_owned(), address.to_owned())));
+            let slot = (1..).map(MemberSlot).nth(entries.len());
+            let member_id = slot.and_then(|slot| state.next_member_id(slot));
+            let member_id =
+                member_id.ok_or_else(|| invalid(format!("no slot available for {name}")))?;
+            reserved.push((member_id, MemberRecord::reserved(name, address)));
+            entries.push(Some((name.to_owned(), address.to_owned())));
         }
-        Peers::parse(&Self(places).named())?;
-        Ok(invited)
+        ConfiguredMembers::parse(&Self(entries).to_member_args())?;
+        Ok(reserved)
     }
 }
 
-impl State {
-    /// The number that a new member gets at a place.
-    pub(crate) fn free_number(&self, seat: Seat) -> Option<MemberId> {
-        let all = self.members.keys().chain(&self.retired);
-        let first = all.map(|number| Seat::generation(*number)).min();
-        seat.numbers(first.unwrap_or_default())
-            .find(|number| !self.retired.contains(number) && !self.members.contains_key(number))
+impl ClusterState {
+    /// Returns the ID for the next member in `slot`.
+    pub(crate) fn next_member_id(&self, slot: MemberSlot) -> Option<MemberId> {
+        let ids = self.members.keys().chain(&self.removed_members);
+        let first_generation = ids
+            .map(|member_id| MemberSlot::generation(*member_id))
+            .min();
+        slot.member_ids(first_generation.unwrap_or_default())
+            .find(|member_id| {
+                !self.removed_members.contains(member_id) && !self.members.contains_key(member_id)
+            })
     }
 
-    /// Keeps places for members that are to come: for all of them, or for none if somebody has come in between.
-    pub(crate) fn invite(&mut self, invited: &[(MemberId, Member)]) -> bool {
-        let is_free = |(number, member): &(MemberId, Member)| {
+    /// Reserves slots for members that have yet to join. Reserves none if any ID or name has been
+    /// taken in the meantime.
+    pub(crate) fn reserve_members(&mut self, reserved: &[(MemberId, MemberRecord)]) -> bool {
+        let is_free = |(member_id, member): &(MemberId, MemberRecord)| {
             let mut members = self.members.iter();
-            !self.retired.contains(number)
-                && members.all(|(taken, known)| taken != number && known.name != member.name)
+            !self.removed_members.contains(member_id)
+                && members.all(|(existing_id, existing)| {
+                    existing_id != member_id && existing.name != member.name
+                })
         };
-        let are_free = invited.iter().all(is_free);
+        let are_free = reserved.iter().all(is_free);
         if are_free {
-            self.members.extend(invited.iter().cloned());
+            self.members.extend(reserved.iter().cloned());
         }
         are_free
     }
@@ -189,162 +231,181 @@ mod tests {
     use holdfast_common::types::ids::ClusterId;
 
     use super::*;
-    use crate::fsm::command::{Changes, Outcome};
+    use crate::fsm::command::{PlacementResult, StateChanges};
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    fn peers(members: &[&str]) -> Peers {
+    fn peers(members: &[&str]) -> ConfiguredMembers {
         let members: Vec<String> = members.iter().map(|&member| member.into()).collect();
-        Peers::parse(&members).unwrap()
+        ConfiguredMembers::parse(&members).unwrap()
     }
 
-    fn texts(items: &[&str]) -> Vec<String> {
+    fn strings(items: &[&str]) -> Vec<String> {
         items.iter().map(|&item| item.into()).collect()
     }
 
-    fn apply(state: &mut State, command: &Command) -> Outcome {
-        let outcome = state.apply(command, &mut Changes::default());
+    fn apply(state: &mut ClusterState, command: &Command) -> PlacementResult {
+        let outcome = state.apply(command, &mut StateChanges::default());
         state.validate().unwrap();
         outcome
     }
 
-    /// What `name` says when it starts with a new directory and these names.
-    fn newcomer(name: &str, members: &[&str]) -> Join {
-        Join {
+    /// Returns the join request of `name` when started with a new directory and this member list.
+    fn join_request(name: &str, members: &[&str]) -> JoinRequest {
+        JoinRequest {
             name: name.into(),
-            members: texts(members),
-            known: None,
-            // A letter: each has its own.
-            directory: name.as_bytes()[0].into(),
+            members: strings(members),
+            identity: None,
+            // The first letter of the name serves as a unique nonce.
+            directory_id: name.as_bytes()[0].into(),
             rpc_address: format!("{name}:1"),
             http_address: format!("{name}:2"),
         }
     }
 
-    /// A cluster that `a` has founded alone.
-    fn alone() -> State {
-        let mut state = State::default();
-        let founder = Member {
+    /// Returns the state of a cluster bootstrapped by `a` alone.
+    fn single_member_state() -> ClusterState {
+        let mut state = ClusterState::default();
+        let bootstrap_member = MemberRecord {
             name: "a".into(),
-            directory: 1,
+            dir_nonce: 1,
             rpc_address: "a:1".into(),
             http_address: "a:2".into(),
             is_running: true,
         };
-        let found = Command::Found {
+        let bootstrap = Command::Bootstrap {
             cluster: CLUSTER,
-            number: MemberId(1),
-            founder,
+            member_id: MemberId(1),
+            member: bootstrap_member,
         };
-        apply(&mut state, &found);
+        apply(&mut state, &bootstrap);
         state
     }
 
-    fn invite(state: &mut State, given: &Peers, wanted: &[&str]) {
-        let invited = Places::of(given, state).invite(&texts(wanted), state).unwrap();
-        assert_eq!(apply(state, &Command::Invite(invited)), Outcome::Found(true));
+    fn add_members(state: &mut ClusterState, configured: &ConfiguredMembers, requested: &[&str]) {
+        let reserved = MemberList::new(configured, state)
+            .plan_additions(&strings(requested), state)
+            .unwrap();
+        assert_eq!(
+            apply(state, &Command::ReserveMembers(reserved)),
+            PlacementResult::Applied(true)
+        );
     }
 
-    fn admitted(state: &mut State, join: Join) -> Result<u64, Error> {
+    fn try_join(state: &mut ClusterState, join: JoinRequest) -> Result<u64, Error> {
         match apply(state, &Command::AdmitMember(join)) {
-            Outcome::Joined(joined) => joined.map(|joined| joined.member.0),
+            PlacementResult::Joined(joined) => joined.map(|joined| joined.member.0),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn who_was_invited_comes_to_his_place_and_nobody_else_does() {
-        let (mut state, given) = (alone(), peers(&["a=a:1"]));
+    fn only_added_members_can_join_their_slots() {
+        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
         let all = ["a", "b", "c"];
-        let early = Places::of(&given, &state).check(&newcomer("b", &all));
+        let early = MemberList::new(&configured, &state).check_join(&join_request("b", &all));
         assert!(early.unwrap_err().to_string().contains("placement add"));
 
-        invite(&mut state, &given, &["b=b:1", "c=c:1"]);
-        invite(&mut state, &given, &["c=c:1", "b=b:1"]);
-        let places = Places::of(&given, &state);
-        assert_eq!(places.named(), ["a=a:1", "b=b:1", "c=c:1"]);
-        places.check(&newcomer("b", &all)).unwrap();
-        places.check(&newcomer("c", &["a", "c", "b"])).unwrap_err();
-        places
-            .check(&newcomer("d", &["a", "b", "c", "d", "e"]))
+        add_members(&mut state, &configured, &["b=b:1", "c=c:1"]);
+        add_members(&mut state, &configured, &["c=c:1", "b=b:1"]);
+        let list = MemberList::new(&configured, &state);
+        assert_eq!(list.to_member_args(), ["a=a:1", "b=b:1", "c=c:1"]);
+        list.check_join(&join_request("b", &all)).unwrap();
+        list.check_join(&join_request("c", &["a", "c", "b"]))
+            .unwrap_err();
+        list.check_join(&join_request("d", &["a", "b", "c", "d", "e"]))
             .unwrap_err();
 
-        assert_eq!(admitted(&mut state, newcomer("c", &all)), Ok(3));
-        assert_eq!(admitted(&mut state, newcomer("c", &all)), Ok(3), "again");
-        let other = Join {
-            directory: 71,
-            ..newcomer("c", &all)
+        assert_eq!(try_join(&mut state, join_request("c", &all)), Ok(3));
+        assert_eq!(
+            try_join(&mut state, join_request("c", &all)),
+            Ok(3),
+            "retry"
+        );
+        let other = JoinRequest {
+            directory_id: 71,
+            ..join_request("c", &all)
         };
         assert_eq!(
-            admitted(&mut state, other),
+            try_join(&mut state, other),
             Err(Error::MemberReplaced { name: "c".into() })
         );
-        assert_eq!(admitted(&mut state, newcomer("b", &all)), Ok(2));
+        assert_eq!(try_join(&mut state, join_request("b", &all)), Ok(2));
     }
 
     #[test]
-    fn there_are_one_three_or_five_each_at_one_address() {
-        let (state, given) = (alone(), peers(&["a=a:1"]));
-        let refused = |wanted: &[&str]| {
-            let places = Places::of(&given, &state);
-            places.invite(&texts(wanted), &state).unwrap_err().to_string()
+    fn additions_are_validated() {
+        let (state, configured) = (single_member_state(), peers(&["a=a:1"]));
+        let error_for = |requested: &[&str]| {
+            let list = MemberList::new(&configured, &state);
+            list.plan_additions(&strings(requested), &state)
+                .unwrap_err()
+                .to_string()
         };
-        assert!(refused(&["b=b:1"]).contains("1, 3 or 5"));
-        assert!(refused(&["b=b:1", "c=b:1"]).contains("twice"));
-        assert!(refused(&["b=b:1", "c"]).contains("NAME=RPC"));
-        assert!(refused(&["a=elsewhere:1"]).contains("a:1"));
+        assert!(error_for(&["b=b:1"]).contains("1, 3 or 5"));
+        assert!(error_for(&["b=b:1", "c=b:1"]).contains("duplicate"));
+        assert!(error_for(&["b=b:1", "c"]).contains("NAME=RPC"));
+        assert!(error_for(&["a=elsewhere:1"]).contains("a:1"));
     }
 
     #[test]
-    fn a_place_that_was_left_is_taken_by_whoever_comes_with_the_same_list() {
-        let (mut state, given) = (alone(), peers(&["a=a:1"]));
+    fn vacant_slot_is_filled_by_a_replacement() {
+        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
         let all = ["a", "b", "c"];
-        invite(&mut state, &given, &["b=b:1", "c=c:1"]);
+        add_members(&mut state, &configured, &["b=b:1", "c=c:1"]);
         apply(&mut state, &Command::RemoveMember { name: "b".into() });
-        let places = Places::of(&given, &state);
-        assert_eq!(places.named(), ["a=a:1", "c=c:1"]);
-        let more = places.invite(&texts(&["d=d:1", "e=e:1"]), &state);
-        assert!(more.unwrap_err().to_string().contains("in its place"));
-        places.check(&newcomer("b", &all)).unwrap();
-        assert_eq!(admitted(&mut state, newcomer("b", &all)), Ok(102));
-        invite(&mut state, &given, &["d=d:1", "e=e:1"]);
+        let list = MemberList::new(&configured, &state);
+        assert_eq!(list.to_member_args(), ["a=a:1", "c=c:1"]);
+        let result = list.plan_additions(&strings(&["d=d:1", "e=e:1"]), &state);
+        assert!(result.unwrap_err().to_string().contains("slot is vacant"));
+        list.check_join(&join_request("b", &all)).unwrap();
+        assert_eq!(try_join(&mut state, join_request("b", &all)), Ok(102));
+        add_members(&mut state, &configured, &["d=d:1", "e=e:1"]);
     }
 
     #[test]
-    fn the_command_line_says_where_those_are_that_it_names() {
-        let (mut state, given) = (alone(), peers(&["a=a:1"]));
-        invite(&mut state, &given, &["b=b:1", "c=c:1"]);
+    fn configured_addresses_take_precedence() {
+        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
+        add_members(&mut state, &configured, &["b=b:1", "c=c:1"]);
         let moved = peers(&["a=a:1", "b=new:1", "c=c:1"]);
-        let named = Places::of(&moved, &state).named();
-        assert_eq!(named, ["a=a:1", "b=new:1", "c=c:1"]);
+        let args = MemberList::new(&moved, &state).to_member_args();
+        assert_eq!(args, ["a=a:1", "b=new:1", "c=c:1"]);
     }
 
     #[test]
-    fn members_are_found_before_it_is_known_that_they_are_some() {
-        let (mut state, told) = (alone(), Addresses::default());
-        told.learn(&state.members);
-        let invited = Command::Invite(vec![(MemberId(2), Member::awaited("b", "b:1"))]);
-        told.hear(&invited);
-        told.hear(&Command::AdmitMember(newcomer("c", &["a", "b", "c"])));
-        let at = |number| told.address(MemberId(number)).map(|address| address.to_string());
+    fn addresses_are_learned_from_uncommitted_entries() {
+        let (mut state, book) = (single_member_state(), AddressBook::default());
+        book.update_from_state(&state.members);
+        let reserved =
+            Command::ReserveMembers(vec![(MemberId(2), MemberRecord::reserved("b", "b:1"))]);
+        book.update_from_command(&reserved);
+        book.update_from_command(&Command::AdmitMember(join_request("c", &["a", "b", "c"])));
+        let address_of = |member_id| {
+            book.address(MemberId(member_id))
+                .map(|address| address.to_string())
+        };
         assert_eq!(
-            (at(2), at(3), at(4)),
+            (address_of(2), address_of(3), address_of(4)),
             (Some("b:1".into()), Some("c:1".into()), None)
         );
-        assert_eq!(at(102), at(2), "a replacement is where its predecessor was");
-        assert_eq!(told.behind(1).len(), 2);
+        assert_eq!(
+            address_of(102),
+            address_of(2),
+            "a replacement has the address of its predecessor"
+        );
+        assert_eq!(book.addresses_after(1).len(), 2);
 
-        let moved = Member {
+        let moved = MemberRecord {
             rpc_address: "new:1".into(),
-            ..Member::awaited("b", "")
+            ..MemberRecord::reserved("b", "")
         };
         state.members.insert(MemberId(2), moved);
-        told.learn(&state.members);
-        told.hear(&invited);
+        book.update_from_state(&state.members);
+        book.update_from_command(&reserved);
         assert_eq!(
-            at(2),
+            address_of(2),
             Some("new:1".into()),
-            "the state knows better than an old entry"
+            "the applied state takes precedence over an old log entry"
         );
     }
 }

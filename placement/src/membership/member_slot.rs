@@ -1,38 +1,45 @@
-//! Which numbers a member of the placement driver may have.
+//! Encoding of placement member IDs: `slot + 100 * generation`.
 
 use holdfast_common::types::ids::MemberId;
 
-/// The place of a member in `--members`, from one. The numbers that members at this place are given carry it, so that
-/// every member finds the address of another in its own configuration before it has learned anything.
+/// A member's 1-based position in `--members`.
+///
+/// Member IDs encode the slot, so a member can find a peer's address in its own configuration
+/// before it has any replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seat(pub u64);
+pub struct MemberSlot(pub u64);
 
-/// Most places; numbers count on in steps of this.
-const SEATS: u64 = 100;
+/// Upper bound on slots, and the stride between the IDs of one slot.
+const MAX_SLOTS: u64 = 100;
 
-impl Seat {
-    /// The place of a member with this number.
-    pub fn of(number: MemberId) -> Self {
-        Self(number.0 % SEATS)
+impl MemberSlot {
+    /// Returns the slot encoded in a member ID.
+    pub fn of(member_id: MemberId) -> Self {
+        Self(member_id.0 % MAX_SLOTS)
     }
 
-    /// The generation of a number: how many steps it is above the first of its place.
-    pub(crate) fn generation(number: MemberId) -> u64 {
-        number.0 / SEATS
+    /// Returns the generation of a member ID: the number of strides above the slot's first ID.
+    pub(crate) fn generation(member_id: MemberId) -> u64 {
+        member_id.0 / MAX_SLOTS
     }
 
-    /// The number of this place in a generation.
-    pub(crate) fn number(self, generation: u64) -> MemberId {
-        MemberId(self.0 + SEATS * generation)
+    /// Returns this slot's member ID in `generation`.
+    pub(crate) fn member_id(self, generation: u64) -> MemberId {
+        MemberId(self.0 + MAX_SLOTS * generation)
     }
 
-    /// The numbers of this place, in the order in which they are given, from a generation on.
-    pub(crate) fn numbers(self, first: u64) -> impl Iterator<Item = MemberId> {
-        let generations = if (1..SEATS).contains(&self.0) { 10_000 } else { 0 };
-        (first..first + generations).map(move |generation| self.number(generation))
+    /// Returns this slot's member IDs in allocation order, starting at `first_generation`.
+    pub(crate) fn member_ids(self, first_generation: u64) -> impl Iterator<Item = MemberId> {
+        let generations = if (1..MAX_SLOTS).contains(&self.0) {
+            10_000
+        } else {
+            0
+        };
+        (first_generation..first_generation + generations)
+            .map(move |generation| self.member_id(generation))
     }
 
-    /// Its position in the list of members, from zero.
+    /// Returns the 0-based index in the member list.
     pub fn position(self) -> Option<usize> {
         usize::try_from(self.0).ok()?.checked_sub(1)
     }

@@ -1,4 +1,5 @@
-//! The placement driver's own Raft group, as the rest of the process uses it.
+//! Handle to the placement driver's own Raft group: proposals, linearizable reads and member
+//! addresses.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -9,7 +10,7 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
 use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::network::{Groups, Leader, Resolve};
+use holdfast_common::raft::network::{AddressResolver, MessageLeader, RaftGroups};
 use holdfast_common::raft::types::{
     Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
 };
@@ -20,114 +21,125 @@ use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError
 use openraft::raft::{ClientWriteResponse, ClientWriteResult};
 use tokio::sync::{Mutex, oneshot};
 
-use super::member_list::Places;
-use crate::fsm::command::{Command, Outcome};
-use crate::fsm::snapshot::Image;
-use crate::fsm::state_machine::{Machine, Shared};
-use crate::server::config::Peers;
+use super::member_list::MemberList;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::snapshot::StateSnapshot;
+use crate::fsm::state_machine::{PlacementStateMachine, SharedState};
+use crate::server::config::ConfiguredMembers;
 
-/// The range id under which the group's messages and log are kept: no range ever has it.
-pub const GROUP: RangeId = RangeId(0);
+/// Range ID under which the group's messages and log are stored. No data range uses it.
+pub const PLACEMENT_GROUP_ID: RangeId = RangeId(0);
 
-/// How long a command or a read may take before the group counts as unavailable.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time after which a proposal or read fails as unavailable.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What openraft says of a write.
-type Written = Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
+/// Result of an openraft client write.
+type RaftWriteResult =
+    Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// The group.
+/// Handle to the placement Raft group.
 #[derive(Clone)]
-pub struct Group {
-    raft: Raft<Machine>,
-    addresses: Addresses,
-    /// Whose turn it is to decide, see [`Group::decide`].
-    turn: Arc<Mutex<()>>,
+pub struct PlacementGroup {
+    raft: Raft<PlacementStateMachine>,
+    resolver: MemberResolver,
+    /// Serializes calls to [`PlacementGroup::propose_serialized`].
+    proposal_lock: Arc<Mutex<()>>,
 }
 
-impl Group {
-    /// The group that `raft` runs, whose members have these addresses.
-    pub fn new(raft: Raft<Machine>, addresses: Addresses) -> Self {
+impl PlacementGroup {
+    /// Wraps a running Raft instance.
+    pub fn new(raft: Raft<PlacementStateMachine>, resolver: MemberResolver) -> Self {
         Self {
             raft,
-            addresses,
-            turn: Arc::default(),
+            resolver,
+            proposal_lock: Arc::default(),
         }
     }
 
-    /// What this member has applied.
-    pub fn shared(&self) -> &Shared {
-        &self.addresses.shared
+    /// Returns this member's applied state.
+    pub fn shared(&self) -> &SharedState {
+        &self.resolver.shared
     }
 
-    /// Openraft's handle.
-    pub fn raft(&self) -> &Raft<Machine> {
+    /// Returns the openraft handle.
+    pub fn raft(&self) -> &Raft<PlacementStateMachine> {
         &self.raft
     }
 
-    /// Has a command applied, and returns what became of it. After an error it may have been applied, or may still be.
+    /// Proposes a command and returns the result of applying it. After an error the outcome is
+    /// unknown: the command may have been applied or may be applied later.
     ///
     /// # Errors
-    /// [`Error::NotLeader`], or [`Error::Unavailable`] when no majority answers in time.
-    pub async fn propose(&self, command: &Command) -> Result<Outcome, Error> {
+    /// [`Error::NotLeader`], or [`Error::Unavailable`] if no quorum responds in time.
+    pub async fn propose(&self, command: &Command) -> Result<PlacementResult, Error> {
         let write = self.raft.client_write(Encoded(proto::encode(command)));
-        outcome(&self.answered(write).await?)
+        decode_result(&self.await_write(write).await?)
     }
 
-    /// Has a command applied that `choose` makes from the state as it is, unless it finds that there must be none. No other
-    /// command that is decided so comes in between, whoever leads: of two that must not both be, the second finds the first done.
+    /// Calls `make_command` on up-to-date state and proposes the command it returns.
+    ///
+    /// No other command proposed through this method can be applied in between, even across a
+    /// leader change. Of two conflicting commands, the second therefore sees the effect of the
+    /// first.
     ///
     /// # Errors
-    /// What `choose` says, or as [`Group::propose`].
-    pub async fn decide<E: From<Error>>(
+    /// The error from `make_command`, or as for [`PlacementGroup::propose`].
+    pub async fn propose_serialized<E: From<Error>>(
         &self,
-        choose: impl FnOnce() -> Result<Command, E>,
-    ) -> Result<Outcome, E> {
-        let turn = clock::timeout(PATIENCE, self.turn.lock()).await;
-        let _turn = turn.map_err(|_| no_majority())?;
-        // The last one may have given up waiting for a command that is in the log still: it is applied before this entry is.
-        let settled = self.answered(self.raft.write_blank()).await?;
-        let command = choose()?;
-        let write = self.write_in(settled.log_id.leader_id, &command);
-        let written = self.answered(write).await?;
-        outcome(&written).map_err(E::from)
+        make_command: impl FnOnce() -> Result<Command, E>,
+    ) -> Result<PlacementResult, E> {
+        let guard = clock::timeout(REQUEST_TIMEOUT, self.proposal_lock.lock()).await;
+        let _guard = guard.map_err(|_| no_quorum())?;
+        // The previous caller may have timed out with its command still in the log. That command is
+        // applied before this blank entry.
+        let barrier = self.await_write(self.raft.write_blank()).await?;
+        let command = make_command()?;
+        let write = self.write_in_term(barrier.log_id.leader_id, &command);
+        let result = self.await_write(write).await?;
+        decode_result(&result).map_err(E::from)
     }
 
-    /// Writes a command, unless this member has ceased to lead since `term`, be it for a moment: another may have decided then.
-    async fn write_in(&self, term: CommittedLeaderId, command: &Command) -> Written {
-        let (tell, told) = oneshot::channel();
-        let callback = Callback::new(move |written: ClientWriteResult<TypeConfig>| {
-            let _ = tell.send(written);
+    /// Proposes a command only if this member has been leader continuously since `term`. Otherwise
+    /// another leader may have committed a conflicting command.
+    async fn write_in_term(&self, term: CommittedLeaderId, command: &Command) -> RaftWriteResult {
+        let (sender, receiver) = oneshot::channel();
+        let callback = Callback::new(move |result: ClientWriteResult<TypeConfig>| {
+            let _ = sender.send(result);
         });
         let write = self.raft.write(Encoded(proto::encode(command)));
         write.with_leader(term).responder(callback).await?;
-        let written = told.await.map_err(|_| Fatal::Stopped)?;
-        written.map_err(RaftError::APIError)
+        let result = receiver.await.map_err(|_| Fatal::Stopped)?;
+        result.map_err(RaftError::APIError)
     }
 
-    async fn answered(
+    async fn await_write(
         &self,
-        write: impl Future<Output = Written>,
+        write: impl Future<Output = RaftWriteResult>,
     ) -> Result<ClientWriteResponse<TypeConfig>, Error> {
-        let written = clock::timeout(PATIENCE, write).await.map_err(|_| no_majority())?;
-        written.map_err(|error| match error {
+        let result = clock::timeout(REQUEST_TIMEOUT, write)
+            .await
+            .map_err(|_| no_quorum())?;
+        result.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.not_leader(),
             other => Error::Unavailable(other.to_string()),
         })
     }
 
-    /// Returns once the state holds everything that was acknowledged, by anyone, before the call, and this member led
-    /// meanwhile.
+    /// Performs a ReadIndex: confirms leadership with a quorum and waits until every command
+    /// acknowledged before the call is applied.
     ///
     /// # Errors
-    /// As [`Group::propose`].
-    pub async fn catch_up(&self) -> Result<(), Error> {
+    /// As for [`PlacementGroup::propose`].
+    pub async fn read_barrier(&self) -> Result<(), Error> {
         let read = async {
             let linearizer = self
                 .raft
                 .get_read_linearizer(ReadPolicy::ReadIndex)
                 .await
                 .map_err(|error| match error {
-                    RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => self.not_leader(),
+                    RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => {
+                        self.not_leader()
+                    }
                     other => Error::Unavailable(other.to_string()),
                 })?;
             linearizer
@@ -135,29 +147,29 @@ impl Group {
                 .await
                 .map_err(|error| Error::Unavailable(error.to_string()))
         };
-        clock::timeout(PATIENCE, read)
+        clock::timeout(REQUEST_TIMEOUT, read)
             .await
-            .map_err(|_| no_majority())?
+            .map_err(|_| no_quorum())?
             .map(drop)
     }
 
-    /// The member that leads, as far as this one knows.
+    /// Returns the last known leader.
     pub fn leader(&self) -> Option<MemberId> {
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         metrics.current_leader.map(|replica| MemberId(replica.0))
     }
 
-    /// What to dial for a member.
+    /// Returns a member's RPC address.
     pub fn address(&self, member: MemberId) -> Option<Arc<str>> {
-        self.addresses.of(member)
+        self.resolver.lookup(member)
     }
 
-    /// Who has which place among the members.
-    pub fn places(&self) -> Places {
-        Places::of(&self.addresses.given, &self.shared().state())
+    /// Returns the members in slot order.
+    pub fn member_list(&self) -> MemberList {
+        MemberList::new(&self.resolver.configured, &self.shared().state())
     }
 
-    /// The answer of a member that does not lead.
+    /// Returns a `NotLeader` error with the leader's address, if known.
     pub fn not_leader(&self) -> Error {
         let leader = self.leader().and_then(|leader| self.address(leader));
         Error::NotLeader {
@@ -166,75 +178,85 @@ impl Group {
     }
 }
 
-fn outcome(written: &ClientWriteResponse<TypeConfig>) -> Result<Outcome, Error> {
-    proto::decode(written.data.0.encoded()).map_err(|error| Error::Unavailable(error.to_string()))
+fn decode_result(response: &ClientWriteResponse<TypeConfig>) -> Result<PlacementResult, Error> {
+    proto::decode(response.data.0.encoded()).map_err(|error| Error::Unavailable(error.to_string()))
 }
 
-fn no_majority() -> Error {
-    Error::Unavailable("no majority of the placement members answers".to_owned())
+fn no_quorum() -> Error {
+    Error::Unavailable("no quorum of placement members is reachable".to_owned())
 }
 
-/// Finds members by their configured addresses, and those that were added later by what has been told of them.
+/// Resolves member IDs to addresses: from `--members` first, then from the replicated state and the
+/// log for members added later.
 #[derive(Clone)]
-pub struct Addresses {
-    /// The configured ones.
-    pub given: Arc<Peers>,
-    /// What this member has applied.
-    pub shared: Shared,
+pub struct MemberResolver {
+    /// The members in `--members`.
+    pub configured: Arc<ConfiguredMembers>,
+    /// This member's applied state.
+    pub shared: SharedState,
 }
 
-impl Addresses {
-    fn of(&self, member: MemberId) -> Option<Arc<str>> {
-        let given = self.given.address(member).map(Arc::from);
-        given.or_else(|| self.shared.addresses().address(member))
+impl MemberResolver {
+    fn lookup(&self, member: MemberId) -> Option<Arc<str>> {
+        let configured = self.configured.address(member).map(Arc::from);
+        configured.or_else(|| self.shared.addresses().address(member))
     }
 }
 
-/// Looks through the log for members that `shared` has not been told of: this one may have to reach them before it can know that they were agreed
-/// on. To be called before the group runs.
-pub async fn foretell(log: &LogEngine, me: ReplicaId, shared: &Shared) {
+/// Scans the Raft log for the addresses of members that are not in the applied state yet.
+///
+/// This member may need to reach them before it can learn that their entries are committed. Must be
+/// called before Raft starts.
+pub async fn load_addresses_from_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) {
     let (log, shared) = (log.clone(), shared.clone());
     let read = blocking::run(move || {
-        log.read_entries(GROUP, me, |entry| {
+        log.read_entries(PLACEMENT_GROUP_ID, me, |entry| {
             if let Payload::Normal(Encoded(bytes)) = &entry.payload
                 && let Ok(command) = proto::decode(bytes)
             {
-                shared.addresses().hear(&command);
+                shared.addresses().update_from_command(&command);
             }
         })
     });
     if let Ok(Err(error)) = read.await {
-        tracing::warn!(%error, "the log could not be looked through for members");
+        tracing::warn!(%error, "failed to scan the Raft log for member addresses");
     }
 }
 
-impl Resolve for Addresses {
+impl AddressResolver for MemberResolver {
     fn address(&self, store: StoreId) -> Option<Arc<str>> {
-        self.of(MemberId(store.0))
+        self.lookup(MemberId(store.0))
     }
 }
 
-/// The one group of this process, for the network: there once the member is admitted. Before, every message for it is
-/// answered `Unreachable`, so that a directory that nobody has admitted has no vote.
+/// Gives the Raft transport access to this process's only group.
+///
+/// The slot is empty until the member has joined. Until then every message gets `Unreachable`, so a
+/// data directory that was never admitted cannot vote.
 #[derive(Clone, Default)]
-pub struct Door(Arc<OnceLock<(ReplicaId, Arc<Raft<Machine>>)>>);
+pub struct GroupSlot(Arc<OnceLock<(ReplicaId, Arc<Raft<PlacementStateMachine>>)>>);
 
-impl Door {
-    /// Lets messages in.
-    pub fn open(&self, replica: ReplicaId, raft: Raft<Machine>) {
-        // Opened once: there is one group in a process.
+impl GroupSlot {
+    /// Starts delivering messages to `raft`.
+    pub fn set(&self, replica: ReplicaId, raft: Raft<PlacementStateMachine>) {
+        // Called only once: a process has one group.
         let _ = self.0.set((replica, Arc::new(raft)));
     }
 }
 
-impl Groups<Machine> for Door {
-    fn raft(&self, range: RangeId, replica: ReplicaId, _: Option<Leader>) -> Option<Arc<Raft<Machine>>> {
-        let (own, raft) = self.0.get()?;
-        (range == GROUP && replica == *own).then(|| raft.clone())
+impl RaftGroups<PlacementStateMachine> for GroupSlot {
+    fn raft(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        _: Option<MessageLeader>,
+    ) -> Option<Arc<Raft<PlacementStateMachine>>> {
+        let (local_replica, raft) = self.0.get()?;
+        (range == PLACEMENT_GROUP_ID && replica == *local_replica).then(|| raft.clone())
     }
 
     fn may_vote(&self, _: RangeId, _: ReplicaId, _: Option<u64>) -> bool {
-        // Reads ask a majority each time: there is no lease that a vote could break.
+        // Every read uses ReadIndex, so there is no lease that a vote could violate.
         true
     }
 
@@ -243,6 +265,8 @@ impl Groups<Machine> for Door {
     }
 
     fn accept_file(&self, _: RangeId, _: ReplicaId, file: &Path) -> Result<(), String> {
-        Image::read(file).map(drop).map_err(|error| error.to_string())
+        StateSnapshot::read(file)
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 }

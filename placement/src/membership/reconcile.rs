@@ -1,5 +1,5 @@
-//! Keeps the members of the placement driver's own group as the replicated state has them: whoever was admitted becomes a
-//! learner, and a voter once it has caught up; whoever was removed leaves.
+//! Reconciles the placement group's Raft membership with the replicated member list. An admitted
+//! member becomes a learner, then a voter once it has caught up. A removed member leaves the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,32 +12,37 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::coordinator::member::Member;
 
-/// Entries that a learner may lack and still become a voter.
-const CAUGHT_UP_ENTRIES: u64 = 100;
+/// Maximum lag, in log entries, at which a learner is promoted to voter.
+const MAX_PROMOTION_LAG: u64 = 100;
 
-/// Whether a change is under way: one at a time.
+/// Flag that allows only one membership change at a time.
 #[derive(Clone, Default)]
-pub struct Roster(Arc<AtomicBool>);
+pub struct ConfChangeInFlight(Arc<AtomicBool>);
 
-/// What the group is now.
+/// The group's current Raft membership and replication progress.
 #[derive(Debug, Default)]
-struct Present {
+struct CurrentMembership {
     voters: BTreeSet<ReplicaId>,
     learners: BTreeSet<ReplicaId>,
-    /// Entries that each learner lacks, where that is known.
+    /// Replication lag of each member in entries, where known.
     lag: BTreeMap<ReplicaId, u64>,
-    /// Those that have answered lately. What one lacks is no more where nothing is written, even if it is gone.
-    answering: BTreeSet<ReplicaId>,
+    /// Members that responded recently. Lag alone is not enough: without writes, a dead member's
+    /// lag does not grow.
+    responsive: BTreeSet<ReplicaId>,
     is_joint: bool,
 }
 
-/// What changes next, if anything: pure. `admitted` tells of each member whether its replica runs.
-fn next(admitted: &BTreeMap<ReplicaId, bool>, present: &Present) -> Option<ChangeMembers<ReplicaId, Node>> {
-    if present.is_joint {
-        // A leader left a change half done: any change completes it.
+/// Returns the next membership change, if any. `admitted` maps each member to whether its replica
+/// is running. Performs no I/O.
+fn next_change(
+    admitted: &BTreeMap<ReplicaId, bool>,
+    current: &CurrentMembership,
+) -> Option<ChangeMembers<ReplicaId, Node>> {
+    if current.is_joint {
+        // A previous leader left a joint configuration. Any change completes it.
         return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
     }
-    let is_present = |id| present.voters.contains(id) || present.learners.contains(id);
+    let is_present = |id| current.voters.contains(id) || current.learners.contains(id);
     let new = admitted
         .iter()
         .find(|(id, is_running)| **is_running && !is_present(id));
@@ -47,57 +52,61 @@ fn next(admitted: &BTreeMap<ReplicaId, bool>, present: &Present) -> Option<Chang
         };
         return Some(ChangeMembers::AddNodes(BTreeMap::from([(*new, node)])));
     }
-    let gone = |members: &BTreeSet<ReplicaId>| -> BTreeSet<ReplicaId> {
+    let removed_from = |members: &BTreeSet<ReplicaId>| -> BTreeSet<ReplicaId> {
         members
             .iter()
             .filter(|id| !admitted.contains_key(id))
             .copied()
             .collect()
     };
-    let voters = gone(&present.voters);
-    if !voters.is_empty() && voters.len() < present.voters.len() {
+    let voters = removed_from(&current.voters);
+    if !voters.is_empty() && voters.len() < current.voters.len() {
         return Some(ChangeMembers::RemoveVoters(voters));
     }
-    let learners = gone(&present.learners);
+    let learners = removed_from(&current.learners);
     if !learners.is_empty() {
         return Some(ChangeMembers::RemoveNodes(learners));
     }
     let caught_up = |id: &&ReplicaId| {
-        let lag = present.lag.get(id).filter(|_| present.answering.contains(id));
-        lag.is_some_and(|lag| *lag <= CAUGHT_UP_ENTRIES)
+        let lag = current
+            .lag
+            .get(id)
+            .filter(|_| current.responsive.contains(id));
+        lag.is_some_and(|lag| *lag <= MAX_PROMOTION_LAG)
     };
-    let ready: BTreeSet<ReplicaId> = present.learners.iter().filter(caught_up).copied().collect();
-    // One alone does without others; two need each other. So the second votes when the third does.
-    let is_early = present.voters.len() == 1 && ready.len() == 1 && admitted.len() > 2;
-    (!ready.is_empty() && !is_early).then_some(ChangeMembers::AddVoterIds(ready))
+    let ready: BTreeSet<ReplicaId> = current.learners.iter().filter(caught_up).copied().collect();
+    // Avoid a group of two voters, which stops if either fails. Promote the second voter together
+    // with the third.
+    let would_make_two_voters = current.voters.len() == 1 && ready.len() == 1 && admitted.len() > 2;
+    (!ready.is_empty() && !would_make_two_voters).then_some(ChangeMembers::AddVoterIds(ready))
 }
 
-/// Begins the next change, if there is one to make and none under way.
-pub fn keep(member: &Arc<Member>, roster: &Roster) {
+/// Starts the next membership change, if one is needed and none is in flight.
+pub fn reconcile(member: &Arc<Member>, in_flight: &ConfChangeInFlight) {
     let members: BTreeMap<ReplicaId, bool> = {
         let state = member.group.shared().state();
         let members = state.members.iter();
         members
-            .map(|(id, member)| (replica(id), member.is_running))
+            .map(|(id, member)| (replica_id(id), member.is_running))
             .collect()
     };
-    let Some(change) = next(&members, &present(member)) else {
+    let Some(change) = next_change(&members, &current_membership(member)) else {
         return;
     };
-    if roster.0.swap(true, Ordering::AcqRel) {
+    if in_flight.0.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (member, roster) = (member.clone(), roster.clone());
+    let (member, in_flight) = (member.clone(), in_flight.clone());
     tokio::spawn(async move {
-        tracing::info!(?change, "changing the placement driver's group");
+        tracing::info!(?change, "changing placement group membership");
         if let Err(error) = member.group.raft().change_membership(change, false).await {
-            tracing::warn!(%error, "the placement driver's group was not changed; trying again");
+            tracing::warn!(%error, "placement group membership change failed; will retry");
         }
-        roster.0.store(false, Ordering::Release);
+        in_flight.0.store(false, Ordering::Release);
     });
 }
 
-fn present(member: &Member) -> Present {
+fn current_membership(member: &Member) -> CurrentMembership {
     let metrics = member.group.raft().metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
     let last = metrics.last_log_index.unwrap_or(0);
@@ -106,19 +115,19 @@ fn present(member: &Member) -> Present {
         .iter()
         .flatten()
         .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
-    Present {
+    CurrentMembership {
         voters: membership.voter_ids().collect(),
         learners: membership.non_write_voter_ids().collect(),
         lag: matched
             .map(|(id, index)| (id, last.saturating_sub(index)))
             .collect(),
-        answering: member.answering(),
+        responsive: member.responsive_members(),
         is_joint: membership.get_joint_config().len() > 1,
     }
 }
 
-/// A member's number is its replica id in the group.
-pub fn replica(member: &MemberId) -> ReplicaId {
+/// Returns a member's replica ID in the group, which equals its member ID.
+pub fn replica_id(member: &MemberId) -> ReplicaId {
     ReplicaId(member.0)
 }
 
@@ -130,13 +139,13 @@ mod tests {
         ids.iter().copied().map(ReplicaId).collect()
     }
 
-    fn present(voters: &[u64], learners: &[u64], lag: u64) -> Present {
+    fn membership(voters: &[u64], learners: &[u64], lag: u64) -> CurrentMembership {
         let lag = learners.iter().map(|id| (ReplicaId(*id), lag)).collect();
-        Present {
+        CurrentMembership {
             voters: ids(voters),
             learners: ids(learners),
             lag,
-            answering: ids(learners),
+            responsive: ids(learners),
             is_joint: false,
         }
     }
@@ -146,75 +155,88 @@ mod tests {
     }
 
     #[test]
-    fn who_is_admitted_learns_and_then_votes() {
+    fn admitted_member_becomes_learner_then_voter() {
         let three = admitted(&[1, 2, 3]);
         let node = |id| BTreeMap::from([(ReplicaId(id), Node { store: StoreId(id) })]);
         assert_eq!(
-            next(&three, &present(&[1], &[], 0)),
+            next_change(&three, &membership(&[1], &[], 0)),
             Some(ChangeMembers::AddNodes(node(2)))
         );
         assert_eq!(
-            next(&three, &present(&[1], &[2], 0)),
+            next_change(&three, &membership(&[1], &[2], 0)),
             Some(ChangeMembers::AddNodes(node(3)))
         );
         assert_eq!(
-            next(&three, &present(&[1], &[2, 3], 1_000)),
+            next_change(&three, &membership(&[1], &[2, 3], 1_000)),
             None,
-            "they lack too much"
+            "the learners lag too far behind"
         );
         let both = Some(ChangeMembers::AddVoterIds(ids(&[2, 3])));
-        assert_eq!(next(&three, &present(&[1], &[2, 3], 5)), both);
-        assert_eq!(next(&three, &present(&[1, 2, 3], &[], 0)), None);
+        assert_eq!(next_change(&three, &membership(&[1], &[2, 3], 5)), both);
+        assert_eq!(next_change(&three, &membership(&[1, 2, 3], &[], 0)), None);
     }
 
     #[test]
-    fn one_becomes_three_and_never_two() {
+    fn group_grows_from_one_voter_directly_to_three() {
         let mut three = admitted(&[1, 2, 3]);
         three.insert(ReplicaId(3), false);
         assert_eq!(
-            next(&three, &present(&[1], &[2], 0)),
+            next_change(&three, &membership(&[1], &[2], 0)),
             None,
-            "the third has not started"
+            "the third member has not started"
         );
         let second = Some(ChangeMembers::AddVoterIds(ids(&[2])));
-        assert_eq!(next(&admitted(&[1, 2]), &present(&[1], &[2], 0)), second);
-        assert_eq!(next(&three, &present(&[1, 3], &[2], 0)), second);
+        assert_eq!(
+            next_change(&admitted(&[1, 2]), &membership(&[1], &[2], 0)),
+            second
+        );
+        assert_eq!(next_change(&three, &membership(&[1, 3], &[2], 0)), second);
     }
 
     #[test]
-    fn who_has_fallen_silent_gets_no_vote() {
-        let silent = Present {
-            answering: ids(&[3]),
-            ..present(&[1], &[2, 3], 0)
+    fn unresponsive_learner_is_not_promoted() {
+        let unresponsive = CurrentMembership {
+            responsive: ids(&[3]),
+            ..membership(&[1], &[2, 3], 0)
         };
-        assert_eq!(next(&admitted(&[1, 2, 3]), &silent), None);
+        assert_eq!(next_change(&admitted(&[1, 2, 3]), &unresponsive), None);
     }
 
     #[test]
-    fn who_does_not_run_yet_is_waited_for() {
+    fn member_is_not_added_before_it_runs() {
         let mut two = admitted(&[1]);
         two.insert(ReplicaId(2), false);
-        assert_eq!(next(&two, &present(&[1], &[], 0)), None);
-        assert_eq!(next(&two, &present(&[1, 2], &[], 0)), None, "nor is it removed");
+        assert_eq!(next_change(&two, &membership(&[1], &[], 0)), None);
+        assert_eq!(
+            next_change(&two, &membership(&[1, 2], &[], 0)),
+            None,
+            "it is not removed either"
+        );
     }
 
     #[test]
-    fn who_is_removed_leaves_and_somebody_stays() {
+    fn removed_member_leaves_unless_it_is_the_last_voter() {
         let removed = Some(ChangeMembers::RemoveVoters(ids(&[2])));
-        assert_eq!(next(&admitted(&[1, 3]), &present(&[1, 2, 3], &[], 0)), removed);
+        assert_eq!(
+            next_change(&admitted(&[1, 3]), &membership(&[1, 2, 3], &[], 0)),
+            removed
+        );
         let removed = Some(ChangeMembers::RemoveNodes(ids(&[2])));
-        assert_eq!(next(&admitted(&[1]), &present(&[1], &[2], 0)), removed);
-        assert_eq!(next(&admitted(&[]), &present(&[1], &[], 0)), None);
+        assert_eq!(
+            next_change(&admitted(&[1]), &membership(&[1], &[2], 0)),
+            removed
+        );
+        assert_eq!(next_change(&admitted(&[]), &membership(&[1], &[], 0)), None);
     }
 
     #[test]
-    fn a_change_left_half_done_is_completed_first() {
-        let joint = Present {
+    fn joint_configuration_is_completed_first() {
+        let joint = CurrentMembership {
             is_joint: true,
-            ..present(&[1, 2], &[], 0)
+            ..membership(&[1, 2], &[], 0)
         };
         assert_eq!(
-            next(&admitted(&[1, 2, 3]), &joint),
+            next_change(&admitted(&[1, 2, 3]), &joint),
             Some(ChangeMembers::AddVoterIds(ids(&[])))
         );
     }

@@ -1,59 +1,61 @@
-//! What a placement member measures, beside the Raft log and network: see [`holdfast_common::raft::metrics`].
+//! Catalog of the placement driver's metrics. For the Raft log and network metrics, see
+//! [`holdfast_common::raft::metrics`].
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
 use super::{
-    DIRECTIONS, HEARTBEAT_AGE, HOT_RANGES, LEADER, OPERATOR_SECONDS, OPERATORS, PENDING, RANGES, RANKS,
-    SCORES, STORE_SCORE, STORE_STATES, STORES,
+    DIRECTIONS, HEARTBEAT_AGE, HOT_RANGES, LEADER, OPERATOR_SECONDS, OPERATORS, PENDING, RANGES,
+    RANKS, SCORE_KINDS, STORE_SCORE, STORE_STATES, STORES,
 };
 use crate::cluster::view::RangeHealth;
-use crate::operator::{Kind, Status};
+use crate::operator::{OperatorKind, OperatorStatus};
 
-const TYPE: Label = Label::one_of("type", &Kind::NAMES);
-const STORE: Label = Label::each("store", "the store's id");
+const TYPE: Label = Label::one_of("type", &OperatorKind::NAMES);
+const STORE: Label = Label::dynamic("store", "store ID");
 
-/// The metrics. Those of the cluster are told by the leading member alone: elsewhere they are 0.
+/// All metrics. Only the leader reports cluster-wide metrics; they are 0 on other members.
 pub const METRICS: &[Metric] = &[
     Metric::gauge(
         LEADER,
         &[],
-        "Whether this member leads the placement driver: 1 or 0.",
+        "1 if this member is the placement leader, otherwise 0.",
     ),
     Metric::gauge(
         STORES,
         &[Label::one_of("state", &STORE_STATES)],
-        "Stores by state. Told by the leading member.",
+        "Number of stores by state. Reported by the leader.",
     ),
     Metric::gauge(
         RANGES,
         &[Label::one_of("health", &RangeHealth::NAMES)],
-        "Ranges by health: as they should be, with too many or too few replicas, with a replica on a store that is down, without \
-         a leader. The worst counts. Told by the leading member.",
+        "Number of ranges by health: healthy, over- or under-replicated, with a replica on a down \
+         store, or leaderless. Each range counts in its worst state. Reported by the leader.",
     ),
     Metric::counter(
         OPERATORS,
-        &[TYPE, Label::one_of("state", &Status::ENDS)],
-        "Operators that ended, by type and how. Told by the member that led.",
+        &[TYPE, Label::one_of("state", &OperatorStatus::FINAL_NAMES)],
+        "Operators that have ended, by type and final state. Reported by the leader at the time.",
     ),
     Metric::histogram(
         OPERATOR_SECONDS,
         &[TYPE],
-        "Time from the start of an operator to its end. Told by the member that led.",
+        "Duration of operators from start to end. Reported by the leader at the time.",
     ),
     Metric::gauge(
         PENDING,
         &[TYPE],
-        "Operators under way, by type. Told by the leading member.",
+        "Number of running operators by type. Reported by the leader.",
     ),
     Metric::gauge(
         HEARTBEAT_AGE,
         &[STORE],
-        "Time since a store was last heard of; 0 for one that was removed. Told by the leading member.",
+        "Time since a store's last heartbeat; 0 for a removed store. Reported by the leader.",
     ),
     Metric::gauge(
         STORE_SCORE,
-        &[STORE, Label::one_of("kind", &SCORES)],
-        "What a store holds: replicas, leaderships, and load in units of work a second. Told by the leading member.",
+        &[STORE, Label::one_of("kind", &SCORE_KINDS)],
+        "Per-store replica count, leader count, and load in work units per second. Reported by the \
+         leader.",
     ),
     Metric::gauge(
         HOT_RANGES,
@@ -61,6 +63,7 @@ pub const METRICS: &[Metric] = &[
             Label::one_of("rank", &RANKS),
             Label::one_of("direction", &DIRECTIONS),
         ],
-        "Operations a second of the busiest ranges, by rank; which ranges they are is in the admin API. Told by the leading member.",
+        "Operations per second of the hottest ranges, by rank. Use the admin API to identify the \
+         ranges. Reported by the leader.",
     ),
 ];

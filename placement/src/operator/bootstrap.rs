@@ -1,132 +1,151 @@
-//! Planning the first range of a cluster, which one store makes out of nothing. Pure.
+//! Planning of the cluster's first range, which one store creates from scratch. Performs no I/O.
 //!
-//! Two stores must never both make it: clients would write to the one, and be sent to the other later. That a store was not
-//! heard to have made it does not mean that it has not, for the order and the report can both be late, or lost. So another store
-//! is asked once the one that was has left the cluster for good, and not before, however long it is silent. What that one did
-//! unseen, or does yet, is nothing to anybody:
+//! Two stores must never both create it: clients would write to one and later be routed to the
+//! other. The lack of a report does not prove that a store has not created the range, because both
+//! the command and the report can be delayed or lost. Another store is therefore chosen only after
+//! the first has left the cluster permanently, however long it is unresponsive. A range that the
+//! first store created unnoticed, or creates later, is harmless:
 //!
-//! - *Nobody hears of it.* Clients learn of ranges from the map alone, and of the first one the map believes none but the replica
-//!   that is on order, while its store belongs to the cluster ([`is_expected`]). So no client has written to any other.
-//! - *It is never the newer one.* What another store makes is of a later generation, as a range is of which nothing was left
-//!   (`docs/operations/unsafe-recovery.md`), so that no late report takes its place.
-//! - *No other store takes the order for its own.* It goes with the answers to its store's heartbeats, and not to an address,
-//!   where another may be by now ([`Action::is_out_of_nothing`]).
+//! - *It is never published.* Clients learn of ranges only from the range map. For the first range,
+//!   the map accepts only the requested replica, and only while its store is a cluster member
+//!   ([`is_expected`]). So no client has written to any other.
+//! - *It is never the newer one.* The next store creates the range in a later generation, like a
+//!   range recovered without a survivor (`docs/operations/unsafe-recovery.md`), so a late report
+//!   cannot replace it.
+//! - *No other store executes the command.* It is sent in responses to the intended store's
+//!   heartbeats, not to an address that another store may have by now
+//!   ([`OperatorStep::creates_empty_range`]).
 //!
-//! Who is asked is decided when a command is applied. So members that lead one after the other, and commands that come
-//! twice, can't ask two stores.
+//! The choice of store takes effect when a command is applied to the replicated state. Successive
+//! placement leaders and duplicate commands therefore cannot choose two stores.
 
-use holdfast_common::proto::recovery::{LogEnd, Recover};
+use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use super::plan::Mint;
-use super::{Action, Intent, Kind, Operator, Refusal};
-use crate::cluster::view::View;
-use crate::fsm::state::{State, Store};
+use super::plan::IdAllocator;
+use super::{Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError};
+use crate::cluster::view::ClusterView;
+use crate::fsm::state::{ClusterState, StoreRecord};
 
-/// Who wants it, in the list of operators.
+/// The operator's source, as shown in the operator list.
 const SOURCE: &str = "bootstrap";
 
-/// What a store was told to make.
-struct Order {
+/// The replica that a store was asked to create.
+struct BootstrapTarget {
     store: StoreId,
     replica: ReplicaId,
     epoch: Epoch,
 }
 
-/// What has store `on` make the first range.
-pub fn intent(range: RangeId, on: StoreId, why: String) -> Intent {
-    Intent {
+/// Returns the intent to create the first range on store `on`.
+pub fn intent(range: RangeId, on: StoreId, reason: String) -> OperatorIntent {
+    OperatorIntent {
         range,
-        kind: Kind::CreateFirst { on },
+        kind: OperatorKind::CreateFirst { on },
         source: SOURCE.to_owned(),
-        why,
+        reason,
     }
 }
 
-/// What has another store make the first range, if the one that was to has left without having made it.
-pub fn anew(view: &View<'_>) -> Option<Intent> {
+/// Returns the intent to create the first range on another store, if the chosen store left the
+/// cluster without reporting it.
+pub fn reassign(view: &ClusterView<'_>) -> Option<OperatorIntent> {
     if !view.state.map.is_empty() {
         return None;
     }
     let mut running = view.state.operators.running();
-    let (range, gone) = running.find_map(|operator| {
-        let order = order(operator).filter(|order| !is_member(view.state, order.store))?;
-        Some((operator.range(), order.store))
+    let (range, departed) = running.find_map(|operator| {
+        let target =
+            bootstrap_target(operator).filter(|target| !is_member(view.state, target.store))?;
+        Some((operator.range(), target.store))
     })?;
-    let nothing = Descriptor::unknown(range);
-    let on = view.candidates(&nothing).next()?.id;
-    let why = format!("store {gone} has left the cluster and was not heard to have created it");
-    Some(intent(range, on, why))
+    let descriptor = Descriptor::unknown(range);
+    let on = view.candidates(&descriptor).next()?.id;
+    let reason = format!("store {departed} left the cluster without reporting the first range");
+    Some(intent(range, on, reason))
 }
 
-/// Whether the map may learn of a range: of any once it has one, and before only of the one that is on order. None is where the cluster was
-/// there before its driver.
-pub fn is_expected(state: &State, seen: &Descriptor) -> bool {
+/// Returns true if the range map may accept a reported range. An empty map accepts only the
+/// requested first range. This does not apply to an adopted cluster, whose ranges are older than
+/// its placement driver.
+pub fn is_expected(state: &ClusterState, reported: &Descriptor) -> bool {
     if !state.map.is_empty() || state.is_adopted() {
         return true;
     }
-    let order = state.operators.on_range(seen.id).and_then(order);
-    order.is_some_and(|order| is_member(state, order.store) && seen.replica(order.replica).is_some())
+    let target = state
+        .operators
+        .on_range(reported.id)
+        .and_then(bootstrap_target);
+    target.is_some_and(|target| {
+        is_member(state, target.store) && reported.replica(target.replica).is_some()
+    })
 }
 
-/// Plans the first range. What another store was told gives way, if that store has left.
+/// Plans the first range. Supersedes a running operator only if that operator's store has left the
+/// cluster.
 pub(super) fn plan(
-    state: &State,
+    state: &ClusterState,
     range: RangeId,
     on: StoreId,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
     if !state.map.is_empty() {
-        return Err(Refusal::Conflict("the cluster has its first range".to_owned()));
+        return Err(PlanError::Conflict(
+            "the first range already exists".to_owned(),
+        ));
     }
     if !is_member(state, on) {
-        return Err(Refusal::NoSuchStore(on));
+        return Err(PlanError::NoSuchStore(on));
     }
     let replica = Replica {
-        id: ReplicaId(ids.mint()),
+        id: ReplicaId(ids.allocate()),
         store: on,
         role: Role::Voter,
     };
-    let Some(before) = state.operators.on_range(range) else {
-        return Ok(vec![Action::CreateFirst { replica }]);
+    let Some(previous) = state.operators.on_range(range) else {
+        return Ok(vec![OperatorStep::CreateFirst { replica }]);
     };
-    let Some(given) = order(before).filter(|given| !is_member(state, given.store)) else {
-        return Err(Refusal::RangeBusy(range, before.id));
+    let Some(previous_target) = bootstrap_target(previous)
+        .filter(|previous_target| !is_member(state, previous_target.store))
+    else {
+        return Err(PlanError::RangeBusy(range, previous.id));
     };
-    let order = Recover {
+    let request = RecoverRequest {
         from: ReplicaId::NONE,
         to: replica.id,
-        last: LogEnd::default(),
-        epoch: given.epoch.after_loss(),
+        log_end: LogEnd::default(),
+        epoch: previous_target.epoch.after_unsafe_recovery(),
         span: Span::everything(),
     };
-    Ok(vec![Action::Recover {
+    Ok(vec![OperatorStep::Recover {
         store: on,
-        order: Box::new(order),
+        request: Box::new(request),
     }])
 }
 
-fn order(operator: &Operator) -> Option<Order> {
+fn bootstrap_target(operator: &Operator) -> Option<BootstrapTarget> {
     match operator.steps.first()? {
-        Action::CreateFirst { replica } => Some(Order {
+        OperatorStep::CreateFirst { replica } => Some(BootstrapTarget {
             store: replica.store,
             replica: replica.id,
             epoch: Epoch::default(),
         }),
-        Action::Recover { store, order } if !order.from.is_some() => Some(Order {
-            store: *store,
-            replica: order.to,
-            epoch: order.epoch,
-        }),
+        OperatorStep::Recover { store, request } if !request.from.is_some() => {
+            Some(BootstrapTarget {
+                store: *store,
+                replica: request.to,
+                epoch: request.epoch,
+            })
+        }
         _ => None,
     }
 }
 
-/// Whether a store belongs to the cluster. One that does not never will again.
-fn is_member(state: &State, store: StoreId) -> bool {
-    state.stores.get(&store).is_some_and(Store::is_alive)
+/// Returns true if a store is a cluster member. A store that has left never rejoins.
+fn is_member(state: &ClusterState, store: StoreId) -> bool {
+    state.stores.get(&store).is_some_and(StoreRecord::is_alive)
 }
 
 #[cfg(test)]
@@ -134,38 +153,42 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::fsm::command::{Command, Outcome};
-    use crate::operator::Status;
-    use crate::tests::mock_cluster::{World, register};
+    use crate::fsm::command::{Command, PlacementResult};
+    use crate::operator::OperatorStatus;
+    use crate::tests::mock_cluster::{MockCluster, register};
 
     const RANGE: RangeId = RangeId(1);
 
-    /// So many stores that have registered. The first has been silent since: it was told to make the first range.
-    fn begun(stores: u64) -> World {
-        let mut world = World::new(&[]);
+    /// Returns a cluster of registered stores. Store 1 was chosen to create the first range and has
+    /// been unresponsive since.
+    fn bootstrapping_cluster(stores: u64) -> MockCluster {
+        let mut cluster = MockCluster::new(&[]);
         for number in 1..=stores {
             let store = register(number, "a");
-            world.apply(Command::Register { store, now_ms: 0 });
+            cluster.apply(Command::RegisterStore { store, now_ms: 0 });
             if number > 1 {
-                world.stores.holds.insert(StoreId(number), BTreeMap::new());
+                cluster
+                    .stores
+                    .running
+                    .insert(StoreId(number), BTreeMap::new());
             }
         }
-        world.heartbeats();
-        world
+        cluster.heartbeats();
+        cluster
     }
 
-    fn lose(world: &mut World, number: u64) {
-        let (store, directory) = (StoreId(number), register(number, "a").directory);
-        let lost = world.apply(Command::Lose { store, directory });
-        assert_eq!(lost, Outcome::Found(true));
+    fn mark_lost(cluster: &mut MockCluster, number: u64) {
+        let (store, dir_nonce) = (StoreId(number), register(number, "a").directory_id);
+        let result = cluster.apply(Command::MarkStoreLost { store, dir_nonce });
+        assert_eq!(result, PlacementResult::Applied(true));
     }
 
-    fn on(store: u64) -> Kind {
-        Kind::CreateFirst { on: StoreId(store) }
+    fn create_on(store: u64) -> OperatorKind {
+        OperatorKind::CreateFirst { on: StoreId(store) }
     }
 
-    /// What the first store says once it has made the range after all.
-    fn late_word() -> Command {
+    /// Returns the delayed report in which store 1 has created the range after all.
+    fn late_report() -> Command {
         let replica = Replica {
             id: ReplicaId(2),
             store: StoreId(1),
@@ -175,7 +198,7 @@ mod tests {
             bounds: 1,
             membership: 5,
         };
-        Command::Observe(vec![Descriptor {
+        Command::UpdateRanges(vec![Descriptor {
             id: RANGE,
             span: Span::everything(),
             epoch,
@@ -184,63 +207,88 @@ mod tests {
     }
 
     #[test]
-    fn another_store_makes_it_when_the_first_has_left_and_not_before() {
-        let mut world = begun(3);
-        world.run();
-        assert_eq!(anew(&world.view()), None, "it may have made it, and be back");
-        let refused = world.start(1, on(2));
-        assert!(matches!(refused, Err(Refusal::RangeBusy(..))), "{refused:?}");
+    fn first_range_is_reassigned_only_after_store_leaves() {
+        let mut cluster = bootstrapping_cluster(3);
+        cluster.run();
+        assert_eq!(
+            reassign(&cluster.view()),
+            None,
+            "the store may have created the range and may come back"
+        );
+        let result = cluster.start(1, create_on(2));
+        assert!(
+            matches!(result, Err(PlanError::RangeBusy(..))),
+            "{result:?}"
+        );
 
-        lose(&mut world, 1);
-        let intent = anew(&world.view()).expect("another is asked");
-        assert_eq!((intent.range, &intent.kind), (RANGE, &on(2)));
-        let operator = world.start(1, intent.kind).expect("started");
-        assert_eq!(anew(&world.view()), None, "one at a time");
-        let refused = world.start(1, on(3));
-        assert!(matches!(refused, Err(Refusal::RangeBusy(..))), "{refused:?}");
+        mark_lost(&mut cluster, 1);
+        let intent = reassign(&cluster.view()).expect("reassign to another store");
+        assert_eq!((intent.range, &intent.kind), (RANGE, &create_on(2)));
+        let operator = cluster.start(1, intent.kind).expect("start the operator");
+        assert_eq!(
+            reassign(&cluster.view()),
+            None,
+            "only one store is asked at a time"
+        );
+        let result = cluster.start(1, create_on(3));
+        assert!(
+            matches!(result, Err(PlanError::RangeBusy(..))),
+            "{result:?}"
+        );
 
-        world.run();
-        assert_eq!(world.operator(operator).status, Status::Done);
-        let range = world.state.map.get(RANGE).expect("it is there");
+        cluster.run();
+        assert_eq!(cluster.operator(operator).status, OperatorStatus::Done);
+        let range = cluster
+            .state
+            .map
+            .get(RANGE)
+            .expect("the first range exists");
         assert!(range.replicas.len() == 1 && range.replica_on(StoreId(2)).is_some());
-        let refused = world.start(1, on(3));
-        assert!(matches!(refused, Err(Refusal::Conflict(_))), "{refused:?}");
+        let result = cluster.start(1, create_on(3));
+        assert!(matches!(result, Err(PlanError::Conflict(_))), "{result:?}");
     }
 
     #[test]
-    fn what_a_store_made_that_has_left_is_not_heard_of() {
-        let mut world = begun(2);
-        lose(&mut world, 1);
-        world.apply(late_word());
-        assert!(world.state.map.is_empty(), "nobody would serve it");
-        world.start(1, on(2)).expect("started");
-        world.apply(late_word());
-        assert!(world.state.map.is_empty());
-        world.run();
-        let made = world.state.map.clone();
-        assert!(made.is_on(StoreId(2)));
-        world.apply(late_word());
-        assert_eq!(world.state.map, made);
+    fn report_from_departed_store_is_ignored() {
+        let mut cluster = bootstrapping_cluster(2);
+        mark_lost(&mut cluster, 1);
+        cluster.apply(late_report());
+        assert!(
+            cluster.state.map.is_empty(),
+            "no store would serve the range"
+        );
+        cluster.start(1, create_on(2)).expect("start the operator");
+        cluster.apply(late_report());
+        assert!(cluster.state.map.is_empty());
+        cluster.run();
+        let map = cluster.state.map.clone();
+        assert!(map.has_replica_on(StoreId(2)));
+        cluster.apply(late_report());
+        assert_eq!(cluster.state.map, map);
     }
 
     #[test]
-    fn a_store_that_is_slow_to_make_it_is_believed() {
-        let mut world = begun(2);
-        world.run();
-        world.apply(late_word());
-        assert!(world.state.map.is_on(StoreId(1)));
-        assert_eq!(anew(&world.view()), None);
+    fn late_report_from_chosen_store_is_accepted() {
+        let mut cluster = bootstrapping_cluster(2);
+        cluster.run();
+        cluster.apply(late_report());
+        assert!(cluster.state.map.has_replica_on(StoreId(1)));
+        assert_eq!(reassign(&cluster.view()), None);
     }
 
     #[test]
-    fn each_store_that_is_asked_begins_a_later_generation() {
-        let mut world = begun(3);
-        lose(&mut world, 1);
-        world.start(1, on(2)).expect("started");
-        lose(&mut world, 2);
-        world.start(1, on(3)).expect("started");
-        world.run();
-        let range = world.state.map.get(RANGE).expect("it is there");
+    fn each_reassignment_starts_a_new_generation() {
+        let mut cluster = bootstrapping_cluster(3);
+        mark_lost(&mut cluster, 1);
+        cluster.start(1, create_on(2)).expect("start the operator");
+        mark_lost(&mut cluster, 2);
+        cluster.start(1, create_on(3)).expect("start the operator");
+        cluster.run();
+        let range = cluster
+            .state
+            .map
+            .get(RANGE)
+            .expect("the first range exists");
         assert!(range.replica_on(StoreId(3)).is_some());
         assert_eq!(range.epoch.generation(), 2);
     }

@@ -1,9 +1,11 @@
-//! Operators: planned changes to a range, each a list of steps. Pure.
+//! Operators: planned changes to a range, each a sequence of steps (as in TiKV's PD). Performs no
+//! I/O.
 //!
-//! An operator is planned when it is started ([`plan`]), in the replicated state, so that ids are minted with it and a new
-//! leading member goes on where the last one stopped. Each [`Action`] knows what to tell which store, and by what it is
-//! seen to be done ([`step`]); nothing is taken as done because it was sent. [`progress`] decides, from what the stores
-//! report, whether an operator stays, goes on or ends.
+//! An operator is planned when it starts ([`plan`]), as part of the replicated state. Its IDs are
+//! therefore allocated atomically with it, and a new placement leader resumes where the previous
+//! one stopped. Each [`OperatorStep`] defines the command to send to a store and the condition that
+//! shows completion ([`step`]); sending a command never counts as completing it. [`progress`] uses
+//! the stores' reports to decide whether an operator waits, advances or ends.
 
 pub mod bootstrap;
 pub mod plan;
@@ -19,119 +21,120 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-pub use self::plan::Refusal;
-pub use self::recover::Recovery;
+pub use self::plan::PlanError;
+pub use self::recover::RecoverySpec;
 use self::recover::is_irrevocable;
-pub use self::step::Action;
+pub use self::step::OperatorStep;
 
-/// Ended operators that are remembered.
+/// Number of finished operators retained.
 pub const MAX_HISTORY: usize = 500;
 
 /// A planned change to a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operator {
-    /// Its number; never reused.
+    /// Operator ID; never reused.
     pub id: OperatorId,
-    /// What is wanted, of which range, and why.
-    pub intent: Intent,
-    /// How to get there.
-    pub steps: Vec<Action>,
-    /// Which of the steps is being taken; all are done when this is their number.
+    /// The requested change, its range and its reason.
+    pub intent: OperatorIntent,
+    /// The steps, in execution order.
+    pub steps: Vec<OperatorStep>,
+    /// Index of the current step. Equals the number of steps once all are done.
     pub current: usize,
-    /// Where it stands.
-    pub status: Status,
-    /// Wall time of its start, milliseconds since the Unix epoch: for people only.
+    /// Running, or how the operator ended.
+    pub status: OperatorStatus,
+    /// Start time, in milliseconds since the Unix epoch. For display only.
     pub created_ms: u64,
-    /// Wall time of its end, once it ended.
+    /// End time, in milliseconds since the Unix epoch, once the operator has ended.
     pub ended_ms: Option<u64>,
 }
 
-/// What an operator is for.
+/// The goal of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Intent {
-    /// The range.
+pub struct OperatorIntent {
+    /// The range to change.
     pub range: RangeId,
     /// The change.
-    pub kind: Kind,
-    /// Who wants it: `admin`, or the name of a scheduler.
+    pub kind: OperatorKind,
+    /// The requester: `admin`, or the name of a scheduler.
     pub source: String,
-    /// Why, for people.
-    pub why: String,
+    /// Human-readable reason for the change.
+    pub reason: String,
 }
 
-impl Intent {
-    /// Every range that it changes.
+impl OperatorIntent {
+    /// Returns every range that the change affects.
     pub fn ranges(&self) -> impl Iterator<Item = RangeId> + use<> {
         let other = match self.kind {
-            Kind::Merge { into } => Some(into),
+            OperatorKind::Merge { into } => Some(into),
             _ => None,
         };
         std::iter::once(self.range).chain(other)
     }
 }
 
-/// The changes there are.
+/// The kind of change that an operator makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
-    /// Create the first range.
+pub enum OperatorKind {
+    /// Creates the first range of the cluster.
     CreateFirst {
-        /// The store.
+        /// The store that creates it.
         on: StoreId,
     },
-    /// Split the range, at this key or at the middle of its data.
+    /// Splits the range at a key, or at the middle of its data.
     Split {
-        /// The first key of the right part.
+        /// Start key of the right half, or `None` to split at the middle.
         at: Option<Key>,
     },
-    /// Replace the voter on one store by one on another.
+    /// Replaces the voter on one store with a voter on another.
     MoveReplica {
-        /// The store that gives it up.
+        /// The source store.
         from: StoreId,
-        /// The store that takes it.
+        /// The target store.
         to: StoreId,
     },
-    /// Add a voter.
+    /// Adds a voter.
     AddReplica {
-        /// The store that takes it.
+        /// The target store.
         to: StoreId,
     },
-    /// Remove a voter or a learner.
+    /// Removes a voter or a learner.
     RemoveReplica {
-        /// The replica.
+        /// The replica to remove.
         replica: ReplicaId,
     },
-    /// Hand the leadership to the voter on another store.
+    /// Transfers leadership to the voter on another store.
     TransferLeader {
-        /// That store.
+        /// The target store.
         to: StoreId,
     },
-    /// Give the range to its left neighbour, once its replicas are where that one's are.
+    /// Merges the range into its left neighbour, after moving its replicas to the neighbour's
+    /// stores.
     Merge {
         /// The left neighbour.
         into: RangeId,
     },
-    /// Go on with one survivor alone, the majority being lost for good.
-    Recover(Box<Recovery>),
-    /// Replace voters by others elsewhere, one after the other, and then let one lead.
+    /// Unsafe recovery: restarts the range from a single survivor after permanent quorum loss.
+    Recover(Box<RecoverySpec>),
+    /// Moves voters to other stores, one at a time, and then transfers leadership.
     Scatter {
-        /// The voters that go, and where to; each store at most once.
-        moves: Vec<Relocation>,
-        /// The store that is to lead in the end.
+        /// The voter moves. Each store appears at most once.
+        moves: Vec<ReplicaMove>,
+        /// The store that leads the range at the end.
         leader: StoreId,
     },
 }
 
-/// A voter's way.
+/// The move of a voter between two stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relocation {
-    /// The store that gives it up.
+pub struct ReplicaMove {
+    /// The source store.
     pub from: StoreId,
-    /// The store that takes it.
+    /// The target store.
     pub to: StoreId,
 }
 
-impl Kind {
-    /// Its name, in the admin API and in metrics.
+impl OperatorKind {
+    /// Returns the name used in the admin API and in metrics.
     pub fn name(&self) -> &'static str {
         match self {
             Self::CreateFirst { .. } => "create_first",
@@ -146,7 +149,7 @@ impl Kind {
         }
     }
 
-    /// Every name, so that metrics exist from the start.
+    /// All names, for registering metrics at startup.
     pub const NAMES: [&str; 9] = [
         "create_first",
         "split",
@@ -160,23 +163,23 @@ impl Kind {
     ];
 }
 
-/// Where an operator stands.
+/// The status of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Status {
-    /// Steps are being taken.
+pub enum OperatorStatus {
+    /// The steps are being executed.
     Running,
     /// All steps are done.
     Done,
-    /// A step can't be taken.
+    /// A step cannot be completed.
     Failed(String),
-    /// Somebody took it back.
+    /// The operator was cancelled.
     Cancelled(String),
-    /// A step took too long.
+    /// A step timed out.
     TimedOut(String),
 }
 
-impl Status {
-    /// Its name, in the admin API and in metrics.
+impl OperatorStatus {
+    /// Returns the name used in the admin API and in metrics.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -187,10 +190,10 @@ impl Status {
         }
     }
 
-    /// Every name of an end, so that metrics exist from the start.
-    pub const ENDS: [&str; 4] = ["done", "failed", "cancelled", "timed_out"];
+    /// The names of all final statuses, for registering metrics at startup.
+    pub const FINAL_NAMES: [&str; 4] = ["done", "failed", "cancelled", "timed_out"];
 
-    /// Why it ended as it did, unless all went well.
+    /// Returns the reason why the operator failed, was cancelled or timed out.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Running | Self::Done => None,
@@ -200,109 +203,115 @@ impl Status {
 }
 
 impl Operator {
-    /// The step being taken, while it runs.
-    pub fn action(&self) -> Option<&Action> {
+    /// Returns the current step, or `None` if the operator has ended.
+    pub fn current_step(&self) -> Option<&OperatorStep> {
         self.steps
             .get(self.current)
-            .filter(|_| self.status == Status::Running)
+            .filter(|_| self.status == OperatorStatus::Running)
     }
 
-    /// The range that it changes: its steps are about this one.
+    /// Returns the range that the steps apply to.
     pub fn range(&self) -> RangeId {
         self.intent.range
     }
 
-    /// Every range that nothing else may change meanwhile.
+    /// Returns every range that the operator locks against other operators.
     pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
         self.intent.ranges()
     }
 
-    /// Whether this replica may come or go by any of its steps.
-    pub fn names(&self, replica: ReplicaId) -> bool {
-        self.steps.iter().any(|step| step.names(replica))
+    /// Returns true if any step may add or remove this replica.
+    pub fn involves_replica(&self, replica: ReplicaId) -> bool {
+        self.steps.iter().any(|step| step.involves_replica(replica))
     }
 
-    /// A range as it will be once this is done: with the replicas that the steps create, as voters, and without those that
-    /// they destroy.
-    pub fn outcome(&self, range: &Descriptor) -> Descriptor {
+    /// Returns the range's descriptor after the operator: with the replicas that it creates, as
+    /// voters, and without those that it destroys.
+    pub fn resulting_descriptor(&self, range: &Descriptor) -> Descriptor {
         let mut range = range.clone();
         let steps = self.steps.iter().filter(|_| self.range() == range.id);
         for step in steps {
             match *step {
-                Action::CreateReplica { replica } => {
-                    range.replicas.retain(|known| known.id != replica.id);
+                OperatorStep::CreateReplica { replica } => {
+                    range.replicas.retain(|existing| existing.id != replica.id);
                     let role = Role::Voter;
                     range.replicas.push(Replica { role, ..replica });
                 }
-                Action::DestroyReplica { replica } => range.replicas.retain(|known| known.id != replica.id),
+                OperatorStep::DestroyReplica { replica } => {
+                    range.replicas.retain(|existing| existing.id != replica.id)
+                }
                 _ => {}
             }
         }
         range
     }
 
-    /// The stores that it moves data to or from.
-    pub fn stores(&self) -> impl Iterator<Item = StoreId> {
+    /// Returns the stores that the operator moves data to or from.
+    pub fn affected_stores(&self) -> impl Iterator<Item = StoreId> {
         self.steps.iter().filter_map(|step| match step {
-            Action::CreateReplica { replica } | Action::DestroyReplica { replica } => Some(replica.store),
+            OperatorStep::CreateReplica { replica } | OperatorStep::DestroyReplica { replica } => {
+                Some(replica.store)
+            }
             _ => None,
         })
     }
 }
 
-/// The operators under way, and the last ones that ended.
+/// The running operators and the most recently finished ones.
 ///
-/// At most one operator is under way for a range; a merge is under way for both of its ranges.
+/// A range has at most one running operator. A merge counts for both of its ranges.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Operators {
     running: BTreeMap<OperatorId, Operator>,
-    /// In the order in which they ended; at most [`MAX_HISTORY`].
-    ended: VecDeque<Operator>,
+    /// In the order in which they finished; at most [`MAX_HISTORY`].
+    finished: VecDeque<Operator>,
 }
 
 impl Operators {
-    /// Those under way, oldest first.
+    /// Returns the running operators, oldest first.
     pub fn running(&self) -> impl Iterator<Item = &Operator> {
         self.running.values()
     }
 
-    /// How many are under way.
+    /// Returns the number of running operators.
     pub fn running_len(&self) -> usize {
         self.running.len()
     }
 
-    /// How many of them count for the limit: not those that have to run to their end, or one store that does not answer could hold up all others.
-    pub fn limited_len(&self) -> usize {
+    /// Returns the number of running operators that count against `max_operators`. Irrevocable
+    /// operators do not count, or one unresponsive store could block all scheduling.
+    pub fn len_for_limit(&self) -> usize {
         let limited = self
             .running()
             .filter(|operator| !is_irrevocable(&operator.intent.kind));
         limited.count()
     }
 
-    /// The last ones that ended, latest first.
-    pub fn ended(&self) -> impl Iterator<Item = &Operator> {
-        self.ended.iter().rev()
+    /// Returns the recently finished operators, latest first.
+    pub fn finished(&self) -> impl Iterator<Item = &Operator> {
+        self.finished.iter().rev()
     }
 
-    /// One of either.
+    /// Returns a running or recently finished operator.
     pub fn get(&self, id: OperatorId) -> Option<&Operator> {
         self.running
             .get(&id)
-            .or_else(|| self.ended().find(|ended| ended.id == id))
+            .or_else(|| self.finished().find(|finished| finished.id == id))
     }
 
-    /// The one under way for this range.
+    /// Returns the operator running on a range.
     pub fn on_range(&self, range: RangeId) -> Option<&Operator> {
         self.running()
             .find(|operator| operator.ranges().any(|changed| changed == range))
     }
 
-    /// Adds one that was planned.
+    /// Adds a planned operator.
     pub fn start(&mut self, operator: Operator) {
         self.running.insert(operator.id, operator);
     }
 
-    /// Step `step` of an operator is done; the operator ends with its last one. A repeated word changes nothing.
+    /// Marks step `step` as done, and finishes the operator if it was the last. Idempotent: returns
+    /// false if that is not the current step of a running operator.
     pub fn advance(&mut self, id: OperatorId, step: usize, now_ms: u64) -> bool {
         let Some(operator) = self
             .running
@@ -313,20 +322,20 @@ impl Operators {
         };
         operator.current += 1;
         if operator.current >= operator.steps.len() {
-            return self.end(id, Status::Done, now_ms);
+            return self.end(id, OperatorStatus::Done, now_ms);
         }
         true
     }
 
-    /// Ends an operator. A repeated word changes nothing.
-    pub fn end(&mut self, id: OperatorId, status: Status, now_ms: u64) -> bool {
+    /// Ends an operator. Idempotent: returns false if it is not running.
+    pub fn end(&mut self, id: OperatorId, status: OperatorStatus, now_ms: u64) -> bool {
         let Some(mut operator) = self.running.remove(&id) else {
             return false;
         };
         (operator.status, operator.ended_ms) = (status, Some(now_ms));
-        self.ended.push_back(operator);
-        if self.ended.len() > MAX_HISTORY {
-            self.ended.pop_front();
+        self.finished.push_back(operator);
+        if self.finished.len() > MAX_HISTORY {
+            self.finished.pop_front();
         }
         true
     }

@@ -1,7 +1,8 @@
-//! From what is wanted to the steps that lead there, or why it can't be.
+//! Operator planning: turns a requested change into steps, or rejects it.
 //!
-//! Planning happens when the command that starts an operator is applied, from the replicated state alone, so that every
-//! member plans the same. What only the leading member knows (who leads, who is alive) is looked at when steps are taken.
+//! Planning runs when the command that starts an operator is applied. It uses only the replicated
+//! state, so every member produces the same plan. State that only the placement leader has (range
+//! leaders, store liveness) is consulted when the steps are executed.
 
 use holdfast_common::proto::placement::VoterChange;
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
@@ -9,84 +10,95 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-use super::step::voters;
-use super::{Action, Kind, Relocation, bootstrap, recover};
-use crate::fsm::state::{State, StoreIntent};
+use super::step::voter_ids;
+use super::{OperatorKind, OperatorStep, ReplicaMove, bootstrap, recover};
+use crate::fsm::state::{ClusterState, StoreIntent};
 
-/// Why an operator is not started.
+/// The reason why an operator was not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
-    /// The map has no such range.
-    #[error("there is no range {0}")]
+pub enum PlanError {
+    /// The range is not in the range map.
+    #[error("range {0} not found")]
     NoSuchRange(RangeId),
-    /// No such store is a member.
-    #[error("there is no store {0}")]
+    /// The store is not a cluster member.
+    #[error("store {0} not found")]
     NoSuchStore(StoreId),
-    /// An operator is under way for the range.
-    #[error("operator {1} is under way for range {0}")]
+    /// Another operator is running on the range.
+    #[error("operator {1} is already running on range {0}")]
     RangeBusy(RangeId, OperatorId),
-    /// As many operators are under way as may be.
-    #[error("{0} operators are under way already")]
-    TooMany(usize),
-    /// The range or the store is not in a state that allows it.
+    /// The limit on running operators is reached.
+    #[error("operator limit reached: {0} operators are running")]
+    TooManyOperators(usize),
+    /// The state of the range or store does not allow the change.
     #[error("{0}")]
     Conflict(String),
 }
 
-/// Mints the ids that a plan needs.
-pub trait Mint {
-    /// An id for a range or a replica that nobody else is given.
-    fn mint(&mut self) -> u64;
+/// Allocates the IDs that a plan needs.
+pub trait IdAllocator {
+    /// Returns a new, unique range or replica ID.
+    fn allocate(&mut self) -> u64;
 }
 
-/// Plans `kind` for `range`.
+/// Plans the steps of change `kind` for `range`.
 ///
 /// # Errors
-/// It makes no sense as the state is.
-pub fn plan(state: &State, range: RangeId, kind: &Kind, ids: &mut dyn Mint) -> Result<Vec<Action>, Refusal> {
-    if let Kind::Recover(recovery) = kind {
+/// Fails if the change is invalid in the current state.
+pub fn plan(
+    state: &ClusterState,
+    range: RangeId,
+    kind: &OperatorKind,
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
+    if let OperatorKind::Recover(recovery) = kind {
         return recover::plan(state, range, recovery, ids);
     }
-    if let Kind::CreateFirst { on } = kind {
+    if let OperatorKind::CreateFirst { on } = kind {
         return bootstrap::plan(state, range, *on, ids);
     }
     if let Some(busy) = state.operators.on_range(range) {
-        return Err(Refusal::RangeBusy(range, busy.id));
+        return Err(PlanError::RangeBusy(range, busy.id));
     }
-    let descriptor = state.map.get(range).ok_or(Refusal::NoSuchRange(range))?;
+    let descriptor = state.map.get(range).ok_or(PlanError::NoSuchRange(range))?;
     if descriptor.is_joint() {
         return Err(conflict(format!(
-            "a change of membership of range {range} is half done and will be completed first"
+            "range {range} has an unfinished membership change, which must complete first"
         )));
     }
     match kind {
-        Kind::CreateFirst { .. } | Kind::Recover(_) => Err(conflict("planned elsewhere".to_owned())),
-        Kind::Split { at } => split(descriptor, at.as_ref(), ids),
-        Kind::MoveReplica { from, to } => move_replica(state, descriptor, *from, *to, ids),
-        Kind::AddReplica { to } => add_replica(state, descriptor, *to, ids),
-        Kind::RemoveReplica { replica } => remove_replica(descriptor, *replica),
-        Kind::TransferLeader { to } => transfer_leader(state, descriptor, *to),
-        Kind::Merge { into } => merge(state, descriptor, *into, ids),
-        Kind::Scatter { moves, leader } => scatter(state, descriptor, moves, *leader, ids),
+        OperatorKind::CreateFirst { .. } | OperatorKind::Recover(_) => Err(conflict(
+            "this operator kind is planned separately".to_owned(),
+        )),
+        OperatorKind::Split { at } => split(descriptor, at.as_ref(), ids),
+        OperatorKind::MoveReplica { from, to } => move_replica(state, descriptor, *from, *to, ids),
+        OperatorKind::AddReplica { to } => add_replica(state, descriptor, *to, ids),
+        OperatorKind::RemoveReplica { replica } => remove_replica(descriptor, *replica),
+        OperatorKind::TransferLeader { to } => transfer_leader(state, descriptor, *to),
+        OperatorKind::Merge { into } => merge(state, descriptor, *into, ids),
+        OperatorKind::Scatter { moves, leader } => scatter(state, descriptor, moves, *leader, ids),
     }
 }
 
-fn split(range: &Descriptor, at: Option<&Key>, ids: &mut dyn Mint) -> Result<Vec<Action>, Refusal> {
+fn split(
+    range: &Descriptor,
+    at: Option<&Key>,
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
     if let Some(key) = at
         && range.span.split_at(key).is_none()
     {
         return Err(conflict(format!(
-            "range {} {} begins at {key} already, or does not hold it",
+            "range {} {} already starts at {key} or does not contain it",
             range.id, range.span
         )));
     }
-    let right = RangeId(ids.mint());
+    let right = RangeId(ids.allocate());
     let replicas = range
         .replicas
         .iter()
-        .map(|replica| (replica.store, ReplicaId(ids.mint())))
+        .map(|replica| (replica.store, ReplicaId(ids.allocate())))
         .collect();
-    Ok(vec![Action::Split {
+    Ok(vec![OperatorStep::Split {
         bounds: range.epoch.bounds,
         at: at.cloned(),
         right,
@@ -95,52 +107,56 @@ fn split(range: &Descriptor, at: Option<&Key>, ids: &mut dyn Mint) -> Result<Vec
 }
 
 fn move_replica(
-    state: &State,
+    state: &ClusterState,
     range: &Descriptor,
     from: StoreId,
     to: StoreId,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
-    state.stores.get(&from).ok_or(Refusal::NoSuchStore(from))?;
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
+    state
+        .stores
+        .get(&from)
+        .ok_or(PlanError::NoSuchStore(from))?;
     let old = range
         .replica_on(from)
         .copied()
         .filter(|replica| replica.role == Role::Voter);
-    let old = old.ok_or_else(|| conflict(format!("range {} has no voter on store {from}", range.id)))?;
-    let (new, mut steps) = bring_up(state, range, to, ids)?;
+    let old =
+        old.ok_or_else(|| conflict(format!("range {} has no voter on store {from}", range.id)))?;
+    let (new, mut steps) = add_learner_steps(state, range, to, ids)?;
     if range.voters().count() > 1 {
-        steps.push(change(voters(range), &[new.id], &[old.id]));
+        steps.push(change_voters(voter_ids(range), &[new.id], &[old.id]));
     } else {
-        // The only voter can't leave before there is another to hand the leadership to.
-        steps.push(change(voters(range), &[new.id], &[]));
-        steps.push(change(vec![old.id, new.id], &[], &[old.id]));
+        // The only voter cannot be removed until there is another voter to transfer leadership to.
+        steps.push(change_voters(voter_ids(range), &[new.id], &[]));
+        steps.push(change_voters(vec![old.id, new.id], &[], &[old.id]));
     }
-    steps.push(Action::DestroyReplica { replica: old });
+    steps.push(OperatorStep::DestroyReplica { replica: old });
     Ok(steps)
 }
 
-/// First the range's replicas move to where the neighbour's are, then the range goes.
+/// Plans a merge: moves the range's replicas to the left neighbour's stores, then merges it.
 fn merge(
-    state: &State,
+    state: &ClusterState,
     range: &Descriptor,
     into: RangeId,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
     if let Some(busy) = state.operators.on_range(into) {
-        return Err(Refusal::RangeBusy(into, busy.id));
+        return Err(PlanError::RangeBusy(into, busy.id));
     }
-    let left = state.map.get(into).ok_or(Refusal::NoSuchRange(into))?;
+    let left = state.map.get(into).ok_or(PlanError::NoSuchRange(into))?;
     if left.span.join(&range.span).is_none() {
         return Err(conflict(format!(
-            "range {} does not begin where range {into} ends",
+            "range {} is not the right neighbour of range {into}",
             range.id
         )));
     }
-    for one in [left, range] {
-        if one.is_joint() || one.voters().count() != one.replicas.len() {
-            let id = one.id;
+    for descriptor in [left, range] {
+        if descriptor.is_joint() || descriptor.voters().count() != descriptor.replicas.len() {
+            let id = descriptor.id;
             return Err(conflict(format!(
-                "a change of membership of range {id} is half done"
+                "range {id} has an unfinished membership change"
             )));
         }
     }
@@ -150,29 +166,31 @@ fn merge(
             range.id
         )));
     }
-    let mut moving = range.clone();
+    let mut projected = range.clone();
     let mut steps = Vec::new();
-    let wanted = left.replicas.iter().map(|replica| replica.store);
-    for to in wanted.filter(|store| range.replica_on(*store).is_none()) {
-        let leaves = |replica: &&Replica| left.replica_on(replica.store).is_none();
-        let Some(from) = moving.replicas.iter().find(leaves).copied() else {
+    let targets = left.replicas.iter().map(|replica| replica.store);
+    for to in targets.filter(|store| range.replica_on(*store).is_none()) {
+        let must_move = |replica: &&Replica| left.replica_on(replica.store).is_none();
+        let Some(from) = projected.replicas.iter().find(must_move).copied() else {
             break;
         };
-        let taken = move_replica(state, &moving, from.store, to, ids)?;
-        moving.replicas.retain(|replica| replica.id != from.id);
-        moving.replicas.extend(taken.iter().find_map(arrived));
-        steps.extend(taken);
+        let move_steps = move_replica(state, &projected, from.store, to, ids)?;
+        projected.replicas.retain(|replica| replica.id != from.id);
+        projected
+            .replicas
+            .extend(move_steps.iter().find_map(created_voter));
+        steps.extend(move_steps);
     }
-    steps.push(Action::Merge {
+    steps.push(OperatorStep::Merge {
         bounds: range.epoch.bounds,
     });
     Ok(steps)
 }
 
-/// The replica that a step creates, as the voter that it becomes.
-fn arrived(step: &Action) -> Option<Replica> {
+/// Returns the replica that a step creates, with its eventual role of voter.
+fn created_voter(step: &OperatorStep) -> Option<Replica> {
     match step {
-        Action::CreateReplica { replica } => Some(Replica {
+        OperatorStep::CreateReplica { replica } => Some(Replica {
             role: Role::Voter,
             ..*replica
         }),
@@ -181,51 +199,51 @@ fn arrived(step: &Action) -> Option<Replica> {
 }
 
 fn add_replica(
-    state: &State,
+    state: &ClusterState,
     range: &Descriptor,
     to: StoreId,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
-    let (new, mut steps) = bring_up(state, range, to, ids)?;
-    steps.push(change(voters(range), &[new.id], &[]));
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
+    let (new, mut steps) = add_learner_steps(state, range, to, ids)?;
+    steps.push(change_voters(voter_ids(range), &[new.id], &[]));
     Ok(steps)
 }
 
-/// The steps until a new replica on `to` could become a voter.
-fn bring_up(
-    state: &State,
+/// Returns a new learner on store `to` and the steps that prepare it for promotion.
+fn add_learner_steps(
+    state: &ClusterState,
     range: &Descriptor,
     to: StoreId,
-    ids: &mut dyn Mint,
-) -> Result<(Replica, Vec<Action>), Refusal> {
-    let store = state.stores.get(&to).ok_or(Refusal::NoSuchStore(to))?;
+    ids: &mut dyn IdAllocator,
+) -> Result<(Replica, Vec<OperatorStep>), PlanError> {
+    let store = state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
     if store.intent != StoreIntent::Active {
         return Err(conflict(format!(
-            "store {to} takes no new replicas: it is to leave"
+            "store {to} is not active and accepts no new replicas"
         )));
     }
     if range.replica_on(to).is_some() {
         return Err(conflict(format!(
-            "range {} has a replica on store {to} already",
+            "range {} already has a replica on store {to}",
             range.id
         )));
     }
     let replica = Replica {
-        id: ReplicaId(ids.mint()),
+        id: ReplicaId(ids.allocate()),
         store: to,
         role: Role::Learner,
     };
     let steps = vec![
-        Action::CreateReplica { replica },
-        Action::AddLearner { replica },
-        Action::CatchUp { replica },
+        OperatorStep::CreateReplica { replica },
+        OperatorStep::AddLearner { replica },
+        OperatorStep::CatchUp { replica },
     ];
     Ok((replica, steps))
 }
 
-fn remove_replica(range: &Descriptor, id: ReplicaId) -> Result<Vec<Action>, Refusal> {
-    let none = || conflict(format!("range {} has no replica {id}", range.id));
-    let replica = *range.replica(id).ok_or_else(none)?;
+fn remove_replica(range: &Descriptor, id: ReplicaId) -> Result<Vec<OperatorStep>, PlanError> {
+    let not_found = || conflict(format!("range {} has no replica {id}", range.id));
+    let replica = *range.replica(id).ok_or_else(not_found)?;
     if replica.role == Role::Voter && range.voters().count() == 1 {
         return Err(conflict(format!(
             "replica {id} is the only voter of range {}",
@@ -233,54 +251,70 @@ fn remove_replica(range: &Descriptor, id: ReplicaId) -> Result<Vec<Action>, Refu
         )));
     }
     Ok(vec![
-        change(voters(range), &[], &[id]),
-        Action::DestroyReplica { replica },
+        change_voters(voter_ids(range), &[], &[id]),
+        OperatorStep::DestroyReplica { replica },
     ])
 }
 
-fn transfer_leader(state: &State, range: &Descriptor, to: StoreId) -> Result<Vec<Action>, Refusal> {
-    state.stores.get(&to).ok_or(Refusal::NoSuchStore(to))?;
+fn transfer_leader(
+    state: &ClusterState,
+    range: &Descriptor,
+    to: StoreId,
+) -> Result<Vec<OperatorStep>, PlanError> {
+    state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
     match range.replica_on(to) {
-        Some(replica) if replica.role == Role::Voter => Ok(vec![Action::TransferLeader { to: *replica }]),
-        _ => Err(conflict(format!("range {} has no voter on store {to}", range.id))),
+        Some(replica) if replica.role == Role::Voter => {
+            Ok(vec![OperatorStep::TransferLeader { to: *replica }])
+        }
+        _ => Err(conflict(format!(
+            "range {} has no voter on store {to}",
+            range.id
+        ))),
     }
 }
 
-/// One move after the other, each planned on what the one before leaves behind.
+/// Plans the moves in sequence, each on the result of the previous one, and then the leader
+/// transfer.
 fn scatter(
-    state: &State,
+    state: &ClusterState,
     range: &Descriptor,
-    moves: &[Relocation],
+    moves: &[ReplicaMove],
     leader: StoreId,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
     let (mut range, mut steps) = (range.clone(), Vec::new());
-    for way in moves {
-        let next = move_replica(state, &range, way.from, way.to, ids)?;
-        let new = next.iter().find_map(|step| match step {
-            Action::CreateReplica { replica } => Some(*replica),
+    for replica_move in moves {
+        let move_steps = move_replica(state, &range, replica_move.from, replica_move.to, ids)?;
+        let new = move_steps.iter().find_map(|step| match step {
+            OperatorStep::CreateReplica { replica } => Some(*replica),
             _ => None,
         });
-        range.replicas.retain(|replica| replica.store != way.from);
+        range
+            .replicas
+            .retain(|replica| replica.store != replica_move.from);
         range.replicas.extend(new.map(|new| Replica {
             role: Role::Voter,
             ..new
         }));
-        steps.extend(next);
+        steps.extend(move_steps);
     }
     steps.extend(transfer_leader(state, &range, leader)?);
     Ok(steps)
 }
 
-fn change(from: Vec<ReplicaId>, promote: &[ReplicaId], remove: &[ReplicaId]) -> Action {
+fn change_voters(
+    from: Vec<ReplicaId>,
+    promote: &[ReplicaId],
+    remove: &[ReplicaId],
+) -> OperatorStep {
     let (promote, remove) = (promote.to_vec(), remove.to_vec());
-    Action::ChangeVoters(VoterChange {
+    OperatorStep::ChangeVoters(VoterChange {
         from,
         promote,
         remove,
     })
 }
 
-fn conflict(reason: String) -> Refusal {
-    Refusal::Conflict(reason)
+fn conflict(reason: String) -> PlanError {
+    PlanError::Conflict(reason)
 }

@@ -1,4 +1,5 @@
-//! Splitting at many keys: what is left to do, and how far it has come. Pure; `admin` does it.
+//! Pre-splitting at many keys: job progress and the choice of the next splits. Performs no I/O; the
+//! admin API runs the jobs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,30 +8,30 @@ use holdfast_common::types::key::Key;
 
 use crate::fsm::range_map::RangeMap;
 
-/// Jobs that are remembered.
+/// Number of recent jobs retained.
 const MAX_JOBS: usize = 32;
 
-/// How far a job has come.
+/// Progress of a pre-split job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    /// Keys asked for.
+pub struct PresplitProgress {
+    /// Number of split keys requested.
     pub keys: usize,
-    /// Keys at which a range begins by now.
+    /// Number of those keys that are range boundaries by now.
     pub split: usize,
-    /// Ranges to be scattered; none until all is split.
+    /// Number of ranges to scatter. Zero until all splits are done.
     pub ranges: usize,
-    /// Those that have been.
+    /// Number of ranges scattered so far.
     pub scattered: usize,
-    /// What did not work, and why.
+    /// Error messages of the operations that failed.
     pub failed: Vec<String>,
-    /// Whether it has ended.
-    pub has_ended: bool,
+    /// True once the job has ended.
+    pub is_finished: bool,
 }
 
-impl Progress {
-    /// Its name in the admin API.
+impl PresplitProgress {
+    /// Returns the job's state as named in the admin API.
     pub fn state(&self) -> &'static str {
-        match (self.has_ended, self.failed.is_empty()) {
+        match (self.is_finished, self.failed.is_empty()) {
             (false, _) => "running",
             (true, true) => "done",
             (true, false) => "failed",
@@ -38,114 +39,118 @@ impl Progress {
     }
 }
 
-/// The last jobs, by number.
+/// The most recent pre-split jobs, by ID.
 #[derive(Debug, Default)]
-pub struct Jobs {
-    jobs: VecDeque<(u64, Progress)>,
-    next: u64,
+pub struct PresplitJobs {
+    jobs: VecDeque<(u64, PresplitProgress)>,
+    last_id: u64,
 }
 
-impl Jobs {
-    /// None yet; their numbers come after `last`.
-    pub fn after(last: u64) -> Self {
+impl PresplitJobs {
+    /// Creates an empty list whose job IDs start after `last`.
+    pub fn starting_after(last: u64) -> Self {
         Self {
             jobs: VecDeque::new(),
-            next: last,
+            last_id: last,
         }
     }
 
-    /// Begins one.
-    pub fn begin(&mut self, keys: usize) -> u64 {
-        self.next += 1;
-        let progress = Progress {
+    /// Adds a job with `keys` split keys and returns its ID.
+    pub fn start(&mut self, keys: usize) -> u64 {
+        self.last_id += 1;
+        let progress = PresplitProgress {
             keys,
-            ..Progress::default()
+            ..PresplitProgress::default()
         };
-        self.jobs.push_back((self.next, progress));
+        self.jobs.push_back((self.last_id, progress));
         if self.jobs.len() > MAX_JOBS {
             self.jobs.pop_front();
         }
-        self.next
+        self.last_id
     }
 
-    /// Changes one, if it is remembered.
-    pub fn update(&mut self, id: u64, change: impl FnOnce(&mut Progress)) {
-        if let Some((_, progress)) = self.jobs.iter_mut().find(|(known, _)| *known == id) {
+    /// Updates a job's progress, if the job is still retained.
+    pub fn update(&mut self, id: u64, change: impl FnOnce(&mut PresplitProgress)) {
+        if let Some((_, progress)) = self.jobs.iter_mut().find(|(job_id, _)| *job_id == id) {
             change(progress);
         }
     }
 
-    /// One of them.
-    pub fn get(&self, id: u64) -> Option<&Progress> {
+    /// Returns a job's progress, if the job is still retained.
+    pub fn get(&self, id: u64) -> Option<&PresplitProgress> {
         self.jobs
             .iter()
-            .find(|(known, _)| *known == id)
+            .find(|(job_id, _)| *job_id == id)
             .map(|(_, progress)| progress)
     }
 }
 
-/// The splits to begin now: in each range at the middle of the keys that lie in it, so that the halves go on side by side.
-/// Keys at which a range begins already are done; those whose owner is not known wait.
-pub fn next(keys: &BTreeSet<Key>, map: &RangeMap) -> Vec<(RangeId, Key)> {
-    let mut wanted: BTreeMap<RangeId, Vec<&Key>> = BTreeMap::new();
+/// Returns the splits to start now: for each range, the median of the requested keys inside it, so
+/// that both halves can then be split concurrently.
+///
+/// Skips keys that are already range boundaries. Keys in a hole of the range map wait.
+pub fn next_splits(keys: &BTreeSet<Key>, map: &RangeMap) -> Vec<(RangeId, Key)> {
+    let mut split_keys: BTreeMap<RangeId, Vec<&Key>> = BTreeMap::new();
     for key in keys {
-        if let Some(range) = map.at(key.as_bytes())
+        if let Some(range) = map.find(key.as_bytes())
             && range.span.start() != key.as_bytes()
         {
-            wanted.entry(range.id).or_default().push(key);
+            split_keys.entry(range.id).or_default().push(key);
         }
     }
-    wanted
+    split_keys
         .into_iter()
         .map(|(range, keys)| (range, keys[keys.len() / 2].clone()))
         .collect()
 }
 
-/// Of the keys, those at which a range begins.
-pub fn done(keys: &BTreeSet<Key>, map: &RangeMap) -> usize {
-    let begins = |key: &&Key| {
-        map.at(key.as_bytes())
+/// Returns how many of `keys` are range boundaries.
+pub fn count_done(keys: &BTreeSet<Key>, map: &RangeMap) -> usize {
+    let is_boundary = |key: &&Key| {
+        map.find(key.as_bytes())
             .is_some_and(|range| range.span.start() == key.as_bytes())
     };
-    keys.iter().filter(begins).count()
+    keys.iter().filter(is_boundary).count()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operator::Kind;
-    use crate::tests::mock_cluster::World;
+    use crate::operator::OperatorKind;
+    use crate::tests::mock_cluster::MockCluster;
 
     fn keys(names: &[&'static str]) -> BTreeSet<Key> {
         names.iter().map(|name| Key::new(*name).unwrap()).collect()
     }
 
     #[test]
-    fn halves_are_split_side_by_side() {
-        let mut world = World::new(&["a"]);
-        let wanted = keys(&["a", "b", "c", "d", "e", "f", "g"]);
+    fn halves_are_split_concurrently() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let split_keys = keys(&["a", "b", "c", "d", "e", "f", "g"]);
         let mut rounds = Vec::new();
         loop {
-            let next = next(&wanted, &world.state.map);
+            let next = next_splits(&split_keys, &cluster.state.map);
             if next.is_empty() {
                 break;
             }
             rounds.push(next.len());
             for (range, key) in next {
-                world.start(range.0, Kind::Split { at: Some(key) }).unwrap();
+                cluster
+                    .start(range.0, OperatorKind::Split { at: Some(key) })
+                    .unwrap();
             }
-            world.run();
-            world.heartbeats();
+            cluster.run();
+            cluster.heartbeats();
         }
         assert_eq!(rounds, [1, 2, 4]);
-        assert_eq!(done(&wanted, &world.state.map), 7);
-        assert_eq!(world.state.map.len(), 8);
+        assert_eq!(count_done(&split_keys, &cluster.state.map), 7);
+        assert_eq!(cluster.state.map.len(), 8);
     }
 
     #[test]
-    fn jobs_are_forgotten_in_the_end() {
-        let mut jobs = Jobs::after(70);
-        let first = jobs.begin(3);
+    fn old_jobs_are_evicted() {
+        let mut jobs = PresplitJobs::starting_after(70);
+        let first = jobs.start(3);
         assert_eq!(first, 71);
         jobs.update(first, |job| job.split = 2);
         assert_eq!(
@@ -153,7 +158,7 @@ mod tests {
             Some((2, "running"))
         );
         for _ in 0..MAX_JOBS {
-            jobs.begin(1);
+            jobs.start(1);
         }
         assert_eq!(jobs.get(first), None);
     }

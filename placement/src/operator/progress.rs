@@ -1,41 +1,47 @@
-//! Whether an operator stays at its step, goes on, or ends.
+//! Operator progress check: decides whether an operator waits, advances or ends.
 
-use super::{Operator, Status};
-use crate::cluster::view::{Millis, View};
+use super::{Operator, OperatorStatus};
+use crate::cluster::view::{ClusterView, Millis};
 
-/// What is to become of an operator.
+/// The result of an operator's progress check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Its step is not done yet.
+pub enum OperatorProgress {
+    /// The current step is not done yet.
     Wait,
-    /// Its step is done.
+    /// The current step is done.
     Advance,
-    /// It ends so.
-    End(Status),
+    /// The operator ends with this status.
+    End(OperatorStatus),
 }
 
-/// Judges an operator whose present step was first seen at `since`.
+/// Checks an operator whose current step was first seen at `step_started`.
 ///
-/// Time is the leading member's own monotonic clock, so a wall clock that jumps ends nothing; a new leading member gives
-/// every step its full time again.
-pub fn judge(operator: &Operator, since: Millis, view: &View<'_>) -> Verdict {
-    let Some(action) = operator.action() else {
-        return Verdict::Wait;
+/// Timeouts use the placement leader's monotonic clock, so a wall clock jump cannot end an
+/// operator. A new placement leader restarts the timeout of every step.
+pub fn check_progress(
+    operator: &Operator,
+    step_started: Millis,
+    view: &ClusterView<'_>,
+) -> OperatorProgress {
+    let Some(step) = operator.current_step() else {
+        return OperatorProgress::Wait;
     };
-    if action.is_done(operator.range(), view) {
-        return Verdict::Advance;
+    if step.is_done(operator.range(), view) {
+        return OperatorProgress::Advance;
     }
-    if let Some(reason) = action.hopeless(operator.range(), view) {
-        return Verdict::End(Status::Failed(format!("{}: {reason}", action.name())));
+    if let Some(reason) = step.failure_reason(operator.range(), view) {
+        return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
     }
-    let waited = view.now.saturating_sub(since);
-    let timeout = action.timeout();
-    match timeout.map(|timeout| timeout + action.travel(operator.range(), view)) {
-        Some(timeout) if u128::from(waited) > timeout.as_millis() => Verdict::End(Status::TimedOut(format!(
-            "{} was not done after {} s",
-            action.name(),
-            timeout.as_secs()
-        ))),
-        _ => Verdict::Wait,
+    let elapsed = view.now.saturating_sub(step_started);
+    let timeout = step.timeout();
+    match timeout.map(|timeout| timeout + step.transfer_allowance(operator.range(), view)) {
+        Some(timeout) if u128::from(elapsed) > timeout.as_millis() => {
+            OperatorProgress::End(OperatorStatus::TimedOut(format!(
+                "{} timed out after {} s",
+                step.name(),
+                timeout.as_secs()
+            )))
+        }
+        _ => OperatorProgress::Wait,
     }
 }

@@ -1,85 +1,92 @@
-//! Planning the way back of a range that has lost its majority for good. Pure.
+//! Planning of unsafe recovery for a range that has permanently lost its quorum. Performs no I/O.
 //!
-//! One survivor is chosen, once. Another choice while the first may have been carried out would make two groups of one
-//! range; so the operator has no timeout and can't be cancelled, and only a recovery that names the chosen survivor's own
-//! store as lost may take its place, in a later generation.
+//! The survivor is chosen once. Choosing another while the first recovery may have been executed
+//! would create two Raft groups for one range. The operator therefore has no timeout and cannot be
+//! cancelled. Only a recovery that declares the chosen survivor's store lost can supersede it, in a
+//! later generation.
 
-use holdfast_common::proto::recovery::{LogEnd, Recover};
+use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Epoch, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-use super::plan::Mint;
-use super::{Action, Kind, Operator, Refusal};
-use crate::fsm::state::State;
+use super::plan::IdAllocator;
+use super::{Operator, OperatorKind, OperatorStep, PlanError};
+use crate::fsm::state::ClusterState;
 
-/// What is to be gone on with.
+/// Parameters of an unsafe recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
-    /// The survivor that has the most. Without an id when none is left: the range begins anew on its store, empty.
+pub struct RecoverySpec {
+    /// The most up-to-date survivor. It has no ID if no replica survived; the range is then
+    /// recreated empty on the given store.
     pub survivor: Replica,
-    /// Where its log ends.
-    pub last: LogEnd,
-    /// The stores that are lost.
-    pub lost: Vec<StoreId>,
-    /// What of its span it keeps.
+    /// End of the survivor's Raft log.
+    pub log_end: LogEnd,
+    /// The stores that are permanently lost.
+    pub lost_stores: Vec<StoreId>,
+    /// The part of its span that the range keeps.
     pub span: Span,
-    /// The largest epoch that any survivor or the map has, with bounds no smaller than those of the range that has what comes next.
-    pub seen: Epoch,
+    /// The highest epoch of any survivor or of the range map. Its bounds version is at least that
+    /// of the range that owns the following keys.
+    pub max_epoch: Epoch,
 }
 
-/// Plans a recovery. Whatever else is under way for the range gives way to it, unless that is a recovery from another survivor
-/// that is not lost.
+/// Plans a recovery. It supersedes any operator running on the range, except a recovery from
+/// another survivor whose store is not lost.
 pub(super) fn plan(
-    state: &State,
+    state: &ClusterState,
     range: RangeId,
-    recovery: &Recovery,
-    ids: &mut dyn Mint,
-) -> Result<Vec<Action>, Refusal> {
-    let known = state.map.get(range).ok_or(Refusal::NoSuchRange(range))?;
-    if recovery.survivor.id.is_some() && known.replica(recovery.survivor.id).is_none() {
-        return Err(Refusal::Conflict(format!(
-            "replica {} is not one of range {range} any more",
+    recovery: &RecoverySpec,
+    ids: &mut dyn IdAllocator,
+) -> Result<Vec<OperatorStep>, PlanError> {
+    let descriptor = state.map.get(range).ok_or(PlanError::NoSuchRange(range))?;
+    if recovery.survivor.id.is_some() && descriptor.replica(recovery.survivor.id).is_none() {
+        return Err(PlanError::Conflict(format!(
+            "replica {} is no longer a member of range {range}",
             recovery.survivor.id
         )));
     }
-    let mut seen = known.epoch.max(recovery.seen);
-    if let Some(before) = state.operators.on_range(range)
-        && let Some((store, epoch)) = chosen(before)
+    let mut max_epoch = descriptor.epoch.max(recovery.max_epoch);
+    if let Some(previous) = state.operators.on_range(range)
+        && let Some((store, epoch)) = chosen_survivor(previous)
     {
-        if !recovery.lost.contains(&store) {
-            return Err(Refusal::RangeBusy(range, before.id));
+        if !recovery.lost_stores.contains(&store) {
+            return Err(PlanError::RangeBusy(range, previous.id));
         }
-        seen = seen.max(epoch);
+        max_epoch = max_epoch.max(epoch);
     }
     let to = Replica {
-        id: ReplicaId(ids.mint()),
+        id: ReplicaId(ids.allocate()),
         store: recovery.survivor.store,
         role: Role::Voter,
     };
-    let order = Recover {
+    let request = RecoverRequest {
         from: recovery.survivor.id,
         to: to.id,
-        last: recovery.last,
-        epoch: seen.after_loss(),
+        log_end: recovery.log_end,
+        epoch: max_epoch.after_unsafe_recovery(),
         span: recovery.span.clone(),
     };
-    Ok(vec![Action::Recover {
+    Ok(vec![OperatorStep::Recover {
         store: to.store,
-        order: Box::new(order),
+        request: Box::new(request),
     }])
 }
 
-/// The store and the epoch that a recovery under way has chosen.
-pub(crate) fn chosen(operator: &Operator) -> Option<(StoreId, Epoch)> {
+/// Returns the store and epoch that a recovery operator has chosen.
+pub(crate) fn chosen_survivor(operator: &Operator) -> Option<(StoreId, Epoch)> {
     operator.steps.iter().find_map(|step| match step {
-        Action::Recover { store, order } => Some((*store, order.epoch)),
+        OperatorStep::Recover { store, request } => Some((*store, request.epoch)),
         _ => None,
     })
 }
 
-/// Whether an operator must run to its end: what it began may have been done unseen.
-pub fn is_irrevocable(kind: &Kind) -> bool {
-    matches!(kind, Kind::CreateFirst { .. } | Kind::Recover(_))
+/// Returns true if an operator must run to completion, because its command may have been executed
+/// without being reported yet.
+pub fn is_irrevocable(kind: &OperatorKind) -> bool {
+    matches!(
+        kind,
+        OperatorKind::CreateFirst { .. } | OperatorKind::Recover(_)
+    )
 }

@@ -1,85 +1,88 @@
-//! The steps of operators: what to tell which store, and by what a step is seen to be done.
+//! Operator steps: the command that each step sends to a store, and the condition that shows it is
+//! done.
 
 use std::time::Duration;
 
 use holdfast_common::proto::placement::{Step, VoterChange};
-use holdfast_common::proto::recovery::Recover;
+use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::view::{Health, Millis, View};
+use crate::cluster::view::{ClusterView, Millis, StoreHealth};
 
-/// Entries that a learner may lack and still become a voter: it then catches up within the change.
-const CAUGHT_UP_ENTRIES: u64 = 256;
+/// Maximum lag, in log entries, at which a learner is promoted. It catches up on the rest during
+/// the membership change.
+const MAX_PROMOTION_LAG: u64 = 256;
 
-/// Time from the first word of a range's new bounds until the right part of the split that made them must have been reported.
-const BORN_WITHIN_MS: Millis = 15_000;
+/// Time within which the right half of a split must be reported, counted from the first report of
+/// the left half's new bounds.
+const SPLIT_REPORT_TIMEOUT_MS: Millis = 15_000;
 
-/// One step.
+/// One step of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
-    /// Create the first range.
+pub enum OperatorStep {
+    /// Creates the first range of the cluster.
     CreateFirst {
-        /// Its only replica.
+        /// The range's only replica.
         replica: Replica,
     },
-    /// Create an empty replica on its store.
+    /// Creates an empty replica on its store.
     CreateReplica {
-        /// The replica.
+        /// The new replica.
         replica: Replica,
     },
-    /// Let the leader replicate to it.
+    /// Adds the replica to the Raft group as a learner.
     AddLearner {
-        /// The replica.
+        /// The new replica.
         replica: Replica,
     },
-    /// Wait until it has (nearly) all that the leader has.
+    /// Waits until the learner has nearly caught up with the leader.
     CatchUp {
-        /// The replica.
+        /// The learner.
         replica: Replica,
     },
-    /// Make learners voters and drop other replicas, in one joint change. A leader that is to go hands the leadership over
-    /// before: the change is asked of a leader that stays.
+    /// Promotes learners and removes other replicas in one joint consensus change. If the leader is
+    /// to be removed, it transfers leadership first, so a remaining voter runs the change.
     ChangeVoters(VoterChange),
-    /// Hand over the leadership.
+    /// Transfers leadership.
     TransferLeader {
-        /// The voter that takes it.
+        /// The voter that becomes leader.
         to: Replica,
     },
-    /// Split the range.
+    /// Splits the range.
     Split {
-        /// The bounds version that the split starts from.
+        /// Bounds version that the range must have before the split.
         bounds: u64,
-        /// The first key of the right part, or the middle of the data.
+        /// Start key of the right half, or `None` to split at the middle of the data.
         at: Option<Key>,
-        /// The id of the right part.
+        /// Range ID of the right half.
         right: RangeId,
-        /// The replicas of the right part.
+        /// Replica IDs of the right half, by store.
         replicas: Vec<(StoreId, ReplicaId)>,
     },
-    /// Destroy a replica that left the range.
+    /// Destroys a replica that was removed from the range.
     DestroyReplica {
-        /// The replica.
+        /// The removed replica.
         replica: Replica,
     },
-    /// Give the range to its left neighbour, which lies on the same stores.
+    /// Merges the range into its left neighbour, whose replicas are on the same stores.
     Merge {
-        /// The bounds version that the merge starts from.
+        /// Bounds version that the range must have before the merge.
         bounds: u64,
     },
-    /// Go on with one survivor alone.
+    /// Restarts the range from a single survivor (unsafe recovery).
     Recover {
         /// The survivor's store.
         store: StoreId,
-        /// What it is told.
-        order: Box<Recover>,
+        /// The request sent to that store.
+        request: Box<RecoverRequest>,
     },
 }
 
-impl Action {
-    /// Its name in the admin API.
+impl OperatorStep {
+    /// Returns the name used in the admin API.
     pub fn name(&self) -> &'static str {
         match self {
             Self::CreateFirst { .. } => "create_first",
@@ -95,116 +98,130 @@ impl Action {
         }
     }
 
-    /// How long it may take, beside [`Action::travel`]; none for as long as it takes.
+    /// Returns the step's timeout, not counting [`OperatorStep::transfer_allowance`], or `None` if
+    /// it never times out.
     pub fn timeout(&self) -> Option<Duration> {
         match self {
-            // Another try on another store could make a second first range.
+            // A retry on another store could create a second first range.
             Self::CreateFirst { .. } => None,
-            // Another try with another survivor could make a second group.
+            // A retry with another survivor could create a second Raft group.
             Self::Recover { .. } => None,
             Self::TransferLeader { .. } => Some(Duration::from_secs(15)),
             Self::CreateReplica { .. } | Self::AddLearner { .. } | Self::ChangeVoters { .. } => {
                 Some(Duration::from_secs(60))
             }
-            // All of the range is read for it.
+            // A split scans the whole range.
             Self::Split { .. } => Some(Duration::from_secs(10 * 60)),
             Self::DestroyReplica { .. } => Some(Duration::from_secs(120)),
-            // Its leaders end by themselves what they have begun, and nothing else should change the ranges meanwhile.
+            // The range leaders finish or roll back a started merge on their own, and no other
+            // operator should change the ranges meanwhile.
             Self::Merge { .. } => Some(Duration::from_secs(10 * 60)),
-            // A whole range travels, perhaps behind others.
+            // A snapshot of the whole range is sent, possibly queued behind others.
             Self::CatchUp { .. } => Some(Duration::from_secs(30 * 60)),
         }
     }
 
-    /// How much longer it may take for what has to travel: as many ranges as one store may be sent at a time, all as large as this one.
-    pub fn travel(&self, range: RangeId, view: &View<'_>) -> Duration {
+    /// Returns the extra time allowed for snapshot transfer. Assumes that the store receives
+    /// `max_operators_per_store` ranges of this size at once.
+    pub fn transfer_allowance(&self, range: RangeId, view: &ClusterView<'_>) -> Duration {
         let Self::CatchUp { .. } = self else {
             return Duration::ZERO;
         };
         let settings = &view.state.settings;
         let size = view
             .reports
-            .leading(range)
-            .map_or(0, |leading| leading.size_bytes);
+            .leader_stats(range)
+            .map_or(0, |stats| stats.size_bytes);
         let bytes = size.saturating_mul(settings.max_operators_per_store.into());
         Duration::from_secs(bytes / settings.move_bytes_per_second.max(1))
     }
 
-    /// The store that has to do it, if that is one which is to take a new replica. That its range gets a learner is up to the range's leader.
-    pub fn taker(&self) -> Option<StoreId> {
+    /// Returns the store that receives a new replica, if the step depends on that store. Adding the
+    /// learner depends on the range's leader instead.
+    pub fn receiving_store(&self) -> Option<StoreId> {
         match self {
             Self::CreateReplica { replica } | Self::CatchUp { replica } => Some(replica.store),
             _ => None,
         }
     }
 
-    /// Whether this replica may come or go by the step.
-    pub fn names(&self, id: ReplicaId) -> bool {
+    /// Returns true if the step may add or remove this replica.
+    pub fn involves_replica(&self, id: ReplicaId) -> bool {
         match self {
             Self::CreateFirst { replica }
             | Self::CreateReplica { replica }
             | Self::AddLearner { replica }
             | Self::CatchUp { replica }
             | Self::DestroyReplica { replica } => replica.id == id,
-            // Only a member takes the leadership. One that its store lacks has to be created meanwhile, or never will lead.
+            // The target is already a member. If its store lacks the replica, the replica checker
+            // must be free to create it, or the transfer never succeeds.
             Self::TransferLeader { .. } => false,
-            Self::ChangeVoters(change) => change.promote.contains(&id) || change.remove.contains(&id),
+            Self::ChangeVoters(change) => {
+                change.promote.contains(&id) || change.remove.contains(&id)
+            }
             Self::Split { replicas, .. } => replicas.iter().any(|(_, replica)| *replica == id),
             Self::Merge { .. } => false,
-            Self::Recover { order, .. } => order.to == id,
+            Self::Recover { request, .. } => request.to == id,
         }
     }
 
-    /// Whether it makes a range out of nothing: whichever store is told that obeys. So it is told with the answers to its
-    /// own store's heartbeats alone.
-    pub fn is_out_of_nothing(&self) -> bool {
+    /// Returns true if the step creates a range from scratch. Any store that received such a
+    /// command would execute it, so it is only sent in responses to the intended store's
+    /// heartbeats.
+    pub fn creates_empty_range(&self) -> bool {
         match self {
             Self::CreateFirst { .. } => true,
-            Self::Recover { order, .. } => !order.from.is_some(),
+            Self::Recover { request, .. } => !request.from.is_some(),
             _ => false,
         }
     }
 
-    /// Whether the map and the reports show that the step is done.
-    pub fn is_done(&self, range: RangeId, view: &View<'_>) -> bool {
+    /// Returns true if the range map and the reports show that the step is done.
+    pub fn is_done(&self, range: RangeId, view: &ClusterView<'_>) -> bool {
         let descriptor = view.state.map.get(range);
         let member = |id| descriptor.and_then(|descriptor| descriptor.replica(id));
         let is_voter = |id| member(id).is_some_and(|replica| replica.role == Role::Voter);
         match self {
             Self::CreateFirst { .. } => descriptor.is_some(),
             Self::CreateReplica { replica } => {
-                member(replica.id).is_some() || view.reports.has(replica.store, replica.id)
+                member(replica.id).is_some() || view.reports.has_replica(replica.store, replica.id)
             }
             Self::AddLearner { replica } => member(replica.id).is_some(),
-            Self::CatchUp { replica } => is_voter(replica.id) || is_caught_up(range, replica.id, view),
+            Self::CatchUp { replica } => {
+                is_voter(replica.id) || is_caught_up(range, replica.id, view)
+            }
             Self::ChangeVoters(change) => {
                 change.promote.iter().all(|id| is_voter(*id))
                     && change.remove.iter().all(|id| member(*id).is_none())
                     && descriptor.is_some_and(|descriptor| !descriptor.is_joint())
             }
-            Self::TransferLeader { to } => view.leader(range).is_some_and(|leader| leader.replica == to.id),
+            Self::TransferLeader { to } => view
+                .leader(range)
+                .is_some_and(|leader| leader.replica == to.id),
             Self::Split { bounds, right, .. } => {
                 descriptor.is_some_and(|left| left.epoch.bounds > *bounds)
                     && view.state.map.get(*right).is_some()
             }
             Self::Merge { .. } => descriptor.is_none(),
-            // A store that is away is told once it is back: see `corrections`.
-            Self::DestroyReplica { replica } => match view.health(replica.store) {
-                Health::Up => view.reports.lacks(replica.store, replica.id),
-                Health::Suspect => false,
-                Health::Down => true,
+            // If the store is down, the replica checker destroys the replica once the store is
+            // back.
+            Self::DestroyReplica { replica } => match view.store_health(replica.store) {
+                StoreHealth::Up => view.reports.lacks_replica(replica.store, replica.id),
+                StoreHealth::Suspect => false,
+                StoreHealth::Down => true,
             },
-            // The log of its left neighbour may have ended with their merge: then it came back as part of that. One that begins out of nothing
-            // has yet to come.
-            Self::Recover { order, .. } => match descriptor {
-                Some(_) => member(order.to).is_some(),
-                None => order.from.is_some(),
+            // If the range is not in the map, the left neighbour's log may have ended with their
+            // merge, so the range was recovered as part of the neighbour. A range created from
+            // scratch has yet to appear.
+            Self::Recover { request, .. } => match descriptor {
+                Some(_) => member(request.to).is_some(),
+                None => request.from.is_some(),
             },
         }
     }
 
-    /// What to tell which store now, if anything.
-    pub fn due(&self, range: RangeId, view: &View<'_>) -> Option<(StoreId, Step)> {
+    /// Returns the command to send now and the store to send it to, if any.
+    pub fn next_command(&self, range: RangeId, view: &ClusterView<'_>) -> Option<(StoreId, Step)> {
         let to_leader = |step| view.leader(range).map(|leader| (leader.store, step));
         match self {
             Self::CreateFirst { replica } => Some((
@@ -226,7 +243,7 @@ impl Action {
                 replica: *replica,
             }),
             Self::CatchUp { .. } => None,
-            Self::ChangeVoters(change) => change_voters(range, change, view),
+            Self::ChangeVoters(change) => change_voters_command(range, change, view),
             Self::TransferLeader { to } => to_leader(Step::TransferLeader { range, to: to.id }),
             Self::Split {
                 bounds,
@@ -254,91 +271,121 @@ impl Action {
                 range,
                 bounds: *bounds,
             }),
-            Self::Recover { store, order } => Some((
+            Self::Recover { store, request } => Some((
                 *store,
                 Step::Recover {
                     range,
-                    order: order.clone(),
+                    request: request.clone(),
                 },
             )),
         }
     }
 
-    /// Why the step has become pointless, if it has: trying on would only hold up a better plan.
-    pub fn hopeless(&self, range: RangeId, view: &View<'_>) -> Option<String> {
+    /// Returns the reason why the step cannot succeed, if there is one. Further retries would only
+    /// delay a better operator.
+    pub fn failure_reason(&self, range: RangeId, view: &ClusterView<'_>) -> Option<String> {
         match self {
-            Self::CreateReplica { replica } | Self::AddLearner { replica } | Self::CatchUp { replica }
-                if view.health(replica.store) == Health::Down =>
+            Self::CreateReplica { replica }
+            | Self::AddLearner { replica }
+            | Self::CatchUp { replica }
+                if view.store_health(replica.store) == StoreHealth::Down =>
             {
                 Some(format!("store {} is down", replica.store))
             }
-            // It refuses the snapshot each time that the leader has made one.
-            Self::CreateReplica { replica } | Self::AddLearner { replica } | Self::CatchUp { replica }
+            // A full store rejects every snapshot that the leader builds.
+            Self::CreateReplica { replica }
+            | Self::AddLearner { replica }
+            | Self::CatchUp { replica }
                 if view.is_full(replica.store) =>
             {
                 Some(format!("the disk of store {} is full", replica.store))
             }
-            Self::TransferLeader { to } if view.health(to.store) == Health::Down => {
+            Self::TransferLeader { to } if view.store_health(to.store) == StoreHealth::Down => {
                 Some(format!("store {} is down", to.store))
             }
-            Self::Split { bounds, right, .. } => split_hopeless(range, *bounds, *right, view),
-            Self::Merge { bounds } => merge_hopeless(view.state.map.get(range)?, *bounds, view),
+            Self::Split { bounds, right, .. } => split_failure_reason(range, *bounds, *right, view),
+            Self::Merge { bounds } => {
+                merge_failure_reason(view.state.map.get(range)?, *bounds, view)
+            }
             Self::ChangeVoters(change) => view
                 .state
                 .map
                 .get(range)
-                .filter(|descriptor| !descriptor.is_joint() && voters(descriptor) != change.from)
-                .map(|_| "other replicas vote than when it was planned".to_owned()),
+                .filter(|descriptor| !descriptor.is_joint() && voter_ids(descriptor) != change.from)
+                .map(|_| "the voters changed after the operator was planned".to_owned()),
             _ => None,
         }
     }
 }
 
-/// Why a range can't be split as planned: it has other bounds by now, and not by this split. One that was cancelled may have
-/// gone on, or a leader may have split without the driver.
-fn split_hopeless(range: RangeId, bounds: u64, right: RangeId, view: &View<'_>) -> Option<String> {
-    let (version, since) = view.reports.bounds(range)?;
-    let is_overdue = version > bounds && view.now.saturating_sub(since) >= BORN_WITHIN_MS;
+/// Returns a failure reason if something other than this split changed the range's bounds. A
+/// cancelled split may have completed anyway, or the leader may have split without the placement
+/// driver.
+fn split_failure_reason(
+    range: RangeId,
+    bounds: u64,
+    right: RangeId,
+    view: &ClusterView<'_>,
+) -> Option<String> {
+    let (version, since) = view.reports.bounds_version(range)?;
+    let is_overdue = version > bounds && view.now.saturating_sub(since) >= SPLIT_REPORT_TIMEOUT_MS;
     (is_overdue && view.state.map.get(right).is_none())
-        .then(|| format!("the bounds are at version {version}, the split was meant for {bounds}"))
+        .then(|| format!("the range's bounds changed: version is {version}, expected {bounds}"))
 }
 
-/// Why a range can't go into its neighbour. Frozen bounds are one version on, those of a range that has thawed again two.
-fn merge_hopeless(range: &Descriptor, bounds: u64, view: &View<'_>) -> Option<String> {
+/// Returns the reason why a range cannot be merged, if there is one. Freezing increments the bounds
+/// version once, and unfreezing increments it again.
+fn merge_failure_reason(range: &Descriptor, bounds: u64, view: &ClusterView<'_>) -> Option<String> {
     if range.epoch.bounds > bounds + 1 {
-        return Some("the range was frozen, and thawed again: not every replica kept up".to_owned());
+        return Some("the merge was rolled back because not all replicas caught up".to_owned());
     }
     let mut replicas = range.replicas.iter();
-    let down = replicas.find(|replica| view.health(replica.store) == Health::Down);
+    let down = replicas.find(|replica| view.store_health(replica.store) == StoreHealth::Down);
     down.filter(|_| range.epoch.bounds == bounds)
         .map(|replica| format!("store {} is down", replica.store))
 }
 
-/// The change itself, or, while one that is to leave leads, a transfer of the leadership to one that stays.
-pub fn change_voters(range: RangeId, change: &VoterChange, view: &View<'_>) -> Option<(StoreId, Step)> {
+/// Returns the command for a voter change. While the leader is among the replicas to remove,
+/// returns a leader transfer to a remaining voter instead.
+pub fn change_voters_command(
+    range: RangeId,
+    change: &VoterChange,
+    view: &ClusterView<'_>,
+) -> Option<(StoreId, Step)> {
     let leader = view.leader(range)?;
     if !change.remove.contains(&leader.replica) {
         let change = change.clone();
         return Some((leader.store, Step::ChangeVoters { range, change }));
     }
-    let successor = successor(view.state.map.get(range)?, &change.remove, view)?;
-    Some((leader.store, Step::TransferLeader { range, to: successor }))
+    let successor = pick_successor(view.state.map.get(range)?, &change.remove, view)?;
+    Some((
+        leader.store,
+        Step::TransferLeader {
+            range,
+            to: successor,
+        },
+    ))
 }
 
-/// Those that vote in a range, in order, as a [`VoterChange`] names them.
-pub fn voters(range: &Descriptor) -> Vec<ReplicaId> {
+/// Returns the sorted IDs of a range's voters, as listed in a [`VoterChange`].
+pub fn voter_ids(range: &Descriptor) -> Vec<ReplicaId> {
     let mut voters: Vec<_> = range.voters().map(|voter| voter.id).collect();
     voters.sort_unstable();
     voters
 }
 
-/// The voter that should lead once those of `leaving` are gone: the one that lacks the least among those on healthy stores.
-fn successor(descriptor: &Descriptor, leaving: &[ReplicaId], view: &View<'_>) -> Option<ReplicaId> {
-    let staying = descriptor
+/// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on a
+/// store that is up.
+fn pick_successor(
+    descriptor: &Descriptor,
+    leaving: &[ReplicaId],
+    view: &ClusterView<'_>,
+) -> Option<ReplicaId> {
+    let remaining = descriptor
         .replicas
         .iter()
         .filter(|replica| replica.role == Role::Voter && !leaving.contains(&replica.id));
-    let healthy = staying.filter(|replica| view.health(replica.store) == Health::Up);
+    let healthy = remaining.filter(|replica| view.store_health(replica.store) == StoreHealth::Up);
     let lag = |replica: &&Replica| {
         let progress = view
             .progress(descriptor.id, replica.id)
@@ -353,9 +400,12 @@ fn successor(descriptor: &Descriptor, leaving: &[ReplicaId], view: &View<'_>) ->
     healthy.min_by_key(lag).map(|replica| replica.id)
 }
 
-fn is_caught_up(range: RangeId, replica: ReplicaId, view: &View<'_>) -> bool {
+fn is_caught_up(range: RangeId, replica: ReplicaId, view: &ClusterView<'_>) -> bool {
     let progress = view.progress(range, replica);
     progress.is_some_and(|progress| {
-        progress.live && progress.lag_entries.is_some_and(|lag| lag <= CAUGHT_UP_ENTRIES)
+        progress.live
+            && progress
+                .lag_entries
+                .is_some_and(|lag| lag <= MAX_PROMOTION_LAG)
     })
 }

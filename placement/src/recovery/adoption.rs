@@ -1,143 +1,175 @@
-//! Taking over a cluster whose placement driver is lost for good: a new one is founded for the stores that there are. Pure.
+//! Placement driver recovery (`--adopt`, like PD's `pd-recover`): bootstraps a new placement driver
+//! for the surviving stores after the old one is permanently lost. Performs no I/O.
 //!
-//! The truth about a range is in the range, and who a store is in its directory: both tell the new driver as they told the one before. What only
-//! that one knew is gone, and has to do no harm:
+//! Each range is the source of truth for its own descriptor, and each store's data directory for
+//! its identity, so both simply report to the new placement driver. State that only the old one
+//! held is lost, and its loss must be harmless:
 //!
-//! - *Ids that it minted.* None may be used again: a replica under the id of another could vote in that one's place. So all ids begin at the time
-//!   of the takeover, in milliseconds since 1970. The driver before would have had to mint one a millisecond, all along, to come that far.
-//! - *The numbers of its members.* One whose directory turns up again may still believe in the old group, and finds nobody of it.
-//! - *Settings.* No scheduler acts before somebody has set them: with the usual replication factor in place of a larger one, replicas would go.
-//! - *Who may do what.* Routers go by what they were told before, until the first credential is made ([`Access::after`]).
+//! - *Allocated IDs.* No ID may be reused, because a replica with another's ID could vote in its
+//!   place. All ID counters therefore start at the time of adoption, in milliseconds since 1970. To
+//!   get that far, the old placement driver would have had to allocate one ID per millisecond since
+//!   then.
+//! - *Member IDs.* If an old member's directory reappears, that member may still try to reach the
+//!   old group, but no new member has one of its IDs.
+//! - *Settings.* All schedulers are disabled until an administrator restores the settings.
+//!   Otherwise the default replication factor could replace a larger one and remove replicas.
+//! - *Access rules.* Routers keep their cached rules until the first credential is created
+//!   ([`AccessControl::starting_after`]).
 
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 
-use crate::fsm::access::Access;
-use crate::fsm::command::Outcome;
+use crate::fsm::access::AccessControl;
+use crate::fsm::command::PlacementResult;
 use crate::fsm::settings::Schedulers;
-use crate::fsm::state::{Counters, Member, State};
-use crate::membership::member_slot::Seat;
+use crate::fsm::state::{ClusterState, IdCounters, MemberRecord};
+use crate::membership::member_slot::MemberSlot;
 
-/// Where the ids of a driver that took a cluster over begin at least: a clock that has not been set yet must not make them small.
-const FIRST: u64 = 1 << 40;
+/// Lower bound for IDs after adoption, in case the wall clock has not been set.
+const MIN_ADOPTED_ID: u64 = 1 << 40;
 
-/// The generation of the numbers of those who take a cluster over at this time.
+/// Returns the member ID generation for an adoption at wall-clock time `now_ms`.
 pub(crate) fn generation(now_ms: u64) -> u64 {
-    now_ms.max(FIRST)
+    now_ms.max(MIN_ADOPTED_ID)
 }
 
-impl State {
-    /// Begins with the stores that there are. The generation of the founder's number says where ids begin.
-    pub(crate) fn adopt(&mut self, cluster: ClusterId, number: MemberId, founder: &Member) -> Outcome {
+impl ClusterState {
+    /// Initializes the state for an existing cluster. ID counters start at the generation of the
+    /// bootstrapping member's ID.
+    pub(crate) fn adopt(
+        &mut self,
+        cluster: ClusterId,
+        member_id: MemberId,
+        bootstrap_member: &MemberRecord,
+    ) -> PlacementResult {
         if self.cluster.is_none() {
-            let first = Seat::generation(number);
+            let first_id = MemberSlot::generation(member_id);
             self.cluster = Some(cluster);
-            self.members.insert(number, founder.clone());
-            self.next = Counters {
-                store: first,
-                range_or_replica: first,
+            self.members.insert(member_id, bootstrap_member.clone());
+            self.next_ids = IdCounters {
+                store: first_id,
+                range_or_replica: first_id,
                 operator: 1,
             };
             self.settings.schedulers = Schedulers::OFF;
-            self.access = Access::after(first);
+            self.access = AccessControl::starting_after(first_id);
         }
-        Outcome::Done
+        PlacementResult::Done
     }
 
-    /// Whether this driver took over a cluster that was there.
+    /// Returns true if this placement driver adopted an existing cluster.
     pub(crate) fn is_adopted(&self) -> bool {
-        self.next.store >= FIRST
+        self.next_ids.store >= MIN_ADOPTED_ID
     }
 
-    /// Whether it has not heard yet of all that there is, and nobody has told it to do without.
-    pub(crate) fn is_taking_over(&self) -> bool {
-        let waits = self.is_adopted() && self.settings.schedulers == Schedulers::OFF;
-        waits && !self.map.holes().is_empty()
+    /// Returns true if the map of an adopted cluster still has holes and no scheduler has been
+    /// enabled to proceed regardless.
+    pub(crate) fn is_adoption_in_progress(&self) -> bool {
+        let schedulers_off = self.is_adopted() && self.settings.schedulers == Schedulers::OFF;
+        schedulers_off && !self.map.holes().is_empty()
     }
 
-    /// Whether a store had this id before this driver took the cluster over, and has not been heard of since.
-    pub(crate) fn is_to_be_adopted(&self, store: StoreId) -> bool {
-        let was_minted = store.is_some() && store.0 < self.next.store;
-        self.is_adopted() && was_minted && !self.stores.contains_key(&store)
+    /// Returns true if the ID may belong to a store from before the adoption that has not
+    /// registered since.
+    pub(crate) fn is_adoptable_store(&self, store: StoreId) -> bool {
+        let was_allocated = store.is_some() && store.0 < self.next_ids.store;
+        self.is_adopted() && was_allocated && !self.stores.contains_key(&store)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Credential, Limits, Proof, Right};
-    use holdfast_common::proto::placement::{Error, Join, Register, Registered};
+    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
+    use holdfast_common::proto::placement::{
+        Error, JoinRequest, RegisterRequest, RegisterResponse,
+    };
     use holdfast_common::types::ids::{RangeId, ReplicaId};
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
     use super::*;
-    use crate::fsm::command::{Changes, Command};
+    use crate::fsm::command::{Command, StateChanges};
     use crate::tests::mock_cluster::register;
 
     const CLUSTER: ClusterId = ClusterId(7);
     const NOW: u64 = 1_766_000_000_000;
 
-    fn apply(state: &mut State, command: Command) -> Outcome {
-        let outcome = state.apply(&command, &mut Changes::default());
+    fn apply(state: &mut ClusterState, command: Command) -> PlacementResult {
+        let outcome = state.apply(&command, &mut StateChanges::default());
         state.validate().unwrap();
         outcome
     }
 
-    /// A driver of `p` and `q`, founded by `q`, that nobody has told anything.
-    fn adopted() -> State {
-        let mut state = State::default();
-        let founder = Member {
+    /// Returns the state right after member `q` has adopted the cluster, before any store has
+    /// registered.
+    fn adopted_state() -> ClusterState {
+        let mut state = ClusterState::default();
+        let bootstrap_member = MemberRecord {
             name: "q".into(),
-            directory: 2,
+            dir_nonce: 2,
             rpc_address: "q:1".into(),
             http_address: "q:2".into(),
             is_running: true,
         };
-        let number = Seat(2).number(generation(NOW));
-        apply(&mut state, Command::Adopt(CLUSTER, number, founder));
+        let member_id = MemberSlot(2).member_id(generation(NOW));
+        apply(
+            &mut state,
+            Command::Adopt(CLUSTER, member_id, bootstrap_member),
+        );
         state
     }
 
-    fn join(state: &mut State, number: u64, known: Option<u64>) -> Result<u64, Error> {
-        let store = Register {
-            known: known.map(|id| (CLUSTER, StoreId(id))),
-            ..register(number, "a")
+    fn join(state: &mut ClusterState, store_number: u64, known: Option<u64>) -> Result<u64, Error> {
+        let store = RegisterRequest {
+            identity: known.map(|id| (CLUSTER, StoreId(id))),
+            ..register(store_number, "a")
         };
-        match apply(state, Command::Register { store, now_ms: 0 }) {
-            Outcome::Registered(answer) => answer.map(|Registered { store, .. }| store.0),
+        match apply(state, Command::RegisterStore { store, now_ms: 0 }) {
+            PlacementResult::Registered(response) => {
+                response.map(|RegisterResponse { store, .. }| store.0)
+            }
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn stores_keep_their_ids_and_new_ones_get_none_that_was_ever_given() {
-        let mut state = adopted();
+    fn stores_keep_their_ids_and_new_ids_are_not_reused() {
+        let mut state = adopted_state();
         assert_eq!(
             join(&mut state, 9, None),
             Ok(NOW),
-            "it comes before those that were there"
+            "a new store registers before the existing ones"
         );
         assert_eq!(join(&mut state, 3, Some(3)), Ok(3));
-        assert_eq!(join(&mut state, 3, Some(3)), Ok(3), "again");
+        assert_eq!(join(&mut state, 3, Some(3)), Ok(3), "retry");
         let other = join(&mut state, 4, Some(3));
-        assert_eq!(other, Err(Error::Stranger(StoreId(3))), "another directory");
+        assert_eq!(
+            other,
+            Err(Error::StateLost(StoreId(3))),
+            "different data directory"
+        );
         assert_eq!(join(&mut state, 8, None), Ok(NOW + 1));
-        assert_eq!(state.operators.running_len(), 0, "there is a first range");
-        let Outcome::Ids(Ok(block)) = apply(&mut state, Command::AllocateIds { count: 5 }) else {
-            panic!("no ids");
+        assert_eq!(
+            state.operators.running_len(),
+            0,
+            "the first range is not created again"
+        );
+        let PlacementResult::Ids(Ok(block)) = apply(&mut state, Command::AllocateIds { count: 5 })
+        else {
+            panic!("expected an ID block");
         };
         assert_eq!(block.first, NOW);
     }
 
     #[test]
-    fn ranges_are_learnt_from_those_who_hold_them() {
-        let mut state = adopted();
+    fn ranges_are_learned_from_store_reports() {
+        let mut state = adopted_state();
         join(&mut state, 3, Some(3)).unwrap();
         let replica = Replica {
             id: ReplicaId(70),
             store: StoreId(3),
             role: Role::Voter,
         };
-        let seen = Descriptor {
+        let descriptor = Descriptor {
             id: RangeId(69),
             span: Span::everything(),
             epoch: Epoch {
@@ -146,42 +178,46 @@ mod tests {
             },
             replicas: vec![replica],
         };
-        assert!(state.is_taking_over());
-        apply(&mut state, Command::Observe(vec![seen.clone()]));
-        assert_eq!(state.map.get(RangeId(69)), Some(&seen));
-        assert!(!state.is_taking_over());
+        assert!(state.is_adoption_in_progress());
+        apply(&mut state, Command::UpdateRanges(vec![descriptor.clone()]));
+        assert_eq!(state.map.get(RangeId(69)), Some(&descriptor));
+        assert!(!state.is_adoption_in_progress());
     }
 
     #[test]
-    fn no_member_has_a_number_of_the_group_that_is_lost() {
-        let mut state = adopted();
-        let join = Join {
+    fn member_ids_of_the_lost_group_are_not_reused() {
+        let mut state = adopted_state();
+        let join = JoinRequest {
             name: "p".into(),
             members: vec!["p".into(), "q".into(), "r".into()],
-            known: None,
-            directory: 1,
+            identity: None,
+            directory_id: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
         };
-        let Outcome::Joined(Ok(joined)) = apply(&mut state, Command::AdmitMember(join)) else {
-            panic!("not admitted");
+        let PlacementResult::Joined(Ok(joined)) = apply(&mut state, Command::AdmitMember(join))
+        else {
+            panic!("expected the join to succeed");
         };
-        assert_eq!(joined.member, Seat(1).number(NOW));
+        assert_eq!(joined.member, MemberSlot(1).member_id(NOW));
     }
 
     #[test]
-    fn the_first_credential_counts_for_more_than_all_that_are_forgotten() {
-        let mut state = adopted();
-        assert_eq!(state.access.rules.version, 0, "routers go by what they know");
+    fn first_credential_supersedes_the_lost_rules() {
+        let mut state = adopted_state();
+        assert_eq!(
+            state.access.rules.version, 0,
+            "routers keep their cached rules"
+        );
         let admin = Credential {
             id: 0,
             name: "root".into(),
-            proof: Proof::Token([7; 32]),
-            right: Right::Admin,
+            authenticator: Authenticator::Token([7; 32]),
+            permission: Permission::Admin,
             prefixes: Vec::new(),
             expires_ms: None,
             created_ms: 0,
-            limits: Limits::default(),
+            limits: RateLimits::default(),
         };
         apply(&mut state, Command::Grant(Box::new(admin)));
         assert!(state.access.rules.version > NOW);

@@ -1,95 +1,114 @@
-//! A store gives itself up, because what it has on disk is damaged.
+//! Handles a store's request to be marked as lost because its data is corrupt.
 //!
-//! From then on it counts as down without being waited for, so that the repair scheduler gives its replicas to others. It is asked for
-//! before the damaged data is set aside, and refused while a range needs this very replica for its majority: then there is
-//! something to be decided by a person. Stores that ask at the same time are judged one after the other.
+//! A lost store counts as down immediately, so the repair scheduler replaces its replicas without
+//! the usual delay. The store sends the request before it moves the corrupt data aside. The request
+//! is rejected while any range needs this store's replica for its quorum, because an administrator
+//! must decide that case. Concurrent requests are checked one at a time.
 
 use holdfast_common::proto::placement::Error;
-use holdfast_common::proto::recovery::Lose;
+use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica};
 
-use crate::cluster::view::{Health, View};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
-use crate::fsm::command::{Changes, Command, Outcome};
-use crate::fsm::state::{State, StoreIntent};
-use crate::server::service::unexpected;
+use crate::fsm::command::{Command, PlacementResult, StateChanges};
+use crate::fsm::state::{ClusterState, StoreIntent};
+use crate::server::service::unexpected_result;
 
-/// Gives up the store that asks for it.
+/// Marks the requesting store as lost.
 ///
 /// # Errors
-/// It is not a store of this cluster, or ranges need it.
-pub(crate) async fn lost(member: &Member, lose: &Lose) -> Result<(), Error> {
-    let lead = member.lead()?;
-    if lose.cluster != member.cluster {
+/// Fails if the store does not belong to this cluster, or a range needs it for its quorum.
+pub(crate) async fn handle_store_lost(
+    member: &Member,
+    request: &CorruptionReport,
+) -> Result<(), Error> {
+    let leader = member.leader_state()?;
+    if request.cluster != member.cluster {
         return Err(Error::WrongCluster {
-            ours: member.cluster,
-            theirs: lose.cluster,
+            local: member.cluster,
+            remote: request.cluster,
         });
     }
-    let command = Command::Lose {
-        store: lose.store,
-        directory: lose.directory,
+    let command = Command::MarkStoreLost {
+        store: request.store,
+        dir_nonce: request.directory_id,
     };
-    let choose = || member.look(&lead, |view| check(lose, view)).map(|()| command);
-    match member.group.decide(choose).await? {
-        Outcome::Found(true) => {
-            let reason = lose.reason.as_str();
-            tracing::warn!(store = %lose.store, reason, "the data of a store is damaged: it is given up, and others get its replicas");
-            lead.wake();
+    let make_command = || {
+        member
+            .with_view(&leader, |view| check_can_lose(request, view))
+            .map(|()| command)
+    };
+    match member.group.propose_serialized(make_command).await? {
+        PlacementResult::Applied(true) => {
+            let reason = request.reason.as_str();
+            tracing::warn!(store = %request.store, reason, "store data is corrupt: marked the \
+                store as lost; its replicas will be replaced");
+            leader.wake();
             Ok(())
         }
-        Outcome::Found(false) => Err(Error::UnknownStore(lose.store)),
-        other => Err(unexpected(&other)),
+        PlacementResult::Applied(false) => Err(Error::UnknownStore(request.store)),
+        other => Err(unexpected_result(&other)),
     }
 }
 
-/// Whether the others can do without a store: pure.
-fn check(lose: &Lose, view: &View<'_>) -> Result<(), Error> {
-    let known = view.state.stores.get(&lose.store);
-    if !known.is_some_and(|known| known.is_alive() && known.directory == lose.directory) {
+/// Checks that every range keeps a quorum without the store. Performs no I/O.
+fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<(), Error> {
+    let record = view.state.stores.get(&request.store);
+    if !record.is_some_and(|record| record.is_alive() && record.dir_nonce == request.directory_id) {
         return Err(view
             .state
-            .disown(lose.store, |known| known.directory == lose.directory));
+            .unregistered_store_error(request.store, |record| {
+                record.dir_nonce == request.directory_id
+            }));
     }
-    if !view.is_settled() {
-        let why = "not every store has been heard of since this member leads";
-        return Err(Error::Unavailable(why.to_owned()));
+    if !view.has_all_reports() {
+        let reason = "the new placement leader has not received heartbeats from all stores yet";
+        return Err(Error::Unavailable(reason.to_owned()));
     }
     let needed: Vec<RangeId> = view
         .state
         .map
         .iter()
-        .filter(|range| needs(range, lose.store, view))
+        .filter(|range| is_needed_for_quorum(range, request.store, view))
         .map(|range| range.id)
         .collect();
     match needed.first() {
         None => Ok(()),
-        Some(example) => Err(Error::StillNeeded {
-            store: lose.store,
+        Some(example) => Err(Error::WouldLoseQuorum {
+            store: request.store,
             ranges: needed.len() as u64,
             example: *example,
         }),
     }
 }
 
-/// Whether a range has a voter on the store, and no majority of all of its voters on others that are there.
-fn needs(range: &Descriptor, store: StoreId, view: &View<'_>) -> bool {
-    let is_there =
-        |voter: &Replica| view.health(voter.store) == Health::Up && !view.is_missing(range.id, voter);
+/// Returns true if `range` has a voter on `store` and its available voters on other stores are not
+/// a quorum.
+fn is_needed_for_quorum(range: &Descriptor, store: StoreId, view: &ClusterView<'_>) -> bool {
+    let is_available = |voter: &Replica| {
+        view.store_health(voter.store) == StoreHealth::Up && !view.is_voter_down(range.id, voter)
+    };
     let others = range
         .voters()
-        .filter(|voter| voter.store != store && is_there(voter));
-    let is_on = range.voters().any(|voter| voter.store == store);
-    is_on && 2 * others.count() <= range.voters().count()
+        .filter(|voter| voter.store != store && is_available(voter));
+    let has_voter = range.voters().any(|voter| voter.store == store);
+    has_voter && 2 * others.count() <= range.voters().count()
 }
 
-impl State {
-    /// It keeps its replicas until others have them, and gives its name and its directory up at once: whoever starts there is another
-    /// store.
-    pub(crate) fn lose(&mut self, id: StoreId, directory: u64, changes: &mut Changes) -> bool {
+impl ClusterState {
+    /// Marks a store as lost. Its replicas stay in the map until they are replaced. Its name and
+    /// data directory are released immediately, so a process that starts with them is a new store.
+    pub(crate) fn mark_store_lost(
+        &mut self,
+        id: StoreId,
+        dir_nonce: u64,
+        changes: &mut StateChanges,
+    ) -> bool {
         let store = self.stores.get_mut(&id);
-        let Some(store) = store.filter(|store| store.is_alive() && store.directory == directory) else {
+        let Some(store) = store.filter(|store| store.is_alive() && store.dir_nonce == dir_nonce)
+        else {
             return false;
         };
         store.intent = StoreIntent::Lost;
@@ -100,86 +119,107 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::placement::{Register, Registered};
+    use holdfast_common::proto::placement::{RegisterRequest, RegisterResponse};
     use holdfast_common::types::ids::ClusterId;
 
     use super::*;
     use crate::schedule::Scheduler;
-    use crate::schedule::repair::Repair;
-    use crate::tests::mock_cluster::{World, register};
+    use crate::schedule::repair::RepairReplicas;
+    use crate::tests::mock_cluster::{MockCluster, register};
 
-    fn lose(store: u64) -> Lose {
-        Lose {
+    fn lost_request(store: u64) -> CorruptionReport {
+        CorruptionReport {
             cluster: ClusterId(7),
             store: StoreId(store),
-            directory: register(store, "a").directory,
-            reason: "a flipped bit".into(),
+            directory_id: register(store, "a").directory_id,
+            reason: "bit flip".into(),
         }
     }
 
-    fn gives_up(world: &mut World, store: u64) -> bool {
-        let Lose { store, directory, .. } = lose(store);
-        world.apply(Command::Lose { store, directory }) == Outcome::Found(true)
+    fn mark_lost(cluster: &mut MockCluster, store: u64) -> bool {
+        let CorruptionReport {
+            store,
+            directory_id: directory,
+            ..
+        } = lost_request(store);
+        cluster.apply(Command::MarkStoreLost {
+            store,
+            dir_nonce: directory,
+        }) == PlacementResult::Applied(true)
     }
 
-    /// Four stores, and the first range on three of them.
-    fn replicated() -> World {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        world
+    /// Returns a cluster of four stores with the first range on three of them.
+    fn replicated() -> MockCluster {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        cluster
     }
 
     #[test]
-    fn a_store_is_given_up_while_the_others_have_a_majority() {
-        let mut world = replicated();
+    fn store_can_be_lost_only_if_others_keep_a_quorum() {
+        let mut cluster = replicated();
         for store in 1..=4 {
-            assert_eq!(check(&lose(store), &world.view()), Ok(()));
+            assert_eq!(
+                check_can_lose(&lost_request(store), &cluster.view()),
+                Ok(())
+            );
         }
-        world.stores.sleep(StoreId(3));
-        let down_after = world.state.settings.store_down_after_ms;
+        cluster.stores.stop(StoreId(3));
+        let down_after = cluster.state.settings.store_down_after_ms;
         for _ in 0..=down_after / 1_000 {
-            world.heartbeats();
+            cluster.heartbeats();
         }
         assert_eq!(
-            check(&lose(3), &world.view()),
+            check_can_lose(&lost_request(3), &cluster.view()),
             Ok(()),
-            "the two others are a majority"
+            "the other two are a quorum"
         );
-        let needed = Error::StillNeeded {
+        let needed = Error::WouldLoseQuorum {
             store: StoreId(2),
             ranges: 1,
             example: RangeId(1),
         };
         assert_eq!(
-            check(&lose(2), &world.view()),
+            check_can_lose(&lost_request(2), &cluster.view()),
             Err(needed),
-            "one of three is none"
+            "one of three is not a quorum"
         );
-        assert_eq!(check(&lose(4), &world.view()), Ok(()), "it holds nothing");
-    }
-
-    #[test]
-    fn another_directory_or_store_is_not_given_up() {
-        let mut world = replicated();
-        let other = Lose {
-            directory: 12345,
-            ..lose(2)
-        };
-        let (stranger, gone) = (Error::Stranger(StoreId(2)), Error::UnknownStore(StoreId(2)));
-        assert_eq!(check(&other, &world.view()), Err(stranger));
-        assert!(gives_up(&mut world, 2));
-        assert_eq!(check(&lose(2), &world.view()), Err(gone), "only once");
-        assert!(!gives_up(&mut world, 2));
-    }
-
-    #[test]
-    fn what_is_given_up_counts_as_down_and_never_comes_back() {
-        let mut world = replicated();
-        assert!(gives_up(&mut world, 2));
         assert_eq!(
-            world.view().health(StoreId(2)),
-            Health::Down,
-            "nobody waits for it"
+            check_can_lose(&lost_request(4), &cluster.view()),
+            Ok(()),
+            "store has no replicas"
+        );
+    }
+
+    #[test]
+    fn wrong_directory_or_repeated_request_is_rejected() {
+        let mut cluster = replicated();
+        let other = CorruptionReport {
+            directory_id: 12345,
+            ..lost_request(2)
+        };
+        let (unknown, removed) = (
+            Error::StateLost(StoreId(2)),
+            Error::UnknownStore(StoreId(2)),
+        );
+        assert_eq!(check_can_lose(&other, &cluster.view()), Err(unknown));
+        assert!(mark_lost(&mut cluster, 2));
+        assert_eq!(
+            check_can_lose(&lost_request(2), &cluster.view()),
+            Err(removed),
+            "already lost"
+        );
+        assert!(!mark_lost(&mut cluster, 2));
+    }
+
+    #[test]
+    fn lost_store_is_down_and_cannot_return() {
+        let mut cluster = replicated();
+        assert!(mark_lost(&mut cluster, 2));
+        assert_eq!(
+            cluster.view().store_health(StoreId(2)),
+            StoreHealth::Down,
+            "down without a delay"
         );
         for intent in [
             StoreIntent::Active,
@@ -188,52 +228,66 @@ mod tests {
         ] {
             let store = StoreId(2);
             assert_eq!(
-                world.apply(Command::Retire { store, intent }),
-                Outcome::Found(false),
-                "{intent:?}: it holds a replica still"
+                cluster.apply(Command::SetStoreIntent { store, intent }),
+                PlacementResult::Applied(false),
+                "{intent:?}: the store still has a replica"
             );
         }
-        let known = Register {
-            known: Some((ClusterId(7), StoreId(2))),
+        let restarted = RegisterRequest {
+            identity: Some((ClusterId(7), StoreId(2))),
             ..register(2, "b")
         };
-        let again = world.apply(Command::Register {
-            store: known,
+        let result = cluster.apply(Command::RegisterStore {
+            store: restarted,
             now_ms: 0,
         });
-        assert_eq!(again, Outcome::Registered(Err(Error::UnknownStore(StoreId(2)))));
+        assert_eq!(
+            result,
+            PlacementResult::Registered(Err(Error::UnknownStore(StoreId(2))))
+        );
     }
 
     #[test]
-    fn its_name_goes_to_a_new_store_and_its_replicas_to_others() {
-        let mut world = replicated();
-        assert!(gives_up(&mut world, 2));
-        world.stores.sleep(StoreId(2));
-        let anew = Register {
-            directory: 777,
+    fn lost_store_frees_its_name_and_is_replaced() {
+        let mut cluster = replicated();
+        assert!(mark_lost(&mut cluster, 2));
+        cluster.stores.stop(StoreId(2));
+        let replacement = RegisterRequest {
+            directory_id: 777,
             ..register(2, "b")
         };
-        let registered = world.apply(Command::Register {
-            store: anew,
+        let registered = cluster.apply(Command::RegisterStore {
+            store: replacement,
             now_ms: 0,
         });
-        let cluster = ClusterId(7);
+        let cluster_id = ClusterId(7);
         let store = StoreId(5);
-        assert_eq!(registered, Outcome::Registered(Ok(Registered { cluster, store })));
-        world.heartbeats();
+        assert_eq!(
+            registered,
+            PlacementResult::Registered(Ok(RegisterResponse {
+                cluster: cluster_id,
+                store
+            }))
+        );
+        cluster.heartbeats();
 
-        let idea = Repair.propose(&world.view()).remove(0);
-        assert_eq!(idea.range, RangeId(1), "it is replaced at once");
-        let started = world.start(1, idea.change.expect("a way")).expect("started");
-        world.run();
-        assert_eq!(world.operator(started).status, crate::operator::Status::Done);
-        let range = &world.stores.ranges[&RangeId(1)].descriptor;
+        let proposal = RepairReplicas.propose(&cluster.view()).remove(0);
+        assert_eq!(proposal.range, RangeId(1), "replaced immediately");
+        let started = cluster
+            .start(1, proposal.change.expect("a feasible change"))
+            .expect("start the operator");
+        cluster.run();
+        assert_eq!(
+            cluster.operator(started).status,
+            crate::operator::OperatorStatus::Done
+        );
+        let range = &cluster.stores.ranges[&RangeId(1)].descriptor;
         assert!(range.replica_on(StoreId(2)).is_none(), "{range:?}");
         let store = StoreId(2);
         let intent = StoreIntent::Removed;
         assert_eq!(
-            world.apply(Command::Retire { store, intent }),
-            Outcome::Found(true)
+            cluster.apply(Command::SetStoreIntent { store, intent }),
+            PlacementResult::Applied(true)
         );
     }
 }

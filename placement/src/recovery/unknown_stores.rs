@@ -1,10 +1,12 @@
-//! Stores that belong to the cluster by their own word, and of which the driver knows nothing: its state was lost. Pure.
+//! Tracks stores that claim to belong to the cluster but are unknown to the placement driver, which
+//! means that it has lost its state. Performs no I/O.
 //!
-//! Whoever was removed is remembered, and told so. Of an id that was given to nobody, or to another store, the driver can say nothing: what
-//! that store holds may be all there is of some data. So it is told just that, and serves on.
+//! Removed stores stay in the state and get [`Error::UnknownStore`]. If an ID was never allocated,
+//! or belongs to another store, the placement driver has no record of what happened, and the store
+//! may hold the only copy of some data. Such a store gets [`Error::StateLost`] and keeps serving.
 //!
-//! While there is such a store no new one may join: it would be given an id that is taken, and might be told to make a first range beside
-//! the one that there is.
+//! No new store may join while an unknown store is active. It could get an ID that is already in
+//! use, and could be assigned to create the first range a second time.
 
 use std::collections::BTreeMap;
 
@@ -12,53 +14,59 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::types::ids::StoreId;
 
 use crate::cluster::view::Millis;
-use crate::fsm::state::{State, Store};
+use crate::fsm::state::{ClusterState, StoreRecord};
 
-/// For how long one that has fallen silent counts as there: stores may be told to send a heartbeat a minute.
-const THERE_MS: Millis = 120_000;
+/// Time after its last contact for which an unknown store counts as active. The heartbeat interval
+/// can be up to a minute.
+const EXPIRY_MS: Millis = 120_000;
 
-/// Most that are remembered: a few say enough.
-const MAX_STRANGERS: usize = 1_000;
+/// Maximum number of tracked stores. A few are enough to detect the condition.
+const MAX_UNKNOWN_STORES: usize = 1_000;
 
-/// Those that were heard of lately: their names, and when that was.
+/// Recently seen unknown stores, with their names and the time of last contact.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Strangers(BTreeMap<StoreId, (String, Millis)>);
+pub(crate) struct UnknownStores(BTreeMap<StoreId, (String, Millis)>);
 
-impl Strangers {
-    /// Takes note of one; true if it was not there before.
-    pub(crate) fn note(&mut self, id: StoreId, name: &str, now: Millis) -> bool {
+impl UnknownStores {
+    /// Records contact from an unknown store. Returns true if it is newly tracked.
+    pub(crate) fn record(&mut self, id: StoreId, name: &str, now: Millis) -> bool {
         self.0
-            .retain(|_, (_, heard)| now.saturating_sub(*heard) < THERE_MS);
-        let is_known = self.0.contains_key(&id);
-        let is_news = !is_known && self.0.len() < MAX_STRANGERS;
-        if is_known || is_news {
+            .retain(|_, (_, last_seen)| now.saturating_sub(*last_seen) < EXPIRY_MS);
+        let is_tracked = self.0.contains_key(&id);
+        let is_new = !is_tracked && self.0.len() < MAX_UNKNOWN_STORES;
+        if is_tracked || is_new {
             self.0.insert(id, (name.to_owned(), now));
         }
-        is_news
+        is_new
     }
 
-    /// It is one no more.
-    pub(crate) fn forget(&mut self, id: StoreId) {
+    /// Stops tracking a store that is no longer unknown.
+    pub(crate) fn remove(&mut self, id: StoreId) {
         self.0.remove(&id);
     }
 
-    /// Those that are there, with their names.
-    pub(crate) fn there(&self, now: Millis) -> impl Iterator<Item = (StoreId, &str)> {
-        let there = self
+    /// Returns the ID and name of each unknown store that has not expired.
+    pub(crate) fn active(&self, now: Millis) -> impl Iterator<Item = (StoreId, &str)> {
+        let active = self
             .0
             .iter()
-            .filter(move |(_, (_, heard))| now.saturating_sub(*heard) < THERE_MS);
-        there.map(|(id, (name, _))| (*id, name.as_str()))
+            .filter(move |(_, (_, last_seen))| now.saturating_sub(*last_seen) < EXPIRY_MS);
+        active.map(|(id, (name, _))| (*id, name.as_str()))
     }
 }
 
-impl State {
-    /// What a store is told that is none of the living ones. `is_it` knows it from another to which its id was given.
-    pub(crate) fn disown(&self, id: StoreId, is_it: impl FnOnce(&Store) -> bool) -> Error {
-        if self.stores.get(&id).is_some_and(is_it) {
+impl ClusterState {
+    /// Returns the error for a store that is not among the live stores. `is_same_store`
+    /// distinguishes it from another store with the same ID.
+    pub(crate) fn unregistered_store_error(
+        &self,
+        id: StoreId,
+        is_same_store: impl FnOnce(&StoreRecord) -> bool,
+    ) -> Error {
+        if self.stores.get(&id).is_some_and(is_same_store) {
             Error::UnknownStore(id)
         } else {
-            Error::Stranger(id)
+            Error::StateLost(id)
         }
     }
 }
@@ -66,49 +74,62 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fsm::command::{Command, Outcome};
-    use crate::tests::mock_cluster::{World, register};
+    use crate::fsm::command::{Command, PlacementResult};
+    use crate::tests::mock_cluster::{MockCluster, register};
 
-    fn there(strangers: &Strangers, now: Millis) -> Vec<(u64, &str)> {
-        strangers.there(now).map(|(id, name)| (id.0, name)).collect()
+    fn active(unknown: &UnknownStores, now: Millis) -> Vec<(u64, &str)> {
+        unknown.active(now).map(|(id, name)| (id.0, name)).collect()
     }
 
     #[test]
-    fn a_stranger_is_news_once_and_there_until_it_has_been_silent_for_long() {
-        let mut strangers = Strangers::default();
-        assert!(strangers.note(StoreId(2), "b", 0));
-        assert!(strangers.note(StoreId(1), "a", 1_000));
-        assert!(!strangers.note(StoreId(2), "b", 60_000));
-        assert_eq!(there(&strangers, 120_999), [(1, "a"), (2, "b")]);
-        assert_eq!(there(&strangers, 121_000), [(2, "b")]);
-        assert!(strangers.note(StoreId(1), "a", 121_000), "it was gone");
-        strangers.forget(StoreId(2));
-        assert_eq!(there(&strangers, 121_000), [(1, "a")]);
-        assert!(there(&strangers, 300_000).is_empty());
-    }
-
-    #[test]
-    fn only_who_is_remembered_to_have_left_is_told_so() {
-        let mut world = World::new(&["a", "b"]);
-        let (store, directory) = (StoreId(2), register(2, "b").directory);
-        let lost = world.apply(Command::Lose { store, directory });
-        assert_eq!(lost, Outcome::Found(true));
-        let told = |id, name: &str| world.state.disown(id, |store| store.name == name);
-        assert_eq!(told(store, "store-2"), Error::UnknownStore(store));
-        assert_eq!(
-            told(store, "store-7"),
-            Error::Stranger(store),
-            "it is another one"
+    fn unknown_store_is_reported_once_and_expires() {
+        let mut unknown = UnknownStores::default();
+        assert!(unknown.record(StoreId(2), "b", 0));
+        assert!(unknown.record(StoreId(1), "a", 1_000));
+        assert!(!unknown.record(StoreId(2), "b", 60_000));
+        assert_eq!(active(&unknown, 120_999), [(1, "a"), (2, "b")]);
+        assert_eq!(active(&unknown, 121_000), [(2, "b")]);
+        assert!(
+            unknown.record(StoreId(1), "a", 121_000),
+            "the entry had expired"
         );
-        assert_eq!(told(StoreId(7), "store-7"), Error::Stranger(StoreId(7)));
+        unknown.remove(StoreId(2));
+        assert_eq!(active(&unknown, 121_000), [(1, "a")]);
+        assert!(active(&unknown, 300_000).is_empty());
     }
 
     #[test]
-    fn no_more_are_remembered_than_there_is_room_for() {
-        let mut strangers = Strangers::default();
-        for id in 1..=MAX_STRANGERS as u64 + 5 {
-            strangers.note(StoreId(id), "s", 0);
+    fn removed_and_unknown_stores_get_different_errors() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        let (store, directory) = (StoreId(2), register(2, "b").directory_id);
+        let lost = cluster.apply(Command::MarkStoreLost {
+            store,
+            dir_nonce: directory,
+        });
+        assert_eq!(lost, PlacementResult::Applied(true));
+        let error_for = |id, name: &str| {
+            cluster
+                .state
+                .unregistered_store_error(id, |store| store.name == name)
+        };
+        assert_eq!(error_for(store, "store-2"), Error::UnknownStore(store));
+        assert_eq!(
+            error_for(store, "store-7"),
+            Error::StateLost(store),
+            "a different store with the same ID"
+        );
+        assert_eq!(
+            error_for(StoreId(7), "store-7"),
+            Error::StateLost(StoreId(7))
+        );
+    }
+
+    #[test]
+    fn number_of_tracked_stores_is_bounded() {
+        let mut unknown = UnknownStores::default();
+        for id in 1..=MAX_UNKNOWN_STORES as u64 + 5 {
+            unknown.record(StoreId(id), "s", 0);
         }
-        assert_eq!(strangers.there(0).count(), MAX_STRANGERS);
+        assert_eq!(unknown.active(0).count(), MAX_UNKNOWN_STORES);
     }
 }

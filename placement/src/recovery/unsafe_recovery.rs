@@ -1,70 +1,79 @@
-//! Which ranges have lost their majority for good, and with which survivor each could go on. Pure.
+//! Unsafe recovery planning: finds the ranges that have permanently lost their quorum and picks the
+//! surviving replica to restart each from. Performs no I/O.
 //!
-//! The operator of the cluster names the stores that will never come back. What a range can go on with is decided by what
-//! its survivors say of themselves: of their logs, the one that Raft would call the newest holds every committed entry that
-//! any survivor holds (`docs/operations/unsafe-recovery.md`). A range that could have a majority without the lost stores is left alone.
+//! An administrator names the stores that will never return. The choice is based on what the
+//! surviving replicas report: the log that is most up to date by Raft's election rule contains
+//! every committed entry that any survivor has (`docs/operations/unsafe-recovery.md`). A range that
+//! could reach a quorum without the lost stores is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::proto::placement::ReplicaReport;
-use holdfast_common::proto::recovery::{LogEnd, Survivor};
+use holdfast_common::proto::recovery::{LogEnd, SurvivingReplica};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use crate::cluster::view::{Health, View};
-use crate::operator::Recovery;
-use crate::operator::recover::chosen;
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::operator::RecoverySpec;
+use crate::operator::recover::chosen_survivor;
 
-/// What survivors say, by store.
-pub type Surveys = BTreeMap<StoreId, Vec<Survivor>>;
+/// Reports of the surviving replicas, by store.
+pub type SurvivorReports = BTreeMap<StoreId, Vec<SurvivingReplica>>;
 
-/// A range that lost replicas, and what can be done.
+/// Recovery assessment of one range that lost replicas.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Finding {
+pub struct RangeAssessment {
     /// The range.
     pub range: RangeId,
-    /// Its part of the key space, as the map has it.
+    /// Its span according to the range map.
     pub span: Span,
-    /// What its survivors have, the best first.
-    pub survivors: Vec<(StoreId, Survivor)>,
-    /// Entries that the lost leader had and the chosen survivor lacked, when the leader was last heard of; none when this
-    /// placement member has not heard of it.
-    pub behind: Option<u64>,
-    /// What can be done.
-    pub verdict: Verdict,
+    /// Its surviving replicas, most up to date first.
+    pub survivors: Vec<(StoreId, SurvivingReplica)>,
+    /// Number of entries by which the chosen survivor lagged in the lost leader's last report.
+    /// `None` if this placement member has no such report.
+    pub lag_entries: Option<u64>,
+    /// The recovery decision.
+    pub decision: RecoveryDecision,
 }
 
-/// What can be done for a range.
+/// Decision on whether and how to recover a range.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
-    /// It has, or may have, a majority without the lost stores.
-    Unharmed(String),
-    /// Not now, because of this.
-    Wait(String),
-    /// Nothing: no replica with data is left.
-    Gone,
-    /// It can go on with this survivor.
-    Recover(Box<Recovery>),
+pub enum RecoveryDecision {
+    /// The range has, or may have, a quorum without the lost stores.
+    HasQuorum(String),
+    /// The range cannot be recovered now, for the given reason.
+    Blocked(String),
+    /// No replica with data remains.
+    NoSurvivor,
+    /// The range can be recovered from this survivor.
+    Recover(Box<RecoverySpec>),
 }
 
-/// Why nothing may be recovered: a store that is named as lost is not known, or is not down.
-pub fn check_lost(lost: &BTreeSet<StoreId>, view: &View<'_>) -> Result<(), String> {
+/// Checks that `lost` is not empty and that every store in it is known and down. Returns the reason
+/// otherwise.
+pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Result<(), String> {
     if lost.is_empty() {
-        return Err("name the stores that are lost for good".to_owned());
+        return Err("no stores given: name the stores that are permanently lost".to_owned());
     }
     for store in lost {
-        // One that was lost before its driver was founded anew is known from its ranges alone.
-        if !view.state.stores.contains_key(store) && !view.state.map.is_on(*store) {
-            return Err(format!("there is no store {store}"));
+        // A store that was lost before adoption never registered, and appears only in range
+        // descriptors.
+        if !view.state.stores.contains_key(store) && !view.state.map.has_replica_on(*store) {
+            return Err(format!("store {store} not found"));
         }
-        match view.health(*store) {
-            Health::Down => {}
-            Health::Up => return Err(format!("store {store} is up: it is not lost")),
-            Health::Suspect => {
+        match view.store_health(*store) {
+            StoreHealth::Down => {}
+            StoreHealth::Up => {
                 return Err(format!(
-                    "store {store} has been silent for {} ms only, and counts as down after {} ms: it may be back at any moment",
-                    view.silence(*store),
+                    "store {store} is up, so it cannot be declared lost"
+                ));
+            }
+            StoreHealth::Suspect => {
+                return Err(format!(
+                    "store {store} has sent no heartbeat for only {} ms and counts as down after \
+                     {} ms: it may still return",
+                    view.heartbeat_age(*store),
                     view.state.settings.store_down_after_ms
                 ));
             }
@@ -73,280 +82,355 @@ pub fn check_lost(lost: &BTreeSet<StoreId>, view: &View<'_>) -> Result<(), Strin
     Ok(())
 }
 
-/// The ranges that may have lost their majority with these stores, by what the map says.
-pub fn harmed(lost: &BTreeSet<StoreId>, view: &View<'_>) -> Vec<RangeId> {
-    let is_harmed = |range: &&Descriptor| {
-        let (voters, left) = count(range, lost);
-        left < voters && (2 * left <= voters || view.leader(range.id).is_none())
+/// Returns the ranges that, according to the map, may have lost their quorum with these stores.
+pub fn affected_ranges(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Vec<RangeId> {
+    let is_affected = |range: &&Descriptor| {
+        let (voters, surviving) = count_voters(range, lost);
+        surviving < voters && (2 * surviving <= voters || view.leader(range.id).is_none())
     };
     view.state
         .map
         .iter()
-        .filter(is_harmed)
+        .filter(is_affected)
         .map(|range| range.id)
         .collect()
 }
 
-/// Those that vote, and those of them that are on no lost store.
-fn count(range: &Descriptor, lost: &BTreeSet<StoreId>) -> (usize, usize) {
-    let left = range.voters().filter(|voter| !lost.contains(&voter.store));
-    (range.voters().count(), left.count())
+/// Returns the number of voters, and the number of voters not on a lost store.
+fn count_voters(range: &Descriptor, lost: &BTreeSet<StoreId>) -> (usize, usize) {
+    let surviving = range.voters().filter(|voter| !lost.contains(&voter.store));
+    (range.voters().count(), surviving.count())
 }
 
-/// What can be done for each of these ranges.
+/// Assesses each of `ranges` for recovery.
 pub fn assess(
     ranges: &[RangeId],
     lost: &BTreeSet<StoreId>,
-    surveys: &Surveys,
-    view: &View<'_>,
-) -> Vec<Finding> {
-    let known = ranges.iter().filter_map(|id| view.state.map.get(*id));
-    known.map(|range| examine(range, lost, surveys, view)).collect()
+    reports: &SurvivorReports,
+    view: &ClusterView<'_>,
+) -> Vec<RangeAssessment> {
+    let mapped = ranges.iter().filter_map(|id| view.state.map.get(*id));
+    mapped
+        .map(|range| assess_range(range, lost, reports, view))
+        .collect()
 }
 
-/// Has ranges of which nothing is left begin anew, empty: those that do not come back as part of another.
-pub fn begin_anew(findings: &mut [Finding], lost: &BTreeSet<StoreId>, view: &View<'_>) {
-    let kept: Vec<Span> = findings
+/// Plans to recreate the ranges without survivors as empty ranges, except those whose keys are
+/// recovered as part of another range.
+pub fn plan_empty_ranges(
+    assessments: &mut [RangeAssessment],
+    lost: &BTreeSet<StoreId>,
+    view: &ClusterView<'_>,
+) {
+    let recovered_spans: Vec<Span> = assessments
         .iter()
-        .filter_map(|finding| match &finding.verdict {
-            Verdict::Recover(recovery) => Some(recovery.span.clone()),
+        .filter_map(|assessment| match &assessment.decision {
+            RecoveryDecision::Recover(recovery) => Some(recovery.span.clone()),
             _ => None,
         })
         .collect();
-    let mut given: BTreeMap<StoreId, usize> = BTreeMap::new();
-    let gone = findings
+    let mut assigned: BTreeMap<StoreId, usize> = BTreeMap::new();
+    let without_survivor = assessments
         .iter_mut()
-        .filter(|finding| finding.verdict == Verdict::Gone);
-    for finding in gone.filter(|finding| !kept.iter().any(|span| span.overlaps(&finding.span))) {
-        let Some(range) = view.state.map.get(finding.range) else {
+        .filter(|assessment| assessment.decision == RecoveryDecision::NoSurvivor);
+    for assessment in without_survivor.filter(|assessment| {
+        !recovered_spans
+            .iter()
+            .any(|span| span.overlaps(&assessment.span))
+    }) {
+        let Some(range) = view.state.map.get(assessment.range) else {
             continue;
         };
-        let load = |store: StoreId| view.replicas_on(store) + given.get(&store).copied().unwrap_or(0);
+        let load =
+            |store: StoreId| view.replica_count(store) + assigned.get(&store).copied().unwrap_or(0);
         let stores = view.candidates(range).map(|store| store.id);
         let Some(store) = stores.min_by_key(|store| (load(*store), *store)) else {
-            finding.verdict = Verdict::Wait("no store can take it".to_owned());
+            assessment.decision =
+                RecoveryDecision::Blocked("no eligible store for the range".to_owned());
             continue;
         };
-        *given.entry(store).or_default() += 1;
-        finding.verdict = Verdict::Recover(Box::new(Recovery {
+        *assigned.entry(store).or_default() += 1;
+        assessment.decision = RecoveryDecision::Recover(Box::new(RecoverySpec {
             survivor: Replica {
                 id: ReplicaId::NONE,
                 store,
                 role: Role::Voter,
             },
-            last: LogEnd::default(),
-            lost: lost.iter().copied().collect(),
-            span: finding.span.clone(),
-            seen: range.epoch,
+            log_end: LogEnd::default(),
+            lost_stores: lost.iter().copied().collect(),
+            span: assessment.span.clone(),
+            max_epoch: range.epoch,
         }));
     }
 }
 
-fn examine(range: &Descriptor, lost: &BTreeSet<StoreId>, surveys: &Surveys, view: &View<'_>) -> Finding {
-    let mut survivors: Vec<(StoreId, Survivor)> = surveys
+fn assess_range(
+    range: &Descriptor,
+    lost: &BTreeSet<StoreId>,
+    reports: &SurvivorReports,
+    view: &ClusterView<'_>,
+) -> RangeAssessment {
+    let mut survivors: Vec<(StoreId, SurvivingReplica)> = reports
         .iter()
         .filter(|(store, _)| !lost.contains(store))
-        .flat_map(|(store, said)| said.iter().map(|survivor| (*store, survivor.clone())))
+        .flat_map(|(store, reported)| reported.iter().map(|survivor| (*store, survivor.clone())))
         .filter(|(_, survivor)| {
             survivor.descriptor.id == range.id && !survivor.descriptor.replicas.is_empty()
         })
         .filter(|(_, survivor)| range.replica(survivor.replica).is_some())
         .collect();
     survivors.sort_by_key(|(store, survivor)| (std::cmp::Reverse(rank(range, survivor)), *store));
-    let verdict = judge(range, lost, &survivors, surveys, view);
-    let behind = survivors
+    let decision = decide(range, lost, &survivors, reports, view);
+    let lag_entries = survivors
         .first()
-        .and_then(|(_, best)| behind(range, best.replica, lost, view));
-    Finding {
+        .and_then(|(_, best)| last_reported_lag(range, best.replica, lost, view));
+    RangeAssessment {
         range: range.id,
         span: view.state.map.effective_span(range),
         survivors,
-        behind,
-        verdict,
+        lag_entries,
+        decision,
     }
 }
 
-/// The log decides; of equal ones, a voter's.
-fn rank(range: &Descriptor, survivor: &Survivor) -> impl Ord + use<> {
-    let votes = range
+/// Orders survivors by their last log entry. Voters win ties.
+fn rank(range: &Descriptor, survivor: &SurvivingReplica) -> impl Ord + use<> {
+    let is_voter = range
         .replica(survivor.replica)
         .is_some_and(|replica| replica.role == Role::Voter);
-    (survivor.last, votes)
+    (survivor.log_end, is_voter)
 }
 
-fn judge(
+fn decide(
     range: &Descriptor,
     lost: &BTreeSet<StoreId>,
-    survivors: &[(StoreId, Survivor)],
-    surveys: &Surveys,
-    view: &View<'_>,
-) -> Verdict {
-    if let Some(begun) = begun(range, lost, view) {
-        return begun;
+    survivors: &[(StoreId, SurvivingReplica)],
+    reports: &SurvivorReports,
+    view: &ClusterView<'_>,
+) -> RecoveryDecision {
+    if let Some(in_progress) = check_in_progress(range, lost, view) {
+        return in_progress;
     }
-    let elsewhere = range
+    let other_stores = range
         .replicas
         .iter()
         .map(|replica| replica.store)
         .filter(|store| !lost.contains(store));
-    let unheard: Vec<StoreId> = elsewhere.filter(|store| !surveys.contains_key(store)).collect();
-    if let Some((store, _)) = survivors.iter().find(|(_, survivor)| survivor.has_majority) {
-        return Verdict::Unharmed(format!(
-            "the replica on store {store} leads, or follows a leader, and a majority answers"
+    let unresponsive: Vec<StoreId> = other_stores
+        .filter(|store| !reports.contains_key(store))
+        .collect();
+    if let Some((store, _)) = survivors.iter().find(|(_, survivor)| survivor.has_quorum) {
+        return RecoveryDecision::HasQuorum(format!(
+            "the replica on store {store} is the leader or follows one, and a quorum is reachable"
         ));
     }
     let Some((store, best)) = survivors.first() else {
-        return match unheard.first() {
-            Some(store) => wait_for(*store),
-            None => majority(range, lost)
-                .or_else(|| within(range, lost, view))
-                .unwrap_or(Verdict::Gone),
+        return match unresponsive.first() {
+            Some(store) => blocked_by_store(*store),
+            None => quorum_from_map(range, lost)
+                .or_else(|| blocked_by_unsplit_parent(range, lost, view))
+                .unwrap_or(RecoveryDecision::NoSurvivor),
         };
     };
-    if has_majority(best, lost) {
-        return Verdict::Unharmed("a majority of its replicas is on stores that are not lost".to_owned());
+    if has_quorum_without(best, lost) {
+        return RecoveryDecision::HasQuorum(
+            "a quorum of its replicas is on stores that are not lost".to_owned(),
+        );
     }
-    if let Some(store) = unheard.first() {
-        return wait_for(*store);
+    if let Some(store) = unresponsive.first() {
+        return blocked_by_store(*store);
     }
-    let Some((span, given_away)) = kept(range, best, survivors, lost, view) else {
-        return Verdict::Wait("its keys belong to another range by now".to_owned());
+    let Some((span, next_bounds)) = recovered_span(range, best, survivors, lost, view) else {
+        return RecoveryDecision::Blocked("its keys now belong to another range".to_owned());
     };
-    let mut seen = survivors
+    let mut max_epoch = survivors
         .iter()
-        .fold(range.epoch, |seen, (_, survivor)| seen.max(reached(survivor)));
-    // The survivor keeps more than it is told if its log goes beyond what was seen. It may go beyond what the map has of this range, and still lack
-    // the split by which another got its keys: only one that took them back later has larger bounds than those.
-    seen.bounds = seen.bounds.max(given_away);
+        .fold(range.epoch, |max_epoch, (_, survivor)| {
+            max_epoch.max(max_possible_epoch(survivor))
+        });
+    // If its log goes beyond `max_epoch`, the survivor keeps more than the span it is given. Its
+    // log may be ahead of this range's map entry and still lack the split that gave keys to another
+    // range. Only a log that later took those keys back has a higher bounds version than that
+    // range.
+    max_epoch.bounds = max_epoch.bounds.max(next_bounds);
     let survivor = Replica {
         id: best.replica,
         store: *store,
         role: Role::Voter,
     };
-    Verdict::Recover(Box::new(Recovery {
+    RecoveryDecision::Recover(Box::new(RecoverySpec {
         survivor,
-        last: best.last,
-        lost: lost.iter().copied().collect(),
+        log_end: best.log_end,
+        lost_stores: lost.iter().copied().collect(),
         span,
-        seen,
+        max_epoch,
     }))
 }
 
-/// Whether it is being brought back already. A command that is given again, because the first was interrupted, begins with the others.
-fn begun(range: &Descriptor, lost: &BTreeSet<StoreId>, view: &View<'_>) -> Option<Verdict> {
+/// Blocks a range whose recovery is already running, so that repeating an interrupted command
+/// starts only the remaining ranges.
+fn check_in_progress(
+    range: &Descriptor,
+    lost: &BTreeSet<StoreId>,
+    view: &ClusterView<'_>,
+) -> Option<RecoveryDecision> {
     let operator = view.state.operators.on_range(range.id)?;
-    let (store, _) = chosen(operator).filter(|(store, _)| !lost.contains(store))?;
-    Some(Verdict::Wait(format!(
-        "operator {} is bringing it back on store {store}",
+    let (store, _) = chosen_survivor(operator).filter(|(store, _)| !lost.contains(store))?;
+    Some(RecoveryDecision::Blocked(format!(
+        "operator {} is already recovering it on store {store}",
         operator.id
     )))
 }
 
-/// Whether a replica that is left has not applied the split by which the range came to be, and so has all that it began with. That comes back
-/// as part of the replica's range, unless it has begun anew before, empty.
-fn within(range: &Descriptor, lost: &BTreeSet<StoreId>, view: &View<'_>) -> Option<Verdict> {
-    let has_it = |report: &&ReplicaReport| {
-        let held = &report.descriptor;
-        let parent = view.state.map.get(held.id).filter(|parent| parent.id != range.id);
+/// Blocks a range if a surviving replica of its parent has not applied the split that created it,
+/// and so still has all of its initial data. That data is recovered as part of the parent, unless
+/// this range is recreated empty first.
+fn blocked_by_unsplit_parent(
+    range: &Descriptor,
+    lost: &BTreeSet<StoreId>,
+    view: &ClusterView<'_>,
+) -> Option<RecoveryDecision> {
+    let is_unsplit_parent = |report: &&ReplicaReport| {
+        let descriptor = &report.descriptor;
+        let parent = view
+            .state
+            .map
+            .get(descriptor.id)
+            .filter(|parent| parent.id != range.id);
         let is_member = parent.is_some_and(|parent| parent.replica(report.replica).is_some());
-        let is_older = !held.replicas.is_empty() && held.epoch.bounds < range.epoch.bounds;
-        is_member && is_older && held.span.contains(range.span.start())
+        let is_older =
+            !descriptor.replicas.is_empty() && descriptor.epoch.bounds < range.epoch.bounds;
+        is_member && is_older && descriptor.span.contains(range.span.start())
     };
-    let mut left = view.reports.stores().filter(|(store, _)| !lost.contains(store));
-    let (store, parent) = left.find_map(|(store, report)| {
-        let parent = report.replicas.values().find(has_it)?;
+    let mut surviving = view
+        .reports
+        .stores()
+        .filter(|(store, _)| !lost.contains(store));
+    let (store, parent) = surviving.find_map(|(store, report)| {
+        let parent = report.replicas.values().find(is_unsplit_parent)?;
         Some((store, parent.descriptor.id))
     })?;
-    Some(Verdict::Wait(format!(
-        "range {parent} was not split yet on store {store}, and has its keys there: bring that range back first, or name the store as lost too"
+    Some(RecoveryDecision::Blocked(format!(
+        "store {store} has not applied the split of range {parent} and still has these keys: \
+         recover that range first, or declare the store lost too"
     )))
 }
 
-fn wait_for(store: StoreId) -> Verdict {
-    Verdict::Wait(format!(
-        "store {store} holds a replica and does not answer: start it, or name it as lost too"
+fn blocked_by_store(store: StoreId) -> RecoveryDecision {
+    RecoveryDecision::Blocked(format!(
+        "store {store} has a replica but is not responding: start it, or declare it lost too"
     ))
 }
 
-/// Whether the map alone says that there is a majority elsewhere.
-fn majority(range: &Descriptor, lost: &BTreeSet<StoreId>) -> Option<Verdict> {
-    let (voters, left) = count(range, lost);
-    (2 * left > voters)
-        .then(|| Verdict::Unharmed("a majority of its replicas is not on these stores".to_owned()))
-}
-
-/// Whether every configuration that a survivor knows has a majority without the lost stores.
-fn has_majority(survivor: &Survivor, lost: &BTreeSet<StoreId>) -> bool {
-    let store_of: BTreeMap<ReplicaId, StoreId> = survivor.members.iter().copied().collect();
-    let is_left = |id: &&ReplicaId| store_of.get(id).is_some_and(|store| !lost.contains(store));
-    survivor
-        .configs
-        .iter()
-        .all(|config| 2 * config.iter().filter(is_left).count() > config.len())
-}
-
-/// How far a survivor has got: its membership may have changed with any entry of its log.
-fn reached(survivor: &Survivor) -> Epoch {
-    survivor.descriptor.epoch.max(Epoch {
-        bounds: 0,
-        membership: survivor.last.index,
+/// Returns `HasQuorum` if the map alone shows a quorum outside the lost stores.
+fn quorum_from_map(range: &Descriptor, lost: &BTreeSet<StoreId>) -> Option<RecoveryDecision> {
+    let (voters, surviving) = count_voters(range, lost);
+    (2 * surviving > voters).then(|| {
+        RecoveryDecision::HasQuorum(
+            "a quorum of its replicas is on stores that are not lost".to_owned(),
+        )
     })
 }
 
-/// What of a survivor's span it keeps: what begins as a range of its own in the map, and lives, is that range's. What was
-/// split off unseen by the survivor, and is wholly lost, comes back with it. So does what it is about to take over: its log may have a merge
-/// that it has not applied yet, and its store deletes what it does not keep. With it the bounds of the range that has what comes next, if that was
-/// the survivor's; else 0.
-fn kept(
+/// Returns true if every voter configuration known to the survivor has a quorum without the lost
+/// stores.
+fn has_quorum_without(survivor: &SurvivingReplica, lost: &BTreeSet<StoreId>) -> bool {
+    let store_of: BTreeMap<ReplicaId, StoreId> = survivor.members.iter().copied().collect();
+    let survives = |id: &&ReplicaId| store_of.get(id).is_some_and(|store| !lost.contains(store));
+    survivor
+        .configs
+        .iter()
+        .all(|config| 2 * config.iter().filter(survives).count() > config.len())
+}
+
+/// Returns an upper bound on the survivor's epoch. Any entry in its log may be a membership change.
+fn max_possible_epoch(survivor: &SurvivingReplica) -> Epoch {
+    survivor.descriptor.epoch.max(Epoch {
+        bounds: 0,
+        membership: survivor.log_end.index,
+    })
+}
+
+/// Returns the span that the survivor keeps, or `None` if its start key now belongs to another live
+/// range.
+///
+/// The span ends where another live range starts in the map. It includes ranges that were split off
+/// without the survivor's knowledge and are completely lost. It also includes keys that the
+/// survivor is about to merge in, because its log may hold an unapplied merge and its store deletes
+/// whatever it does not keep.
+///
+/// The second value is the bounds version of the range that owns the following keys if those were
+/// in the survivor's span, and otherwise 0.
+fn recovered_span(
     range: &Descriptor,
-    survivor: &Survivor,
-    survivors: &[(StoreId, Survivor)],
+    survivor: &SurvivingReplica,
+    survivors: &[(StoreId, SurvivingReplica)],
     lost: &BTreeSet<StoreId>,
-    view: &View<'_>,
+    view: &ClusterView<'_>,
 ) -> Option<(Span, u64)> {
-    let held = &survivor.descriptor.span;
-    // Replicas on a store never overlap: where one still has all of the range, it has not applied the split, and there is nothing of the part.
-    let has_whole = |store: StoreId, part: &Descriptor| {
-        survivors
-            .iter()
-            .any(|(at, has)| *at == store && has.descriptor.span.contains(part.span.start()))
+    let survivor_span = &survivor.descriptor.span;
+    // Replicas on one store never overlap. A store whose replica still covers the child's keys has
+    // not applied the split, and so has no replica of the child.
+    let has_unsplit_parent = |store: StoreId, child: &Descriptor| {
+        survivors.iter().any(|(survivor_store, other)| {
+            *survivor_store == store && other.descriptor.span.contains(child.span.start())
+        })
     };
     let is_lost = |other: &Descriptor| {
-        let has_none = |store: StoreId| lost.contains(&store) || has_whole(store, other);
+        let has_no_data =
+            |store: StoreId| lost.contains(&store) || has_unsplit_parent(store, other);
         other.epoch.bounds > survivor.descriptor.epoch.bounds
-            && other.replicas.iter().all(|replica| has_none(replica.store))
+            && other
+                .replicas
+                .iter()
+                .all(|replica| has_no_data(replica.store))
             && view
                 .reports
                 .replicas_of(other.id)
-                .all(|(store, _)| has_none(store))
+                .all(|(store, _)| has_no_data(store))
     };
-    let holder = view.state.map.at(held.start());
-    if holder.is_some_and(|holder| holder.id != range.id && !is_lost(holder)) {
+    let owner = view.state.map.find(survivor_span.start());
+    if owner.is_some_and(|owner| owner.id != range.id && !is_lost(owner)) {
         return None;
     }
     let mut inside = view
         .state
         .map
-        .iter_from(held.start())
-        .take_while(|other| held.contains(other.span.start()));
+        .iter_from(survivor_span.start())
+        .take_while(|other| survivor_span.contains(other.span.start()));
     let next = inside.find(|other| other.id != range.id && !is_lost(other));
-    let known = view.state.map.effective_span(range);
-    let whole = if known.covers(held) { &known } else { held };
-    let end = next.map_or_else(|| whole.end().clone(), |next| next.span.start().clone());
-    let given_away = next.map_or(0, |next| next.epoch.bounds);
-    Some((Span::new(held.start().clone(), end).ok()?, given_away))
+    let mapped = view.state.map.effective_span(range);
+    let outer = if mapped.covers(survivor_span) {
+        &mapped
+    } else {
+        survivor_span
+    };
+    let end = next.map_or_else(|| outer.end().clone(), |next| next.span.start().clone());
+    let next_bounds = next.map_or(0, |next| next.epoch.bounds);
+    Some((
+        Span::new(survivor_span.start().clone(), end).ok()?,
+        next_bounds,
+    ))
 }
 
-/// What the lost leader said of a survivor when it was last heard of.
-fn behind(range: &Descriptor, survivor: ReplicaId, lost: &BTreeSet<StoreId>, view: &View<'_>) -> Option<u64> {
+/// Returns the survivor's replication lag according to the lost leader's last report.
+fn last_reported_lag(
+    range: &Descriptor,
+    survivor: ReplicaId,
+    lost: &BTreeSet<StoreId>,
+    view: &ClusterView<'_>,
+) -> Option<u64> {
     let leading = view
         .reports
         .replicas_of(range.id)
         .filter(|(store, _)| lost.contains(store))
-        .filter_map(|(_, report)| Some((report.term, report.leading.as_ref()?)))
+        .filter_map(|(_, report)| Some((report.term, report.leader_stats.as_ref()?)))
         .max_by_key(|(term, _)| *term);
     let peers = &leading?.1.peers;
-    peers.iter().find(|peer| peer.replica == survivor)?.lag_entries
+    peers
+        .iter()
+        .find(|peer| peer.replica == survivor)?
+        .lag_entries
 }
 
 #[cfg(test)]
@@ -355,167 +439,214 @@ mod tests {
 
     use super::*;
     use crate::fsm::command::Command;
-    use crate::operator::{Action, Kind, Refusal, Status};
-    use crate::tests::mock_cluster::World;
+    use crate::operator::{OperatorKind, OperatorStatus, OperatorStep, PlanError};
+    use crate::tests::mock_cluster::MockCluster;
 
-    /// Five stores, one range on the first three, led by the first.
-    fn five() -> World {
-        let mut world = World::new(&["a", "b", "c", "d", "e"]);
-        world.replicate(&[2, 3]);
-        world.heartbeats();
-        world
+    /// Returns a cluster of five stores with one range on the first three, led by store 1.
+    fn five_stores() -> MockCluster {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d", "e"]);
+        cluster.replicate(&[2, 3]);
+        cluster.heartbeats();
+        cluster
     }
 
-    fn lost(stores: &[u64]) -> BTreeSet<StoreId> {
+    fn store_ids(stores: &[u64]) -> BTreeSet<StoreId> {
         stores.iter().copied().map(StoreId).collect()
     }
 
-    /// Stores fall silent, and so long ago that they are down.
-    fn lose(world: &mut World, stores: &[u64]) {
+    /// Stops the stores' heartbeats and advances time until they are down.
+    fn take_down(cluster: &mut MockCluster, stores: &[u64]) {
         for store in stores {
-            world.stores.sleep(StoreId(*store));
+            cluster.stores.stop(StoreId(*store));
         }
-        for _ in 0..=world.state.settings.store_down_after_ms / 1_000 {
-            world.heartbeats();
+        for _ in 0..=cluster.state.settings.store_down_after_ms / 1_000 {
+            cluster.heartbeats();
         }
     }
 
-    /// What the replica on a store says, whose log ends there.
-    fn survivor(world: &World, store: u64, term: u64, index: u64) -> Survivor {
-        let range = world.state.map.get(RangeId(1)).unwrap();
+    /// Returns the report of the replica on `store`, with a log that ends at `term` and `index`.
+    fn survivor(cluster: &MockCluster, store: u64, term: u64, index: u64) -> SurvivingReplica {
+        let range = cluster.state.map.get(RangeId(1)).unwrap();
         let replica = range.replica_on(StoreId(store)).unwrap();
-        Survivor {
+        SurvivingReplica {
             replica: replica.id,
             descriptor: range.clone(),
-            last: LogEnd { term, index },
+            log_end: LogEnd { term, index },
             configs: vec![range.voters().map(|voter| voter.id).collect()],
             members: range
                 .replicas
                 .iter()
                 .map(|member| (member.id, member.store))
                 .collect(),
-            has_majority: false,
+            has_quorum: false,
         }
     }
 
-    fn surveys(said: &[(u64, Option<Survivor>)]) -> Surveys {
-        said.iter()
+    fn survivor_reports(entries: &[(u64, Option<SurvivingReplica>)]) -> SurvivorReports {
+        entries
+            .iter()
             .map(|(store, survivor)| (StoreId(*store), survivor.clone().into_iter().collect()))
             .collect()
     }
 
-    fn verdict(world: &World, gone: &[u64], surveys: &Surveys) -> Verdict {
-        let found = assess(&[RangeId(1)], &lost(gone), surveys, &world.view());
-        found.into_iter().next().unwrap().verdict
+    fn decision_for(
+        cluster: &MockCluster,
+        lost: &[u64],
+        reports: &SurvivorReports,
+    ) -> RecoveryDecision {
+        let assessments = assess(&[RangeId(1)], &store_ids(lost), reports, &cluster.view());
+        assessments.into_iter().next().unwrap().decision
     }
 
     #[test]
-    fn stores_must_be_named_known_and_down() {
-        let mut world = five();
-        for (gone, word) in [(&[][..], "name"), (&[9], "no store"), (&[1], "is up")] {
-            let refused = check_lost(&lost(gone), &world.view()).unwrap_err();
-            assert!(refused.contains(word), "{refused}");
+    fn lost_stores_must_be_given_known_and_down() {
+        let mut cluster = five_stores();
+        for (lost, expected) in [(&[][..], "name"), (&[9], "not found"), (&[1], "is up")] {
+            let error = check_lost_stores(&store_ids(lost), &cluster.view()).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
-        world.stores.sleep(StoreId(2));
+        cluster.stores.stop(StoreId(2));
         for _ in 0..6 {
-            world.heartbeats();
+            cluster.heartbeats();
         }
-        assert_eq!(world.view().health(StoreId(2)), Health::Suspect);
-        let refused = check_lost(&lost(&[2]), &world.view()).unwrap_err();
-        assert!(refused.contains("may be back"), "{refused}");
-        lose(&mut world, &[3]);
-        assert_eq!(check_lost(&lost(&[2, 3]), &world.view()), Ok(()));
+        assert_eq!(
+            cluster.view().store_health(StoreId(2)),
+            StoreHealth::Suspect
+        );
+        let error = check_lost_stores(&store_ids(&[2]), &cluster.view()).unwrap_err();
+        assert!(error.contains("may still return"), "{error}");
+        take_down(&mut cluster, &[3]);
+        assert_eq!(
+            check_lost_stores(&store_ids(&[2, 3]), &cluster.view()),
+            Ok(())
+        );
     }
 
     #[test]
-    fn a_range_with_a_majority_left_is_left_alone() {
-        let mut world = five();
-        lose(&mut world, &[3]);
-        assert_eq!(harmed(&lost(&[3]), &world.view()), []);
-        let said = surveys(&[
-            (1, Some(survivor(&world, 1, 2, 9))),
-            (2, Some(survivor(&world, 2, 2, 9))),
+    fn range_with_a_quorum_is_left_alone() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[3]);
+        assert_eq!(affected_ranges(&store_ids(&[3]), &cluster.view()), []);
+        let reports = survivor_reports(&[
+            (1, Some(survivor(&cluster, 1, 2, 9))),
+            (2, Some(survivor(&cluster, 2, 2, 9))),
         ]);
-        assert!(matches!(verdict(&world, &[3], &said), Verdict::Unharmed(_)));
-        // Nor when the map is wrong, and a survivor knows of a newer membership.
-        lose(&mut world, &[2]);
-        assert_eq!(harmed(&lost(&[2, 3]), &world.view()), [RangeId(1)]);
-        let mut newer = survivor(&world, 1, 2, 9);
+        assert!(matches!(
+            decision_for(&cluster, &[3], &reports),
+            RecoveryDecision::HasQuorum(_)
+        ));
+        // The same holds if the map is stale and a survivor knows a newer membership.
+        take_down(&mut cluster, &[2]);
+        assert_eq!(
+            affected_ranges(&store_ids(&[2, 3]), &cluster.view()),
+            [RangeId(1)]
+        );
+        let mut newer = survivor(&cluster, 1, 2, 9);
         newer.configs = vec![vec![newer.replica, ReplicaId(70), ReplicaId(71)]];
         newer
             .members
             .extend([(ReplicaId(70), StoreId(4)), (ReplicaId(71), StoreId(2))]);
-        let said = surveys(&[(1, Some(newer)), (4, None), (5, None)]);
-        assert!(matches!(verdict(&world, &[2, 3], &said), Verdict::Unharmed(_)));
+        let reports = survivor_reports(&[(1, Some(newer)), (4, None), (5, None)]);
+        assert!(matches!(
+            decision_for(&cluster, &[2, 3], &reports),
+            RecoveryDecision::HasQuorum(_)
+        ));
     }
 
     #[test]
-    fn one_that_is_away_and_not_given_up_is_waited_for() {
-        let mut world = five();
-        lose(&mut world, &[2, 3]);
-        // Nobody says that store 3 is lost.
-        let said = surveys(&[(1, Some(survivor(&world, 1, 2, 9)))]);
-        assert!(matches!(verdict(&world, &[2], &said), Verdict::Unharmed(_)));
-        // Of five, two are left, and one of those does not answer.
-        let mut world = five();
-        world.replicate(&[4, 5]);
-        lose(&mut world, &[1, 2, 3]);
-        let said = surveys(&[(4, Some(survivor(&world, 4, 2, 9)))]);
-        assert!(matches!(verdict(&world, &[1, 2, 3], &said), Verdict::Wait(_)));
+    fn unresponsive_store_not_declared_lost_blocks_recovery() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[2, 3]);
+        // Store 3 is not declared lost.
+        let reports = survivor_reports(&[(1, Some(survivor(&cluster, 1, 2, 9)))]);
+        assert!(matches!(
+            decision_for(&cluster, &[2], &reports),
+            RecoveryDecision::HasQuorum(_)
+        ));
+        // Two of five replicas remain, and one of them does not respond.
+        let mut cluster = five_stores();
+        cluster.replicate(&[4, 5]);
+        take_down(&mut cluster, &[1, 2, 3]);
+        let reports = survivor_reports(&[(4, Some(survivor(&cluster, 4, 2, 9)))]);
+        assert!(matches!(
+            decision_for(&cluster, &[1, 2, 3], &reports),
+            RecoveryDecision::Blocked(_)
+        ));
     }
 
     #[test]
-    fn the_newest_log_is_chosen_and_one_group_is_made() {
-        let mut world = five();
-        world.replicate(&[4, 5]);
-        lose(&mut world, &[1, 2, 3]);
-        let (shorter, longer) = (survivor(&world, 4, 7, 3), survivor(&world, 5, 6, 90));
-        let said = surveys(&[(4, Some(shorter)), (5, Some(longer))]);
-        let Verdict::Recover(recovery) = verdict(&world, &[1, 2, 3], &said) else {
-            panic!("it can be recovered");
+    fn most_up_to_date_log_is_chosen() {
+        let mut cluster = five_stores();
+        cluster.replicate(&[4, 5]);
+        take_down(&mut cluster, &[1, 2, 3]);
+        let (shorter, longer) = (survivor(&cluster, 4, 7, 3), survivor(&cluster, 5, 6, 90));
+        let reports = survivor_reports(&[(4, Some(shorter)), (5, Some(longer))]);
+        let RecoveryDecision::Recover(recovery) = decision_for(&cluster, &[1, 2, 3], &reports)
+        else {
+            panic!("expected a recoverable range");
         };
         assert_eq!(
             recovery.survivor.store,
             StoreId(4),
-            "the later term, as in an election"
+            "the higher term wins, as in an election"
         );
-        let before = world.state.map.get(RangeId(1)).unwrap().clone();
-        let id = world.start(1, Kind::Recover(recovery)).unwrap();
-        world.run();
-        assert_eq!(world.operator(id).status, Status::Done);
-        let after = world.state.map.get(RangeId(1)).unwrap();
+        let before = cluster.state.map.get(RangeId(1)).unwrap().clone();
+        let id = cluster.start(1, OperatorKind::Recover(recovery)).unwrap();
+        cluster.run();
+        assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
+        let after = cluster.state.map.get(RangeId(1)).unwrap();
         assert_eq!(after.replicas.len(), 1);
         assert_eq!(after.epoch.generation(), before.epoch.generation() + 1);
-        assert!(before.replica(after.replicas[0].id).is_none(), "under a new name");
+        assert!(
+            before.replica(after.replicas[0].id).is_none(),
+            "the replica has a new ID"
+        );
     }
 
     #[test]
-    fn while_one_survivor_is_chosen_no_other_is() {
-        let mut world = five();
-        world.replicate(&[4, 5]);
-        lose(&mut world, &[1, 2, 3]);
-        let said = surveys(&[
-            (4, Some(survivor(&world, 4, 7, 9))),
-            (5, Some(survivor(&world, 5, 7, 9))),
+    fn only_one_survivor_is_chosen_at_a_time() {
+        let mut cluster = five_stores();
+        cluster.replicate(&[4, 5]);
+        take_down(&mut cluster, &[1, 2, 3]);
+        let reports = survivor_reports(&[
+            (4, Some(survivor(&cluster, 4, 7, 9))),
+            (5, Some(survivor(&cluster, 5, 7, 9))),
         ]);
-        let choose = |world: &World, gone: &[u64], said: &Surveys| match verdict(world, gone, said) {
-            Verdict::Recover(recovery) => Kind::Recover(recovery),
-            other => panic!("{other:?}"),
-        };
-        let only_five = surveys(&[(4, None), (5, Some(survivor(&world, 5, 7, 9)))]);
-        let other = choose(&world, &[1, 2, 3], &only_five);
-        let first = world.start(1, choose(&world, &[1, 2, 3], &said)).unwrap();
-        // Its step may have been carried out, and the word of it lost.
-        assert_eq!(world.start(1, other), Err(Refusal::RangeBusy(RangeId(1), first)));
-        // The same command again has only the others begin.
-        let again = verdict(&world, &[1, 2, 3], &said);
-        assert!(matches!(again, Verdict::Wait(_)), "{again:?}");
-        // Only once the chosen one's store is given up too, and in a later generation.
-        lose(&mut world, &[4]);
-        let second = world.start(1, choose(&world, &[1, 2, 3, 4], &only_five)).unwrap();
-        assert!(matches!(world.operator(first).status, Status::Cancelled(_)));
-        let epoch = |id| match &world.operator(id).steps[0] {
-            Action::Recover { order, .. } => order.epoch,
+        let recovery_kind =
+            |cluster: &MockCluster, lost: &[u64], reports: &SurvivorReports| match decision_for(
+                cluster, lost, reports,
+            ) {
+                RecoveryDecision::Recover(recovery) => OperatorKind::Recover(recovery),
+                other => panic!("{other:?}"),
+            };
+        let only_five = survivor_reports(&[(4, None), (5, Some(survivor(&cluster, 5, 7, 9)))]);
+        let other = recovery_kind(&cluster, &[1, 2, 3], &only_five);
+        let first = cluster
+            .start(1, recovery_kind(&cluster, &[1, 2, 3], &reports))
+            .unwrap();
+        // The first operator's step may have been executed and its response lost.
+        assert_eq!(
+            cluster.start(1, other),
+            Err(PlanError::RangeBusy(RangeId(1), first))
+        );
+        // Repeating the command starts only the other ranges.
+        let repeated = decision_for(&cluster, &[1, 2, 3], &reports);
+        assert!(
+            matches!(repeated, RecoveryDecision::Blocked(_)),
+            "{repeated:?}"
+        );
+        // Another survivor is chosen only once the first one's store is declared lost too, and in a
+        // later generation.
+        take_down(&mut cluster, &[4]);
+        let second = cluster
+            .start(1, recovery_kind(&cluster, &[1, 2, 3, 4], &only_five))
+            .unwrap();
+        assert!(matches!(
+            cluster.operator(first).status,
+            OperatorStatus::Cancelled(_)
+        ));
+        let epoch = |id| match &cluster.operator(id).steps[0] {
+            OperatorStep::Recover { request: order, .. } => order.epoch,
             other => panic!("{other:?}"),
         };
         assert!(epoch(second).generation() > epoch(first).generation());
@@ -523,44 +654,50 @@ mod tests {
     }
 
     #[test]
-    fn what_was_under_way_gives_way() {
-        let mut world = five();
-        let moving = world
+    fn recovery_cancels_the_running_operator() {
+        let mut cluster = five_stores();
+        let moving = cluster
             .start(
                 1,
-                Kind::MoveReplica {
+                OperatorKind::MoveReplica {
                     from: StoreId(3),
                     to: StoreId(4),
                 },
             )
             .unwrap();
-        lose(&mut world, &[2, 3]);
-        let said = surveys(&[(1, Some(survivor(&world, 1, 2, 9))), (4, None)]);
-        let Verdict::Recover(recovery) = verdict(&world, &[2, 3], &said) else {
-            panic!("it can be recovered");
+        take_down(&mut cluster, &[2, 3]);
+        let reports = survivor_reports(&[(1, Some(survivor(&cluster, 1, 2, 9))), (4, None)]);
+        let RecoveryDecision::Recover(recovery) = decision_for(&cluster, &[2, 3], &reports) else {
+            panic!("expected a recoverable range");
         };
-        world.start(1, Kind::Recover(recovery)).unwrap();
-        assert!(matches!(world.operator(moving).status, Status::Cancelled(_)));
+        cluster.start(1, OperatorKind::Recover(recovery)).unwrap();
+        assert!(matches!(
+            cluster.operator(moving).status,
+            OperatorStatus::Cancelled(_)
+        ));
     }
 
     #[test]
-    fn what_became_a_range_of_its_own_and_lives_is_not_taken_back() {
-        let mut world = five();
-        lose(&mut world, &[2, 3]);
-        let mut old = survivor(&world, 1, 2, 9);
-        // The lost two split the range unseen by the survivor; the right part moved on to stores that live, or died with them.
-        let split = |world: &mut World, stores: [u64; 3]| {
-            world.apply(Command::AllocateIds { count: 10 });
-            let first = world.state.next.range_or_replica - 10;
-            let (left, right) = Span::everything().split_at(&Key::new("m").unwrap()).unwrap();
-            let mut parent = world.state.map.get(RangeId(1)).unwrap().clone();
+    fn live_split_off_range_is_not_reclaimed() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[2, 3]);
+        let mut old = survivor(&cluster, 1, 2, 9);
+        // The two lost replicas split the range without the survivor. The right half either moved
+        // to live stores or was lost with them.
+        let split = |cluster: &mut MockCluster, stores: [u64; 3]| {
+            cluster.apply(Command::AllocateIds { count: 10 });
+            let first = cluster.state.next_ids.range_or_replica - 10;
+            let (left, right) = Span::everything()
+                .split_at(&Key::new("m").unwrap())
+                .unwrap();
+            let mut parent = cluster.state.map.get(RangeId(1)).unwrap().clone();
             (parent.span, parent.epoch.bounds) = (left, parent.epoch.bounds + 1);
             let replicas = stores.iter().zip(first + 1..).map(|(store, id)| Replica {
                 id: ReplicaId(id),
                 store: StoreId(*store),
                 role: Role::Voter,
             });
-            let born = Descriptor {
+            let child = Descriptor {
                 id: RangeId(first),
                 span: right,
                 epoch: Epoch {
@@ -569,36 +706,43 @@ mod tests {
                 },
                 replicas: replicas.collect(),
             };
-            world.apply(Command::Observe(vec![parent, born]));
+            cluster.apply(Command::UpdateRanges(vec![parent, child]));
         };
-        old.descriptor = world.state.map.get(RangeId(1)).unwrap().clone();
-        // On the store that was away there is nothing of the part, whatever its members are.
-        for (stores, kept) in [([3, 4, 5], "m"), ([2, 3, 2], ""), ([1, 2, 3], "")] {
-            let mut world = five();
-            lose(&mut world, &[2, 3]);
-            split(&mut world, stores);
-            let said = surveys(&[(1, Some(old.clone())), (4, None), (5, None)]);
-            let Verdict::Recover(recovery) = verdict(&world, &[2, 3], &said) else {
-                panic!("it can be recovered");
+        old.descriptor = cluster.state.map.get(RangeId(1)).unwrap().clone();
+        // The survivor's store has no data of the right half, even if it is listed as a member.
+        for (stores, expected_end) in [([3, 4, 5], "m"), ([2, 3, 2], ""), ([1, 2, 3], "")] {
+            let mut cluster = five_stores();
+            take_down(&mut cluster, &[2, 3]);
+            split(&mut cluster, stores);
+            let reports = survivor_reports(&[(1, Some(old.clone())), (4, None), (5, None)]);
+            let RecoveryDecision::Recover(recovery) = decision_for(&cluster, &[2, 3], &reports)
+            else {
+                panic!("expected a recoverable range");
             };
-            assert_eq!(&recovery.span.end()[..], kept.as_bytes());
-            world.start(1, Kind::Recover(recovery)).unwrap();
-            world.run();
-            let range = world.state.map.get(RangeId(1)).unwrap();
-            assert_eq!(&range.span.end()[..], kept.as_bytes(), "the map follows");
-            assert_eq!(world.state.map.holes(), []);
+            assert_eq!(&recovery.span.end()[..], expected_end.as_bytes());
+            cluster.start(1, OperatorKind::Recover(recovery)).unwrap();
+            cluster.run();
+            let range = cluster.state.map.get(RangeId(1)).unwrap();
+            assert_eq!(
+                &range.span.end()[..],
+                expected_end.as_bytes(),
+                "the map is updated"
+            );
+            assert_eq!(cluster.state.map.holes(), []);
         }
     }
 
     #[test]
-    fn a_part_that_lives_is_not_taken_back_by_a_log_with_an_earlier_split_alone() {
-        let mut world = five();
-        lose(&mut world, &[2, 3]);
-        let said = surveys(&[(1, Some(survivor(&world, 1, 2, 9))), (4, None), (5, None)]);
-        // The range was split twice. All that was heard of that is the second part, which has moved on.
-        world.apply(Command::AllocateIds { count: 10 });
-        let first = world.state.next.range_or_replica - 10;
-        let before = world.state.map.get(RangeId(1)).unwrap().epoch.bounds;
+    fn live_range_is_not_reclaimed_by_a_log_with_an_earlier_split() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[2, 3]);
+        let reports =
+            survivor_reports(&[(1, Some(survivor(&cluster, 1, 2, 9))), (4, None), (5, None)]);
+        // The range was split twice. Only the second child has been reported, and it has moved to
+        // other stores.
+        cluster.apply(Command::AllocateIds { count: 10 });
+        let first = cluster.state.next_ids.range_or_replica - 10;
+        let before = cluster.state.map.get(RangeId(1)).unwrap().epoch.bounds;
         let replicas = [3, 4, 5].map(|store| Replica {
             id: ReplicaId(first + store),
             store: StoreId(store),
@@ -613,122 +757,146 @@ mod tests {
             },
             replicas: replicas.to_vec(),
         };
-        world.apply(Command::Observe(vec![part]));
-        let Verdict::Recover(recovery) = verdict(&world, &[2, 3], &said) else {
-            panic!("it can be recovered");
+        cluster.apply(Command::UpdateRanges(vec![part]));
+        let RecoveryDecision::Recover(recovery) = decision_for(&cluster, &[2, 3], &reports) else {
+            panic!("expected a recoverable range");
         };
         assert_eq!(&recovery.span.end()[..], b"f");
-        // With the first split alone the survivor's log ends under smaller bounds, and it obeys.
-        assert_eq!(recovery.seen.bounds, before + 2);
+        // A log with only the first split has a lower bounds version, so the survivor accepts the
+        // given span.
+        assert_eq!(recovery.max_epoch.bounds, before + 2);
     }
 
     #[test]
-    fn nothing_is_made_of_nothing() {
-        let mut world = five();
-        lose(&mut world, &[1, 2, 3]);
+    fn range_without_survivors_is_not_recovered() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[1, 2, 3]);
         assert_eq!(
-            verdict(&world, &[1, 2, 3], &surveys(&[(4, None), (5, None)])),
-            Verdict::Gone
+            decision_for(
+                &cluster,
+                &[1, 2, 3],
+                &survivor_reports(&[(4, None), (5, None)])
+            ),
+            RecoveryDecision::NoSurvivor
         );
     }
 
     #[test]
-    fn a_range_of_which_nothing_is_left_begins_anew_when_that_is_asked_for() {
-        let mut world = five();
-        lose(&mut world, &[1, 2, 3]);
-        let gone = lost(&[1, 2, 3]);
-        let said = surveys(&[(4, None), (5, None)]);
-        let mut findings = assess(&[RangeId(1)], &gone, &said, &world.view());
-        begin_anew(&mut findings, &gone, &world.view());
-        let Verdict::Recover(recovery) = findings.remove(0).verdict else {
-            panic!("it can begin anew");
+    fn range_without_survivors_is_recreated_empty_on_request() {
+        let mut cluster = five_stores();
+        take_down(&mut cluster, &[1, 2, 3]);
+        let lost = store_ids(&[1, 2, 3]);
+        let reports = survivor_reports(&[(4, None), (5, None)]);
+        let mut assessments = assess(&[RangeId(1)], &lost, &reports, &cluster.view());
+        plan_empty_ranges(&mut assessments, &lost, &cluster.view());
+        let RecoveryDecision::Recover(recovery) = assessments.remove(0).decision else {
+            panic!("expected the range to be recreated");
         };
         assert_eq!(
             (recovery.survivor.id, recovery.survivor.store),
             (ReplicaId::NONE, StoreId(4))
         );
         assert_eq!(recovery.span, Span::everything());
-        let id = world.start(1, Kind::Recover(recovery)).unwrap();
-        world.run();
-        assert_eq!(world.operator(id).status, Status::Done);
-        let range = world.state.map.get(RangeId(1)).unwrap();
+        let id = cluster.start(1, OperatorKind::Recover(recovery)).unwrap();
+        cluster.run();
+        assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
+        let range = cluster.state.map.get(RangeId(1)).unwrap();
         assert_eq!((range.replicas.len(), range.epoch.generation()), (1, 1));
     }
 
     #[test]
-    fn what_a_survivor_has_yet_to_take_over_is_kept() {
-        let mut world = five();
+    fn span_of_an_unapplied_merge_is_kept() {
+        let mut cluster = five_stores();
         let at = Some(Key::new("m").unwrap());
-        world.start(1, Kind::Split { at }).unwrap();
-        world.run();
-        // Its log ends with the merge that follows.
-        let before = survivor(&world, 1, 2, 9);
+        cluster.start(1, OperatorKind::Split { at }).unwrap();
+        cluster.run();
+        // The survivor's log ends with the merge below, which it has not applied.
+        let before = survivor(&cluster, 1, 2, 9);
         assert_eq!(&before.descriptor.span.end()[..], b"m");
-        let right = world.state.map.iter().last().unwrap().id;
-        world.start(right.0, Kind::Merge { into: RangeId(1) }).unwrap();
-        world.run();
-        lose(&mut world, &[2, 3]);
-        let said = surveys(&[(1, Some(before)), (4, None), (5, None)]);
-        let Verdict::Recover(recovery) = verdict(&world, &[2, 3], &said) else {
-            panic!("it can be recovered");
+        let right = cluster.state.map.iter().last().unwrap().id;
+        cluster
+            .start(right.0, OperatorKind::Merge { into: RangeId(1) })
+            .unwrap();
+        cluster.run();
+        take_down(&mut cluster, &[2, 3]);
+        let reports = survivor_reports(&[(1, Some(before)), (4, None), (5, None)]);
+        let RecoveryDecision::Recover(recovery) = decision_for(&cluster, &[2, 3], &reports) else {
+            panic!("expected a recoverable range");
         };
         assert_eq!(recovery.span, Span::everything());
     }
 
     #[test]
-    fn what_a_survivor_has_not_split_off_yet_does_not_begin_anew() {
-        let mut world = five();
+    fn child_of_an_unapplied_split_is_not_recreated_empty() {
+        let mut cluster = five_stores();
         let (left, store) = (RangeId(1), StoreId(1));
-        let replica = world.state.map.get(left).unwrap().replica_on(store).unwrap().id;
+        let replica = cluster
+            .state
+            .map
+            .get(left)
+            .unwrap()
+            .replica_on(store)
+            .unwrap()
+            .id;
         let unsplit = ReplicaReport {
-            leading: None,
-            ..world.stores.report(replica, left)
+            leader_stats: None,
+            ..cluster.stores.report(replica, left)
         };
         let at = Some(Key::new("m").unwrap());
-        world.start(left.0, Kind::Split { at }).unwrap();
-        world.run();
-        let right = world.state.map.iter().last().unwrap().id;
-        // The first store had yet to apply the split when the two others were lost.
-        let held = world.stores.holds.get_mut(&store).unwrap();
+        cluster.start(left.0, OperatorKind::Split { at }).unwrap();
+        cluster.run();
+        let right = cluster.state.map.iter().last().unwrap().id;
+        // Store 1 had not applied the split when the other two were lost.
+        let held = cluster.stores.running.get_mut(&store).unwrap();
         held.retain(|_, range| *range == left);
-        world.stores.behind.insert(store, vec![unsplit]);
-        lose(&mut world, &[2, 3]);
-        let judged = |gone: &[u64]| {
-            let (gone, said) = (lost(gone), surveys(&[(1, None), (4, None), (5, None)]));
-            let mut found = assess(&[right], &gone, &said, &world.view());
-            begin_anew(&mut found, &gone, &world.view());
-            found.remove(0).verdict
+        cluster.stores.stale_reports.insert(store, vec![unsplit]);
+        take_down(&mut cluster, &[2, 3]);
+        let decide = |lost: &[u64]| {
+            let (lost, reports) = (
+                store_ids(lost),
+                survivor_reports(&[(1, None), (4, None), (5, None)]),
+            );
+            let mut assessments = assess(&[right], &lost, &reports, &cluster.view());
+            plan_empty_ranges(&mut assessments, &lost, &cluster.view());
+            assessments.remove(0).decision
         };
-        let kept = judged(&[2, 3]);
-        assert!(matches!(kept, Verdict::Wait(_)), "{kept:?}");
-        let given_up = judged(&[1, 2, 3]);
-        assert!(matches!(given_up, Verdict::Recover(_)), "{given_up:?}");
+        let blocked = decide(&[2, 3]);
+        assert!(
+            matches!(blocked, RecoveryDecision::Blocked(_)),
+            "{blocked:?}"
+        );
+        let all_lost = decide(&[1, 2, 3]);
+        assert!(
+            matches!(all_lost, RecoveryDecision::Recover(_)),
+            "{all_lost:?}"
+        );
     }
 
-    /// Its replica is gone by then, and the operator can't be cancelled.
+    /// By then the range's replica is gone and the operator cannot be cancelled, so it must finish
+    /// by itself.
     #[test]
-    fn a_range_that_comes_back_as_part_of_its_neighbour_is_not_waited_for() {
-        let mut world = five();
+    fn operator_ends_if_the_range_is_recovered_with_its_neighbor() {
+        let mut cluster = five_stores();
         let at = Some(Key::new("m").unwrap());
-        world.start(1, Kind::Split { at }).unwrap();
-        world.run();
-        lose(&mut world, &[2, 3]);
-        let right = world.state.map.iter().last().unwrap().clone();
-        let recovery = Recovery {
+        cluster.start(1, OperatorKind::Split { at }).unwrap();
+        cluster.run();
+        take_down(&mut cluster, &[2, 3]);
+        let right = cluster.state.map.iter().last().unwrap().clone();
+        let recovery = RecoverySpec {
             survivor: *right.replica_on(StoreId(1)).unwrap(),
-            last: LogEnd::default(),
-            lost: vec![StoreId(2), StoreId(3)],
+            log_end: LogEnd::default(),
+            lost_stores: vec![StoreId(2), StoreId(3)],
             span: right.span.clone(),
-            seen: right.epoch,
+            max_epoch: right.epoch,
         };
-        let id = world
-            .start(right.id.0, Kind::Recover(Box::new(recovery)))
+        let id = cluster
+            .start(right.id.0, OperatorKind::Recover(Box::new(recovery)))
             .unwrap();
-        let mut left = world.state.map.get(RangeId(1)).unwrap().clone();
+        let mut left = cluster.state.map.get(RangeId(1)).unwrap().clone();
         left.span = Span::everything();
-        left.epoch = left.epoch.after_loss();
-        world.apply(Command::Observe(vec![left]));
-        world.tick();
-        assert_eq!(world.operator(id).status, Status::Done);
+        left.epoch = left.epoch.after_unsafe_recovery();
+        cluster.apply(Command::UpdateRanges(vec![left]));
+        cluster.tick();
+        assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
     }
 }

@@ -1,20 +1,25 @@
-//! Spreads replicas over the stores: for room, over zones, and by bytes.
+//! The `balance` scheduler: moves replicas to free disk space, to spread them over zones, and to
+//! balance bytes, in that order.
 //!
-//! **Room.** A store whose disk is nearly full gives first, to any that is less full, however much that one holds.
+//! **Disk space.** A store whose disk is nearly full moves replicas to any store that is less full,
+//! however much data that store holds.
 //!
-//! **Zones.** Replicas part that share a zone since before there were others. No move of any scheduler that has a choice brings
-//! a replica into a zone where its range has more others than where it is, so nothing takes that back. Hence they part only into
-//! a store that keeps a quarter of its room: one that is alone in its zone could give nothing back. It comes before the bytes
-//! because those would move twice otherwise, but never takes up a whole look.
+//! **Zones.** Replicas that share a zone, because they were placed before other zones existed, are
+//! moved apart. No scheduler that has a choice moves a replica to a zone that holds more of the
+//! range's other replicas than its current zone, so such a move is never undone. The target must
+//! therefore keep a quarter of its capacity free: a store that is alone in its zone cannot shed the
+//! replica later. Zone moves come before byte balancing, so that data does not move twice, but they
+//! never use up a whole pass.
 //!
-//! **Bytes.** Replicas move from stores that hold much to stores that hold little. A range weighs its bytes and a little for
-//! being there, so that empty ranges are spread too. A move is worth it only if the store that gives still holds at least as much
-//! as the one that takes, and if they differ by more than a twentieth of the mean. So every move brings the two closer, none can
-//! be undone by the next look, and a balanced cluster is left alone. The replica that leads a range with much to do stays: `hot`
-//! says where load goes.
+//! **Bytes.** Replicas move from heavy stores to light ones. A range's weight is its size plus a
+//! small constant, so that empty ranges are spread too. A move is made only if the source remains
+//! at least as heavy as the target, and if the two differ by more than 5% of the mean. Every move
+//! thus narrows the gap, the next pass cannot undo it, and a balanced cluster stays unchanged. The
+//! leader replica of a hot range is not moved; the `hot` scheduler places load.
 //!
-//! No store takes what would leave it nearly full. For room no store gives to a fuller one, nor by bytes to one that is fuller and
-//! holds a third of what it could: [`room`](super::capacity) says why.
+//! No move leaves its target nearly full. Moves for disk space never go to a fuller store. Moves
+//! for bytes never go to a fuller store that is already at a third of its capacity. See
+//! [`super::capacity`] for the reason.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,31 +27,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::capacity::{Rooms, size};
-use super::selector::{is_at_home, is_crowded, neighbours, sort, zone};
-use super::store_load::{Burden, units};
-use super::{Idea, Scheduler, Score};
-use crate::cluster::view::View;
+use super::capacity::{ProjectedSpace, range_size};
+use super::selector::{count_zone_peers, is_schedulable, is_zone_skewed, sort_scores, zone};
+use super::store_load::{StoreLoads, range_load};
+use super::{Proposal, Scheduler, StoreScore};
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `balance` scheduler.
 #[derive(Clone, Copy, Debug)]
-pub struct Balance;
+pub struct BalanceReplicas;
 
-/// What a range weighs for being there: this part of the size at which ranges are split.
-const EMPTY_SHARE: u64 = 16;
+/// The base weight of every range is `split_bytes` divided by this.
+const BASE_WEIGHT_DIVISOR: u64 = 16;
 
-/// Most moves begun at a look.
-const MOVES: usize = 16;
+/// Maximum number of moves proposed per pass.
+const MAX_MOVES_PER_PASS: usize = 16;
 
-/// Most of them that part replicas: there may be thousands to part, and bytes can't wait for all of them.
-const PARTINGS: usize = MOVES / 2;
+/// Maximum number of those moves that spread zones. Thousands may be needed, and byte balancing
+/// cannot wait for all of them.
+const MAX_ZONE_MOVES_PER_PASS: usize = MAX_MOVES_PER_PASS / 2;
 
-/// Stores must differ by more than one part in this many of the mean.
-const TOLERANCE: u64 = 20;
+/// Two stores are rebalanced only if they differ by more than the mean divided by this.
+const TOLERANCE_DIVISOR: u64 = 20;
 
-impl Scheduler for Balance {
+impl Scheduler for BalanceReplicas {
     fn name(&self) -> &'static str {
         "balance"
     }
@@ -55,67 +61,77 @@ impl Scheduler for Balance {
         settings.schedulers.balance
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let mut plan = Plan::of(view);
-        let mut ideas = Vec::new();
-        while ideas.len() < MOVES
-            && let Some(idea) = plan.best_move()
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let mut plan = BalancePlan::new(view);
+        let mut proposals = Vec::new();
+        while proposals.len() < MAX_MOVES_PER_PASS
+            && let Some(proposal) = plan.best_move()
         {
-            ideas.push(idea);
+            proposals.push(proposal);
         }
-        ideas
+        proposals
     }
 }
 
-/// The stores as they will be once what is under way, and what was chosen so far, is done.
-struct Plan<'a> {
-    view: &'a View<'a>,
-    loads: BTreeMap<StoreId, u64>,
-    rooms: Rooms,
-    /// The ranges that may be moved off each store, the heaviest first.
+/// Projected state of the stores after the running operators and the moves chosen so far.
+struct BalancePlan<'a> {
+    view: &'a ClusterView<'a>,
+    weights: BTreeMap<StoreId, u64>,
+    space: ProjectedSpace,
+    /// The ranges that can be moved off each store, heaviest first.
     movable: BTreeMap<StoreId, Vec<(u64, &'a Descriptor)>>,
-    /// The ranges that have too many replicas in one zone.
-    crowded: Vec<Crowded<'a>>,
-    /// How many were parted.
-    parted: usize,
+    /// The ranges with too many replicas in one zone.
+    skewed: Vec<ZoneSkewedRange<'a>>,
+    /// Number of zone moves chosen so far.
+    zone_moves: usize,
     moved: BTreeSet<RangeId>,
 }
 
-struct Crowded<'a> {
+struct ZoneSkewedRange<'a> {
     weight: u64,
     range: &'a Descriptor,
-    /// The stores that it may be moved off.
-    on: Vec<StoreId>,
+    /// The stores that the range can be moved off.
+    sources: Vec<StoreId>,
 }
 
-impl<'a> Plan<'a> {
-    fn of(view: &'a View<'a>) -> Self {
-        let stores = view.state.stores.keys().filter(|store| is_at_home(**store, view));
-        let mut loads: BTreeMap<StoreId, u64> = stores.map(|store| (*store, 0)).collect();
-        let (burden, rooms) = (Burden::of(view), Rooms::of(view));
-        let takers = loads.keys().filter(|store| rooms.has_plenty(**store, 0));
-        let zones: BTreeSet<&String> = takers
+impl<'a> BalancePlan<'a> {
+    fn new(view: &'a ClusterView<'a>) -> Self {
+        let stores = view
+            .state
+            .stores
+            .keys()
+            .filter(|store| is_schedulable(**store, view));
+        let mut weights: BTreeMap<StoreId, u64> = stores.map(|store| (*store, 0)).collect();
+        let (store_loads, space) = (StoreLoads::new(view), ProjectedSpace::new(view));
+        let targets = weights
+            .keys()
+            .filter(|store| space.has_ample_space(**store, 0));
+        let zones: BTreeSet<&String> = targets
             .filter_map(|store| view.state.stores.get(store).and_then(zone))
             .collect();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
-        let mut crowded = Vec::new();
+        let mut skewed = Vec::new();
         for range in view.state.map.iter() {
-            let weight = weight(range, view);
-            let under_way = view.state.operators.on_range(range.id);
-            let outcome = under_way.map(|operator| operator.outcome(range));
-            for replica in &outcome.as_ref().unwrap_or(range).replicas {
-                if let Some(load) = loads.get_mut(&replica.store) {
-                    *load += weight;
+            let weight = range_weight(range, view);
+            let running = view.state.operators.on_range(range.id);
+            let projected = running.map(|operator| operator.resulting_descriptor(range));
+            for replica in &projected.as_ref().unwrap_or(range).replicas {
+                if let Some(store_weight) = weights.get_mut(&replica.store) {
+                    *store_weight += weight;
                 }
             }
-            let is_idle = under_way.is_none() && !range.is_joint();
-            if is_idle && !view.rests(range.id) && view.is_whole(range) {
-                let on = givers(range, &burden, view);
-                for store in &on {
+            let is_idle = running.is_none() && !range.is_joint();
+            if is_idle && !view.is_backed_off(range.id) && view.is_fully_replicated(range) {
+                let sources = source_stores(range, &store_loads, view);
+                for store in &sources {
                     movable.entry(*store).or_default().push((weight, range));
                 }
-                if is_crowded(range, &zones, view) {
-                    crowded.push(Crowded { weight, range, on });
+                if is_zone_skewed(range, &zones, view) {
+                    skewed.push(ZoneSkewedRange {
+                        weight,
+                        range,
+                        sources,
+                    });
                 }
             }
         }
@@ -124,221 +140,282 @@ impl<'a> Plan<'a> {
         }
         Self {
             view,
-            loads,
-            rooms,
+            weights,
+            space,
             movable,
-            crowded,
-            parted: 0,
+            skewed,
+            zone_moves: 0,
             moved: BTreeSet::new(),
         }
     }
 
     fn mean(&self) -> u64 {
-        let stores = u64::try_from(self.loads.len().max(1)).unwrap_or(u64::MAX);
-        self.loads.values().sum::<u64>() / stores
+        let stores = u64::try_from(self.weights.len().max(1)).unwrap_or(u64::MAX);
+        self.weights.values().sum::<u64>() / stores
     }
 
-    /// What each store holds, the least first.
-    fn order(&self) -> Vec<(u64, StoreId)> {
-        let mut order: Vec<(u64, StoreId)> = self.loads.iter().map(|(store, load)| (*load, *store)).collect();
+    /// Returns the weight of each store, lightest first.
+    fn stores_by_weight(&self) -> Vec<(u64, StoreId)> {
+        let mut order: Vec<(u64, StoreId)> = self
+            .weights
+            .iter()
+            .map(|(store, store_weight)| (*store_weight, *store))
+            .collect();
         order.sort_unstable();
         order
     }
 
-    fn best_move(&mut self) -> Option<Idea> {
-        self.make_room()
-            .or_else(|| self.part_neighbours())
-            .or_else(|| self.level())
+    fn best_move(&mut self) -> Option<Proposal> {
+        self.free_disk_space()
+            .or_else(|| self.spread_zones())
+            .or_else(|| self.balance_bytes())
     }
 
-    /// Off a store whose disk is nearly full.
-    fn make_room(&mut self) -> Option<Idea> {
-        let order = self.order();
-        for from in self.rooms.short() {
-            let Some((heavy, ranges)) = self.loads.get(&from).copied().zip(self.movable.get(&from)) else {
+    /// Proposes a move off a store whose disk is nearly full.
+    fn free_disk_space(&mut self) -> Option<Proposal> {
+        let order = self.stores_by_weight();
+        for from in self.space.nearly_full() {
+            let Some((source_weight, ranges)) = self
+                .weights
+                .get(&from)
+                .copied()
+                .zip(self.movable.get(&from))
+            else {
                 continue;
             };
-            let less_full =
-                |(light, to): &&(u64, StoreId)| self.rooms.is_fuller((from, heavy), (*to, *light));
-            let takers = order.iter().filter(less_full).map(|(_, to)| *to);
-            // Rather to a store in doubt than nowhere: this one will refuse puts.
-            let (doubted, others): (Vec<_>, Vec<_>) = takers.partition(|to| self.view.doubts(*to));
-            // What a full store leads takes no puts until it is led elsewhere. Before that, leaders are the last to go.
+            let less_full = |(target_weight, to): &&(u64, StoreId)| {
+                self.space
+                    .is_fuller((from, source_weight), (*to, *target_weight))
+            };
+            let targets = order.iter().filter(less_full).map(|(_, to)| *to);
+            // Use a penalized store as a last resort, because the source will otherwise reject
+            // puts.
+            let (penalized, others): (Vec<_>, Vec<_>) =
+                targets.partition(|to| self.view.is_penalized(*to));
+            // Ranges led by a full store reject puts until their leader moves, so move those first.
+            // If the store is not full yet, move leaders last.
             let is_full = self.view.is_full(from);
-            let (first, then): (Vec<_>, Vec<_>) = ranges
+            let (first, rest): (Vec<_>, Vec<_>) = ranges
                 .iter()
                 .copied()
-                .partition(|(_, range)| self.leads(from, range) == is_full);
-            let ranges: Vec<_> = first.into_iter().chain(then).collect();
-            let way = [others, doubted].iter().find_map(|takers| {
+                .partition(|(_, range)| self.is_leader(from, range) == is_full);
+            let ranges: Vec<_> = first.into_iter().chain(rest).collect();
+            let candidate = [others, penalized].iter().find_map(|targets| {
                 ranges.iter().find_map(|(weight, range)| {
-                    let to = takers.iter().find(|to| self.suits(range, from, **to))?;
+                    let to = targets.iter().find(|to| self.can_move(range, from, **to))?;
                     Some((*range, *weight, *to))
                 })
             });
-            if let Some((range, weight, to)) = way {
-                let why = format!("the disk of store {from} is nearly full");
-                return Some(self.take(range, weight, (from, to), why));
+            if let Some((range, weight, to)) = candidate {
+                let reason = format!("the disk of store {from} is nearly full");
+                return Some(self.propose_move(range, weight, (from, to), reason));
             }
         }
         None
     }
 
-    /// Out of a zone where a range has more replicas than in another.
-    fn part_neighbours(&mut self) -> Option<Idea> {
-        while self.parted < PARTINGS
-            && let Some(crowded) = self.crowded.pop()
+    /// Proposes a move out of a zone that holds too many of a range's replicas.
+    fn spread_zones(&mut self) -> Option<Proposal> {
+        while self.zone_moves < MAX_ZONE_MOVES_PER_PASS
+            && let Some(skewed) = self.skewed.pop()
         {
-            if let Some((from, to)) = self.way_apart(&crowded) {
-                self.parted += 1;
-                let why = format!("the zone of store {from} has more of its replicas than store {to}'s");
-                return Some(self.take(crowded.range, crowded.weight, (from, to), why));
+            if let Some((from, to)) = self.best_zone_move(&skewed) {
+                self.zone_moves += 1;
+                let reason = format!(
+                    "zone imbalance: the zone of store {from} has more replicas of this range than \
+                     the zone of store {to}"
+                );
+                return Some(self.propose_move(skewed.range, skewed.weight, (from, to), reason));
             }
         }
         None
     }
 
-    /// Which replica should go, and where to: what parts most, then no leader, then off the store that holds most.
-    fn way_apart(&self, crowded: &Crowded<'_>) -> Option<(StoreId, StoreId)> {
-        let stores = crowded.on.iter();
-        let ways = stores.flat_map(|from| self.loads.keys().map(move |to| (*from, *to)));
-        let bytes = size(crowded.range.id, self.view);
-        let partings = ways.filter_map(|(from, to)| {
-            if !self.rooms.has_plenty(to, bytes) || self.view.doubts(to) || !self.can_go(crowded.range, to) {
+    /// Picks the source and target of a zone move. Prefers the largest gain in zone spread, then a
+    /// follower, then the heaviest source.
+    fn best_zone_move(&self, skewed: &ZoneSkewedRange<'_>) -> Option<(StoreId, StoreId)> {
+        let stores = skewed.sources.iter();
+        let pairs = stores.flat_map(|from| self.weights.keys().map(move |to| (*from, *to)));
+        let bytes = range_size(skewed.range.id, self.view);
+        let candidates = pairs.filter_map(|(from, to)| {
+            if !self.space.has_ample_space(to, bytes)
+                || self.view.is_penalized(to)
+                || !self.can_receive(skewed.range, to)
+            {
                 return None;
             }
-            // A store that does not say where it is may be anywhere.
+            // A store without a zone label could be in any zone.
             zone(self.view.state.stores.get(&to)?)?;
-            let (here, there) = self.neighbours(crowded.range, from, to)?;
-            let parted = here.checked_sub(there).filter(|parted| *parted > 0)?;
-            let follows = !self.leads(from, crowded.range);
-            let (heavy, light) = (self.loads.get(&from)?, self.loads.get(&to)?);
-            Some(((parted, follows, heavy, Reverse(light)), from, to))
+            let (at_source, at_target) = self.zone_peer_counts(skewed.range, from, to)?;
+            let gain = at_source.checked_sub(at_target).filter(|gain| *gain > 0)?;
+            let is_follower = !self.is_leader(from, skewed.range);
+            let (source_weight, target_weight) = (self.weights.get(&from)?, self.weights.get(&to)?);
+            Some((
+                (gain, is_follower, source_weight, Reverse(target_weight)),
+                from,
+                to,
+            ))
         });
-        partings.max().map(|(_, from, to)| (from, to))
+        candidates.max().map(|(_, from, to)| (from, to))
     }
 
-    /// From a store that holds much to one that holds little.
-    fn level(&mut self) -> Option<Idea> {
+    /// Proposes a move from a heavy store to a light one.
+    fn balance_bytes(&mut self) -> Option<Proposal> {
         let mean = self.mean();
-        let order = self.order();
-        for (heavy, from) in order.iter().rev() {
-            // By zone, what may go there. Where zones are unequal that is nothing for ever, and each may have a hundred stores.
-            let mut open: BTreeMap<Option<&String>, Vec<(u64, &Descriptor)>> = BTreeMap::new();
-            for (light, to) in &order {
-                let gap = heavy.saturating_sub(*light);
-                if gap <= mean / TOLERANCE {
+        let order = self.stores_by_weight();
+        for (source_weight, from) in order.iter().rev() {
+            // Cache the eligible ranges per target zone. With unequal zones the list is permanently
+            // empty, and a zone may have a hundred stores.
+            let mut eligible: BTreeMap<Option<&String>, Vec<(u64, &Descriptor)>> = BTreeMap::new();
+            for (target_weight, to) in &order {
+                let gap = source_weight.saturating_sub(*target_weight);
+                if gap <= mean / TOLERANCE_DIVISOR {
                     break;
                 }
-                let is_fuller = self.rooms.is_fuller((*to, *light), (*from, *heavy));
-                if self.view.doubts(*to) || (is_fuller && self.rooms.is_tight(*to, *light)) {
+                let is_fuller = self
+                    .space
+                    .is_fuller((*to, *target_weight), (*from, *source_weight));
+                if self.view.is_penalized(*to)
+                    || (is_fuller && self.space.is_space_constrained(*to, *target_weight))
+                {
                     continue;
                 }
                 let zone = self.view.state.stores.get(to).and_then(zone);
-                let ranges = open.entry(zone).or_insert_with(|| self.open(*from, *to));
+                let ranges = eligible
+                    .entry(zone)
+                    .or_insert_with(|| self.eligible_ranges(*from, *to));
                 if let Some((weight, range)) = self.heaviest(ranges, (*from, *to), gap / 2) {
-                    let (much, little) = (ratio(*heavy, mean.max(1)), ratio(*light, mean.max(1)));
-                    let why = format!("store {from} holds {much:.2} of the mean, store {to} {little:.2}");
-                    return Some(self.take(range, weight, (*from, *to), why));
+                    let (source_ratio, target_ratio) = (
+                        ratio(*source_weight, mean.max(1)),
+                        ratio(*target_weight, mean.max(1)),
+                    );
+                    let reason = format!(
+                        "size imbalance: store {from} is at {source_ratio:.2}x the mean, store \
+                         {to} at {target_ratio:.2}x"
+                    );
+                    return Some(self.propose_move(range, weight, (*from, *to), reason));
                 }
             }
         }
         None
     }
 
-    /// The ranges that may be moved off a store, without those that would share the zone of `to` with more others, at any store there.
-    fn open(&self, from: StoreId, to: StoreId) -> Vec<(u64, &'a Descriptor)> {
+    /// Returns the ranges that can move from `from` to any store in the zone of `to` without
+    /// reducing their zone spread.
+    fn eligible_ranges(&self, from: StoreId, to: StoreId) -> Vec<(u64, &'a Descriptor)> {
         let ranges = self.movable.get(&from).into_iter().flatten();
-        let open = ranges.filter(|(_, range)| self.keeps_apart(range, from, to));
-        open.copied().collect()
+        let eligible = ranges.filter(|(_, range)| self.keeps_zone_spread(range, from, to));
+        eligible.copied().collect()
     }
 
-    /// The heaviest of these ranges up to `most` that may move, one that is not led on `from` before one that is.
+    /// Returns the heaviest movable range of at most `max_weight`. Prefers a range of similar
+    /// weight whose leader is not on `from`.
     fn heaviest(
         &self,
         ranges: &[(u64, &'a Descriptor)],
         (from, to): (StoreId, StoreId),
-        most: u64,
+        max_weight: u64,
     ) -> Option<(u64, &'a Descriptor)> {
-        let fits = |(weight, range): &&(u64, &Descriptor)| *weight <= most && self.suits(range, from, to);
+        let fits = |(weight, range): &&(u64, &Descriptor)| {
+            *weight <= max_weight && self.can_move(range, from, to)
+        };
         let first = ranges.iter().find(fits)?;
         let heavy_enough = |(weight, _): &&(u64, &Descriptor)| *weight >= first.0 / 2;
         let mut others = ranges.iter().filter(fits).take_while(heavy_enough);
-        let follower = others.find(|(_, range)| !self.leads(from, range));
+        let follower = others.find(|(_, range)| !self.is_leader(from, range));
         Some(*follower.unwrap_or(first))
     }
 
-    fn leads(&self, store: StoreId, range: &Descriptor) -> bool {
+    fn is_leader(&self, store: StoreId, range: &Descriptor) -> bool {
         let leader = self.view.leader(range.id);
         leader.is_some_and(|leader| leader.store == store)
     }
 
-    /// Whether a replica can move so, and shares its zone with no more others then.
-    fn suits(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
-        self.can_go(range, to) && self.keeps_apart(range, from, to)
+    /// Returns true if a replica can move from `from` to `to` without reducing zone spread.
+    fn can_move(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
+        self.can_receive(range, to) && self.keeps_zone_spread(range, from, to)
     }
 
-    /// Whether a store can take a replica, wherever that comes from.
-    fn can_go(&self, range: &Descriptor, to: StoreId) -> bool {
+    /// Returns true if a store can receive a replica of the range, from any source.
+    fn can_receive(&self, range: &Descriptor, to: StoreId) -> bool {
         let new = self.view.state.stores.get(&to);
         !self.moved.contains(&range.id)
-            && self.rooms.takes(to, size(range.id, self.view))
-            && new.is_some_and(|new| self.view.may_take(new, range))
+            && self.space.can_accept(to, range_size(range.id, self.view))
+            && new.is_some_and(|new| self.view.is_valid_target(new, range))
     }
 
-    fn keeps_apart(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
-        let neighbours = self.neighbours(range, from, to);
-        neighbours.is_some_and(|(here, there)| there <= here)
+    fn keeps_zone_spread(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
+        let zone_peer_counts = self.zone_peer_counts(range, from, to);
+        zone_peer_counts.is_some_and(|(at_source, at_target)| at_target <= at_source)
     }
 
-    /// How many others are in a replica's zone, and how many would be on another store.
-    fn neighbours(&self, range: &Descriptor, from: StoreId, to: StoreId) -> Option<(usize, usize)> {
+    /// Returns how many of the range's other replicas are in the zone of `from`, and in the zone of
+    /// `to`.
+    fn zone_peer_counts(
+        &self,
+        range: &Descriptor,
+        from: StoreId,
+        to: StoreId,
+    ) -> Option<(usize, usize)> {
         let stores = &self.view.state.stores;
         let (old, new) = (stores.get(&from)?, stores.get(&to)?);
         let leaving = Some(*range.replica_on(from)?);
-        let others = |store| neighbours(range, leaving, store, self.view);
-        Some((others(old), others(new)))
+        let peers_in_zone = |store| count_zone_peers(range, leaving, store, self.view);
+        Some((peers_in_zone(old), peers_in_zone(new)))
     }
 
-    fn take(&mut self, range: &Descriptor, weight: u64, (from, to): (StoreId, StoreId), why: String) -> Idea {
+    fn propose_move(
+        &mut self,
+        range: &Descriptor,
+        weight: u64,
+        (from, to): (StoreId, StoreId),
+        reason: String,
+    ) -> Proposal {
         let mean = self.mean().max(1);
-        let scores = self.loads.iter().map(|(store, load)| Score {
+        let scores = self.weights.iter().map(|(store, store_weight)| StoreScore {
             store: *store,
-            score: ratio(*load, mean),
+            score: ratio(*store_weight, mean),
         });
-        let mut scores: Vec<Score> = scores.collect();
-        sort(&mut scores);
+        let mut scores: Vec<StoreScore> = scores.collect();
+        sort_scores(&mut scores);
         self.moved.insert(range.id);
-        self.rooms.shift(from, to, size(range.id, self.view));
-        if let Some(load) = self.loads.get_mut(&from) {
-            *load = load.saturating_sub(weight);
+        self.space
+            .apply_move(from, to, range_size(range.id, self.view));
+        if let Some(store_weight) = self.weights.get_mut(&from) {
+            *store_weight = store_weight.saturating_sub(weight);
         }
-        if let Some(load) = self.loads.get_mut(&to) {
-            *load += weight;
+        if let Some(store_weight) = self.weights.get_mut(&to) {
+            *store_weight += weight;
         }
-        Idea {
+        Proposal {
             range: range.id,
-            change: Some(Kind::MoveReplica { from, to }),
-            why,
+            change: Some(OperatorKind::MoveReplica { from, to }),
+            reason,
             scores,
         }
     }
 }
 
-/// The stores that a range may be moved off: not the one that leads it if it has much to do, unless that one is full.
-fn givers(range: &Descriptor, burden: &Burden, view: &View<'_>) -> Vec<StoreId> {
-    let is_busy = burden.is_significant(units(range.id, view)) && range.voters().count() > 1;
+/// Returns the stores that a range can be moved off. Excludes the leader's store of a hot range,
+/// unless that store is full.
+fn source_stores(
+    range: &Descriptor,
+    store_loads: &StoreLoads,
+    view: &ClusterView<'_>,
+) -> Vec<StoreId> {
+    let is_hot =
+        store_loads.is_significant(range_load(range.id, view)) && range.voters().count() > 1;
     let leader = view.leader(range.id).map(|leader| leader.store);
-    let stays = |store: StoreId| is_busy && leader == Some(store) && !view.is_full(store);
+    let stays = |store: StoreId| is_hot && leader == Some(store) && !view.is_full(store);
     let stores = range.voters().map(|voter| voter.store);
     stores.filter(|store| !stays(*store)).collect()
 }
 
-fn weight(range: &Descriptor, view: &View<'_>) -> u64 {
-    size(range.id, view) + view.state.settings.split_bytes / EMPTY_SHARE
+fn range_weight(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
+    range_size(range.id, view) + view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR
 }
 
-/// For people, so that lost digits don't matter.
+/// Returns a ratio for display, where the loss of precision does not matter.
 fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole as f64
 }

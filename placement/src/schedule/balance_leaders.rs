@@ -1,34 +1,39 @@
-//! Spreads leaderships over the stores: a leader does most of a range's work.
+//! The `balance_leaders` scheduler: balances leader counts across stores, since a leader does most
+//! of a range's work.
 //!
-//! Where the settings prefer stores with certain labels for leaders (`leader_preference`), a leadership goes to a voter's store
-//! that is preferred to the one that leads, and among the others the balance is kept within those that are equally wanted.
+//! If `leader_preference` ranks stores by label, leadership moves to a voter on a more preferred
+//! store. Counts are then balanced among equally preferred stores.
 //!
-//! A leadership goes from the store that leads most to the voter's store that leads least, if they differ by two at least,
-//! and by more than a twentieth of the mean, and if the one that takes it has load to spare ([`Burden`]): spreading load
-//! comes before spreading numbers. None goes to a store whose disk is full, which would refuse the range's puts. Counts include
-//! what is under way, so a look never repeats the last one.
+//! Leadership moves from the store with the most leaders to the voter's store with the fewest. They
+//! must differ by at least two and by more than 5% of the mean, and the target must have load
+//! headroom ([`StoreLoads`]): load balance takes priority over count balance. A store with a full
+//! disk is never a target, because it would reject the range's puts. The counts include running
+//! operators, so a pass never repeats the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::selector::{as_f64, heirs, is_at_home, leaderships, preference, sort};
-use super::store_load::{Burden, units};
-use super::{Idea, Scheduler, Score};
-use crate::cluster::view::View;
+use super::selector::{
+    as_f64, is_schedulable, leader_candidates, preference_rank, projected_leader_counts,
+    sort_scores,
+};
+use super::store_load::{StoreLoads, range_load};
+use super::{Proposal, Scheduler, StoreScore};
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `balance_leaders` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct BalanceLeaders;
 
-/// Most transfers begun at a look.
-const TRANSFERS: usize = 16;
+/// Maximum number of leader transfers proposed per pass.
+const MAX_TRANSFERS_PER_PASS: usize = 16;
 
-/// Stores must differ by more than one part in this many of the mean.
-const TOLERANCE: usize = 20;
+/// Two stores are rebalanced only if they differ by more than the mean divided by this.
+const TOLERANCE_DIVISOR: usize = 20;
 
 impl Scheduler for BalanceLeaders {
     fn name(&self) -> &'static str {
@@ -39,122 +44,147 @@ impl Scheduler for BalanceLeaders {
         settings.schedulers.balance_leaders
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let mut counts = leaderships(view);
-        counts.retain(|store, _| is_at_home(*store, view));
-        for store in view.state.stores.keys().filter(|store| is_at_home(**store, view)) {
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let mut counts = projected_leader_counts(view);
+        counts.retain(|store, _| is_schedulable(*store, view));
+        for store in view
+            .state
+            .stores
+            .keys()
+            .filter(|store| is_schedulable(**store, view))
+        {
             counts.entry(*store).or_default();
         }
-        let mut led: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
+        let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
         let idle = view.idle_ranges();
-        for range in idle.filter(|range| !view.rests(range.id)) {
+        for range in idle.filter(|range| !view.is_backed_off(range.id)) {
             if let Some(leader) = view.leader(range.id) {
-                led.entry(leader.store).or_default().push(range);
+                led_ranges.entry(leader.store).or_default().push(range);
             }
         }
-        let (mut ideas, mut taken) = (Vec::new(), BTreeSet::new());
-        let mut burden = Burden::of(view);
-        for range in led.values().flatten() {
-            if ideas.len() < TRANSFERS
-                && let Some((from, to)) = preferred(range, &counts, view)
+        let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
+        let mut store_loads = StoreLoads::new(view);
+        for range in led_ranges.values().flatten() {
+            if proposals.len() < MAX_TRANSFERS_PER_PASS
+                && let Some((from, to)) = preferred_transfer(range, &counts, view)
             {
                 *counts.entry(from).or_default() -= 1;
                 *counts.entry(to).or_default() += 1;
-                burden.shift(from, to, units(range.id, view));
-                taken.insert(range.id);
-                ideas.push(preference_idea(range, from, to));
+                store_loads.apply_move(from, to, range_load(range.id, view));
+                chosen.insert(range.id);
+                proposals.push(preference_proposal(range, from, to));
             }
         }
-        led.values_mut()
+        led_ranges
+            .values_mut()
             .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
-        while ideas.len() < TRANSFERS
-            && let Some(idea) = best_transfer(&counts, &burden, &led, &taken, view)
+        while proposals.len() < MAX_TRANSFERS_PER_PASS
+            && let Some(proposal) = best_transfer(&counts, &store_loads, &led_ranges, &chosen, view)
         {
-            let (from, to) = idea.1;
-            burden.shift(from, to, units(idea.0.range, view));
+            let (from, to) = proposal.1;
+            store_loads.apply_move(from, to, range_load(proposal.0.range, view));
             *counts.entry(from).or_default() -= 1;
             *counts.entry(to).or_default() += 1;
-            taken.insert(idea.0.range);
-            ideas.push(idea.0);
+            chosen.insert(proposal.0.range);
+            proposals.push(proposal.0);
         }
-        ideas
+        proposals
     }
 }
 
-/// From where to where a leadership has to go for a more wanted store to have it.
-fn preferred(
+/// Returns the source and target of a transfer to a more preferred store, if there is one.
+fn preferred_transfer(
     range: &Descriptor,
     counts: &BTreeMap<StoreId, usize>,
-    view: &View<'_>,
+    view: &ClusterView<'_>,
 ) -> Option<(StoreId, StoreId)> {
     let from = view.leader(range.id)?.store;
-    let here = preference(from, view);
-    // A store that is to be emptied is `evacuate`'s.
-    let wanted = heirs(range, view)
+    let current_rank = preference_rank(from, view);
+    // Stores that are being evacuated are left to `evacuate`.
+    let better = leader_candidates(range, view)
         .into_iter()
-        .map(|heir| heir.store)
-        .filter(|store| preference(*store, view) < here && counts.contains_key(&from))
+        .map(|candidate| candidate.store)
+        .filter(|store| preference_rank(*store, view) < current_rank && counts.contains_key(&from))
         .filter(|store| !view.is_full(*store));
-    let leads = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
-    let to = wanted.min_by_key(|store| (preference(*store, view), leads(store), *store))?;
+    let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
+    let to =
+        better.min_by_key(|store| (preference_rank(*store, view), leader_count(store), *store))?;
     Some((from, to))
 }
 
-fn preference_idea(range: &Descriptor, from: StoreId, to: StoreId) -> Idea {
-    Idea {
+fn preference_proposal(range: &Descriptor, from: StoreId, to: StoreId) -> Proposal {
+    Proposal {
         range: range.id,
-        change: Some(Kind::TransferLeader { to }),
-        why: format!("leader_preference wants store {to} rather than store {from}"),
+        change: Some(OperatorKind::TransferLeader { to }),
+        reason: format!("leader_preference ranks store {to} above store {from}"),
         scores: Vec::new(),
     }
 }
 
 fn best_transfer(
     counts: &BTreeMap<StoreId, usize>,
-    burden: &Burden,
-    led: &BTreeMap<StoreId, Vec<&Descriptor>>,
-    taken: &BTreeSet<RangeId>,
-    view: &View<'_>,
-) -> Option<(Idea, (StoreId, StoreId))> {
+    store_loads: &StoreLoads,
+    led_ranges: &BTreeMap<StoreId, Vec<&Descriptor>>,
+    chosen: &BTreeSet<RangeId>,
+    view: &ClusterView<'_>,
+) -> Option<(Proposal, (StoreId, StoreId))> {
     let mean = counts.values().sum::<usize>() / counts.len().max(1);
-    let least_gap = (mean / TOLERANCE).max(1);
-    let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(store, count)| (*count, *store)).collect();
+    let tolerance = (mean / TOLERANCE_DIVISOR).max(1);
+    let mut order: Vec<(usize, StoreId)> = counts
+        .iter()
+        .map(|(store, count)| (*count, *store))
+        .collect();
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
-    let floor = order.last()?.0;
-    // Among thousands of ranges the rate of transfers is that of looks, which are the rarer the longer they take: no range is weighed in vain.
-    for (most, from) in order.into_iter().filter(|(most, _)| most - floor > least_gap) {
-        let ranges = led.get(&from).into_iter().flatten();
+    let min_count = order.last()?.0;
+    // With thousands of ranges, the pass rate limits the transfer rate, and slower passes run less
+    // often. So avoid evaluating ranges needlessly.
+    for (source_count, from) in order
+        .into_iter()
+        .filter(|(source_count, _)| source_count - min_count > tolerance)
+    {
+        let ranges = led_ranges.get(&from).into_iter().flatten();
         let choices = ranges
-            .filter(|range| !taken.contains(&range.id))
+            .filter(|range| !chosen.contains(&range.id))
             .filter_map(|range| {
-                let (heirs, units) = (heirs(range, view).into_iter(), units(range.id, view));
-                let stores = heirs
-                    .map(|heir| heir.store)
-                    .filter(|store| burden.admits(*store, units) && !view.is_full(*store))
-                    .filter(|store| preference(*store, view) <= preference(from, view));
-                let least = stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
-                Some((counts.get(&least).copied().unwrap_or(0), *range, least))
+                let (candidates, units) = (
+                    leader_candidates(range, view).into_iter(),
+                    range_load(range.id, view),
+                );
+                let stores = candidates
+                    .map(|candidate| candidate.store)
+                    .filter(|store| {
+                        store_loads.can_accept_leader(*store, units) && !view.is_full(*store)
+                    })
+                    .filter(|store| preference_rank(*store, view) <= preference_rank(from, view));
+                let target =
+                    stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
+                Some((counts.get(&target).copied().unwrap_or(0), *range, target))
             });
-        let at_floor = choices.clone().find(|(count, ..)| *count == floor);
-        let Some((fewest, range, to)) = at_floor.or_else(|| choices.min_by_key(|(count, ..)| *count)) else {
+        let at_min = choices.clone().find(|(count, ..)| *count == min_count);
+        let Some((target_count, range, to)) =
+            at_min.or_else(|| choices.min_by_key(|(count, ..)| *count))
+        else {
             continue;
         };
-        if most.saturating_sub(fewest) > least_gap {
-            let mut scores: Vec<Score> = counts
+        if source_count.saturating_sub(target_count) > tolerance {
+            let mut scores: Vec<StoreScore> = counts
                 .iter()
-                .map(|(store, count)| Score {
+                .map(|(store, count)| StoreScore {
                     store: *store,
                     score: as_f64(*count),
                 })
                 .collect();
-            sort(&mut scores);
-            let idea = Idea {
+            sort_scores(&mut scores);
+            let proposal = Proposal {
                 range: range.id,
-                change: Some(Kind::TransferLeader { to }),
-                why: format!("store {from} leads {most} ranges, store {to} {fewest}"),
+                change: Some(OperatorKind::TransferLeader { to }),
+                reason: format!(
+                    "leader imbalance: store {from} has {source_count}, store {to} has \
+                     {target_count}"
+                ),
                 scores,
             };
-            return Some((idea, (from, to)));
+            return Some((proposal, (from, to)));
         }
     }
     None

@@ -1,122 +1,140 @@
-//! The room on the stores' disks, as it will be once what is under way is done. Pure.
+//! Disk space of the stores, projected to when the running operators are done. Performs no I/O.
 //!
-//! What a replica took is free again only when tables are merged, which may be long after it left. By what is free alone, a
-//! store with too little would go on giving until it has nothing, and get it all back later. So nothing goes to a store that is
-//! *fuller*: its replicas weigh more, for what it could fill if it had none. To that sum, of what it takes and what is free,
-//! merging makes no difference. Between stores that hold hardly anything it says nothing, or small disks would stay empty.
+//! The space of a removed replica is reclaimed only by compaction, which may happen much later. If
+//! only free space counted, a nearly full store would keep shedding replicas until it was empty,
+//! and get them all back later. So replicas never move to a *fuller* store: one whose replicas
+//! weigh more relative to its usable capacity (used plus free bytes). Compaction does not change
+//! that sum. The rule is not applied between nearly empty stores, or small disks would stay empty.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-use crate::cluster::view::{SPARE, View};
-use crate::operator::Action;
+use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
+use crate::operator::OperatorStep;
 
-/// The room of each store that told of its disk.
+/// Projected disk space of every store that has reported its capacity.
 #[derive(Debug)]
-pub(super) struct Rooms(BTreeMap<StoreId, Room>);
+pub(super) struct ProjectedSpace(BTreeMap<StoreId, StoreSpace>);
 
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct StoreSpace {
     /// Bytes that should stay free.
-    spare: u64,
-    /// Bytes that are free.
-    left: u64,
-    /// Bytes that would be, if the store had nothing.
-    whole: u64,
+    reserve: u64,
+    /// Free bytes.
+    free: u64,
+    /// Bytes that would be free if the store were empty.
+    usable: u64,
 }
 
-impl Rooms {
-    /// What is under way counts in full until it is done.
-    pub(super) fn of(view: &View<'_>) -> Self {
-        let told = view
+impl ProjectedSpace {
+    /// Computes the projection. A running operator counts in full until it is done.
+    pub(super) fn new(view: &ClusterView<'_>) -> Self {
+        let reported = view
             .reports
             .stores()
             .filter(|(_, report)| report.capacity.total > 0);
-        let rooms = told.map(|(store, report)| {
+        let space = reported.map(|(store, report)| {
             let capacity = report.capacity;
-            let room = Room {
-                spare: capacity.total / SPARE,
-                left: capacity.available,
-                whole: capacity.used.saturating_add(capacity.available),
+            let disk = StoreSpace {
+                reserve: capacity.total / FREE_SPACE_DIVISOR,
+                free: capacity.available,
+                usable: capacity.used.saturating_add(capacity.available),
             };
-            (store, room)
+            (store, disk)
         });
-        let mut rooms = Self(rooms.collect());
+        let mut space = Self(space.collect());
         for operator in view.state.operators.running() {
-            let bytes = size(operator.range(), view);
+            let bytes = range_size(operator.range(), view);
             for step in &operator.steps {
                 match step {
-                    Action::CreateReplica { replica } => rooms.arrive(replica.store, bytes),
-                    Action::DestroyReplica { replica } => rooms.leave(replica.store, bytes),
+                    OperatorStep::CreateReplica { replica } => {
+                        space.add_replica(replica.store, bytes)
+                    }
+                    OperatorStep::DestroyReplica { replica } => {
+                        space.remove_replica(replica.store, bytes)
+                    }
                     _ => {}
                 }
             }
         }
-        rooms
+        space
     }
 
-    /// The stores with less free than should be, the worst first.
-    pub(super) fn short(&self) -> Vec<StoreId> {
-        let short = self.0.iter().filter(|(_, room)| room.left < room.spare);
-        let mut short: Vec<(u64, StoreId)> = short.map(|(store, room)| (room.left, *store)).collect();
-        short.sort_unstable();
-        short.into_iter().map(|(_, store)| store).collect()
+    /// Returns the stores with less free space than their reserve, worst first.
+    pub(super) fn nearly_full(&self) -> Vec<StoreId> {
+        let nearly_full = self.0.iter().filter(|(_, disk)| disk.free < disk.reserve);
+        let mut nearly_full: Vec<(u64, StoreId)> = nearly_full
+            .map(|(store, disk)| (disk.free, *store))
+            .collect();
+        nearly_full.sort_unstable();
+        nearly_full.into_iter().map(|(_, store)| store).collect()
     }
 
-    /// Whether a store could take so many bytes and have half as much again free as should be: it is not to be short at once.
-    pub(super) fn takes(&self, store: StoreId, bytes: u64) -> bool {
-        self.0
-            .get(&store)
-            .is_none_or(|room| room.left >= bytes.saturating_add(room.spare).saturating_add(room.spare / 2))
-    }
-
-    /// Whether a store could take so many bytes and keep a quarter of its room. Who is alone in its zone can give nothing back.
-    pub(super) fn has_plenty(&self, store: StoreId, bytes: u64) -> bool {
-        let keeps_a_quarter = |room: &Room| room.left >= bytes.saturating_add(room.whole / 4);
-        self.takes(store, bytes) && self.0.get(&store).is_none_or(keeps_a_quarter)
-    }
-
-    /// Whether replicas of this weight take so much of a store's room that it matters how full it is.
-    pub(super) fn is_tight(&self, store: StoreId, weight: u64) -> bool {
-        self.0.get(&store).is_some_and(|room| weight > room.whole / 3)
-    }
-
-    /// Whether the first store is fuller than the second, given what the replicas of each weigh.
-    pub(super) fn is_fuller(
-        &self,
-        (one, weight): (StoreId, u64),
-        (other, its_weight): (StoreId, u64),
-    ) -> bool {
-        let known = self.0.get(&one).zip(self.0.get(&other));
-        known.is_some_and(|(room, its_room)| {
-            u128::from(weight) * u128::from(its_room.whole) > u128::from(its_weight) * u128::from(room.whole)
+    /// Returns true if a store can take `bytes` and keep 1.5 times its reserve free, so that it
+    /// does not become nearly full right away.
+    pub(super) fn can_accept(&self, store: StoreId, bytes: u64) -> bool {
+        self.0.get(&store).is_none_or(|disk| {
+            disk.free
+                >= bytes
+                    .saturating_add(disk.reserve)
+                    .saturating_add(disk.reserve / 2)
         })
     }
 
-    /// Counts a replica of so many bytes that goes from one store to another.
-    pub(super) fn shift(&mut self, from: StoreId, to: StoreId, bytes: u64) {
-        self.leave(from, bytes);
-        self.arrive(to, bytes);
+    /// Returns true if a store can take `bytes` and keep a quarter of its usable capacity free. A
+    /// store that is alone in its zone cannot shed replicas later.
+    pub(super) fn has_ample_space(&self, store: StoreId, bytes: u64) -> bool {
+        let keeps_a_quarter =
+            |disk: &StoreSpace| disk.free >= bytes.saturating_add(disk.usable / 4);
+        self.can_accept(store, bytes) && self.0.get(&store).is_none_or(keeps_a_quarter)
     }
 
-    fn arrive(&mut self, store: StoreId, bytes: u64) {
-        if let Some(room) = self.0.get_mut(&store) {
-            room.left = room.left.saturating_sub(bytes);
+    /// Returns true if replicas of this weight exceed a third of a store's usable capacity. Above
+    /// that, relative fullness matters.
+    pub(super) fn is_space_constrained(&self, store: StoreId, weight: u64) -> bool {
+        self.0
+            .get(&store)
+            .is_some_and(|disk| weight > disk.usable / 3)
+    }
+
+    /// Returns true if the first store is fuller than the second, given the weight of each store's
+    /// replicas.
+    pub(super) fn is_fuller(
+        &self,
+        (one, weight): (StoreId, u64),
+        (other, other_weight): (StoreId, u64),
+    ) -> bool {
+        let both = self.0.get(&one).zip(self.0.get(&other));
+        both.is_some_and(|(disk, other_space)| {
+            u128::from(weight) * u128::from(other_space.usable)
+                > u128::from(other_weight) * u128::from(disk.usable)
+        })
+    }
+
+    /// Accounts for the move of a replica of size `bytes`.
+    pub(super) fn apply_move(&mut self, from: StoreId, to: StoreId, bytes: u64) {
+        self.remove_replica(from, bytes);
+        self.add_replica(to, bytes);
+    }
+
+    fn add_replica(&mut self, store: StoreId, bytes: u64) {
+        if let Some(disk) = self.0.get_mut(&store) {
+            disk.free = disk.free.saturating_sub(bytes);
         }
     }
 
-    fn leave(&mut self, store: StoreId, bytes: u64) {
-        if let Some(room) = self.0.get_mut(&store) {
-            room.left = room.left.saturating_add(bytes);
+    fn remove_replica(&mut self, store: StoreId, bytes: u64) {
+        if let Some(disk) = self.0.get_mut(&store) {
+            disk.free = disk.free.saturating_add(bytes);
         }
     }
 }
 
-/// Bytes of a range, about.
-pub(super) fn size(range: RangeId, view: &View<'_>) -> u64 {
-    let leading = view.reports.leading(range);
-    leading.map_or(0, |leading| leading.size_bytes)
+/// Returns the approximate size of a range, in bytes.
+pub(super) fn range_size(range: RangeId, view: &ClusterView<'_>) -> u64 {
+    let stats = view.reports.leader_stats(range);
+    stats.map_or(0, |stats| stats.size_bytes)
 }
 
 #[cfg(test)]
@@ -124,25 +142,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_full_a_store_is_does_not_hang_on_what_is_merged() {
+    fn fullness_does_not_depend_on_compaction() {
         let (one, other) = (StoreId(1), StoreId(2));
-        let rooms = |used, left| {
-            let (spare, whole) = (50, used + left);
-            let room = |left, whole| Room { spare, left, whole };
-            Rooms(BTreeMap::from([
-                (one, room(left, whole)),
-                (other, room(600, 1_000)),
+        let space = |used, free| {
+            let (reserve, usable) = (50, used + free);
+            let disk = |free, usable| StoreSpace {
+                reserve,
+                free,
+                usable,
+            };
+            ProjectedSpace(BTreeMap::from([
+                (one, disk(free, usable)),
+                (other, disk(600, 1_000)),
             ]))
         };
-        // It had 900 and gave 500 away: first their rows are still there, then they are gone.
-        for (used, left) in [(960, 40), (460, 540)] {
-            let rooms = rooms(used, left);
-            assert!(!rooms.is_fuller((one, 400), (other, 400)));
-            assert!(rooms.is_fuller((one, 401), (other, 400)));
+        // The store had 900 bytes of replicas and shed 500. The cases are before and after
+        // compaction.
+        for (used, free) in [(960, 40), (460, 540)] {
+            let space = space(used, free);
+            assert!(!space.is_fuller((one, 400), (other, 400)));
+            assert!(space.is_fuller((one, 401), (other, 400)));
         }
-        assert_eq!(rooms(960, 40).short(), [one]);
-        assert!(rooms(900, 100).takes(one, 25) && !rooms(900, 100).takes(one, 26));
-        assert!(rooms(600, 400).has_plenty(one, 150) && !rooms(600, 400).has_plenty(one, 151));
-        assert!(!rooms(0, 900).is_tight(one, 300) && rooms(0, 900).is_tight(one, 301));
+        assert_eq!(space(960, 40).nearly_full(), [one]);
+        assert!(space(900, 100).can_accept(one, 25) && !space(900, 100).can_accept(one, 26));
+        assert!(
+            space(600, 400).has_ample_space(one, 150) && !space(600, 400).has_ample_space(one, 151)
+        );
+        assert!(
+            !space(0, 900).is_space_constrained(one, 300)
+                && space(0, 900).is_space_constrained(one, 301)
+        );
     }
 }

@@ -1,173 +1,198 @@
-//! Holds what the schedulers want against the limits.
+//! Operator controller: runs the schedulers and admits their proposals within the concurrency
+//! limits.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-use super::{Idea, Scheduler, all};
-use crate::cluster::view::{Health, Millis, View};
-use crate::operator::{Action, Intent, Kind, Operator, Status};
+use super::{Proposal, Scheduler, all_schedulers};
+use crate::cluster::view::{ClusterView, Millis, StoreHealth};
+use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep};
 
-/// How long a scheduler leaves a range alone after an operator of its own there went wrong.
-const BACK_OFF_MS: Millis = 60_000;
+/// Time for which a scheduler backs off from a range after one of its operators there failed or
+/// timed out.
+const BACKOFF_MS: Millis = 60_000;
 
-/// How long a store is given what is missing only where no other can take it, after a replica there was waited for in vain. Its data may reach
-/// nobody, although the driver hears it: it would be the emptiest store again and again.
-const DOUBT_MS: Millis = 3_600_000;
+/// Time for which a store is penalized after a new replica on it timed out. A penalized store
+/// receives a missing replica only if no other store can.
+///
+/// The store may be partitioned from the other stores while still reaching the placement driver. As
+/// the emptiest store, it would otherwise be chosen again and again.
+const PENALTY_MS: Millis = 3_600_000;
 
-/// An idea, and whether it may be carried out.
+/// A proposal and the result of its admission check.
 #[derive(Debug)]
-pub struct Weighed {
-    /// Whose.
+pub struct ReviewedProposal {
+    /// Name of the scheduler.
     pub scheduler: &'static str,
-    /// The idea.
-    pub idea: Idea,
-    /// The operator to start, or why none is.
-    pub verdict: Result<Intent, String>,
+    /// The scheduler's proposal.
+    pub proposal: Proposal,
+    /// The operator to start, or the reason for the rejection.
+    pub result: Result<OperatorIntent, String>,
 }
 
-/// Runs the schedulers.
-pub struct Driver {
+/// Runs the schedulers, and applies limits and backoff to their proposals.
+pub struct OperatorController {
     schedulers: Vec<Box<dyn Scheduler>>,
-    /// Until when a scheduler leaves a range alone.
-    back_off: HashMap<(String, RangeId), Millis>,
-    /// Until when a store is in doubt.
-    doubted: HashMap<StoreId, Millis>,
+    /// End of the backoff period, by scheduler and range.
+    backoff_until: HashMap<(String, RangeId), Millis>,
+    /// End of each store's penalty period.
+    penalized_until: HashMap<StoreId, Millis>,
 }
 
-impl Default for Driver {
+impl Default for OperatorController {
     fn default() -> Self {
         Self {
-            schedulers: all(),
-            back_off: HashMap::new(),
-            doubted: HashMap::new(),
+            schedulers: all_schedulers(),
+            backoff_until: HashMap::new(),
+            penalized_until: HashMap::new(),
         }
     }
 }
 
-impl Driver {
-    /// What the schedulers want now, weighed. Nothing before every store has said what it has.
-    pub fn weigh(&mut self, view: &View<'_>) -> Vec<Weighed> {
-        self.back_off.retain(|_, until| *until > view.now);
-        self.doubted.retain(|_, until| *until > view.now);
-        if !view.is_settled() {
+impl OperatorController {
+    /// Runs all enabled schedulers and checks each proposal against the limits. Returns nothing
+    /// until every live store has sent a complete report.
+    pub fn run_schedulers(&mut self, view: &ClusterView<'_>) -> Vec<ReviewedProposal> {
+        self.backoff_until.retain(|_, until| *until > view.now);
+        self.penalized_until.retain(|_, until| *until > view.now);
+        if !view.has_all_reports() {
             return Vec::new();
         }
-        let doubted: HashSet<StoreId> = self.doubted.keys().copied().collect();
-        let wary = (!doubted.is_empty()).then(|| view.with_doubts(doubted));
-        let view = wary.as_ref().unwrap_or(view);
-        let mut limits = Limits::of(view);
-        let mut weighed = Vec::new();
+        let penalized: HashSet<StoreId> = self.penalized_until.keys().copied().collect();
+        let penalized_view = (!penalized.is_empty()).then(|| view.with_penalized(penalized));
+        let view = penalized_view.as_ref().unwrap_or(view);
+        let mut budget = OperatorBudget::new(view);
+        let mut reviewed = Vec::new();
         for scheduler in self
             .schedulers
             .iter()
             .filter(|scheduler| scheduler.is_enabled(&view.state.settings))
         {
-            let resting = self.resting(scheduler.name());
-            let own = (!resting.is_empty()).then(|| view.with_resting(resting));
-            let seen = own.as_ref().unwrap_or(view);
-            for idea in scheduler.propose(seen) {
-                let verdict = match &idea.change {
-                    None => Err("nothing can be done".to_owned()),
-                    Some(_) if seen.rests(idea.range) => {
-                        Err("the last attempt went wrong; waiting before another".to_owned())
+            let backed_off = self.backed_off_ranges(scheduler.name());
+            let backoff_view = (!backed_off.is_empty()).then(|| view.with_backoff(backed_off));
+            let scheduler_view = backoff_view.as_ref().unwrap_or(view);
+            for proposal in scheduler.propose(scheduler_view) {
+                let result = match &proposal.change {
+                    None => Err("no change is possible".to_owned()),
+                    Some(_) if scheduler_view.is_backed_off(proposal.range) => {
+                        Err("backing off after a failed attempt".to_owned())
                     }
                     Some(kind) => {
-                        let intent = Intent {
-                            range: idea.range,
+                        let intent = OperatorIntent {
+                            range: proposal.range,
                             kind: kind.clone(),
                             source: scheduler.name().to_owned(),
-                            why: idea.why.clone(),
+                            reason: proposal.reason.clone(),
                         };
-                        limits.admit(&intent, view).map(|()| intent)
+                        budget.admit(&intent, view).map(|()| intent)
                     }
                 };
-                weighed.push(Weighed {
+                reviewed.push(ReviewedProposal {
                     scheduler: scheduler.name(),
-                    idea,
-                    verdict,
+                    proposal,
+                    result,
                 });
             }
         }
-        weighed
+        reviewed
     }
 
-    /// The ranges that a scheduler leaves alone now.
-    fn resting(&self, scheduler: &str) -> HashSet<RangeId> {
-        let own = self.back_off.keys().filter(|(name, _)| name == scheduler);
+    /// Returns the ranges that a scheduler is backing off from.
+    fn backed_off_ranges(&self, scheduler: &str) -> HashSet<RangeId> {
+        let own = self
+            .backoff_until
+            .keys()
+            .filter(|(name, _)| name == scheduler);
         own.map(|(_, range)| *range).collect()
     }
 
-    /// Learns how an operator ended.
-    pub fn ended(&mut self, operator: &Operator, status: &Status, now: Millis) {
-        if matches!(status, Status::Failed(_) | Status::TimedOut(_)) {
-            self.back_off.insert(
+    /// Records how an operator ended, and starts a backoff or penalty period if needed.
+    pub fn on_operator_finished(
+        &mut self,
+        operator: &Operator,
+        status: &OperatorStatus,
+        now: Millis,
+    ) {
+        if matches!(
+            status,
+            OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_)
+        ) {
+            self.backoff_until.insert(
                 (operator.intent.source.clone(), operator.range()),
-                now + BACK_OFF_MS,
+                now + BACKOFF_MS,
             );
         }
-        if let (Status::TimedOut(_), Some(taker)) = (status, operator.action().and_then(Action::taker)) {
-            self.doubted.insert(taker, now + DOUBT_MS);
+        if let (OperatorStatus::TimedOut(_), Some(target)) = (
+            status,
+            operator
+                .current_step()
+                .and_then(OperatorStep::receiving_store),
+        ) {
+            self.penalized_until.insert(target, now + PENALTY_MS);
         }
     }
 }
 
-/// What is left of the limits while ideas are weighed.
-struct Limits {
-    operators: usize,
-    taken: HashSet<RangeId>,
-    moving: BTreeMap<StoreId, usize>,
+/// What remains of the operator limits during one pass.
+struct OperatorBudget {
+    remaining: usize,
+    claimed_ranges: HashSet<RangeId>,
+    move_counts: BTreeMap<StoreId, usize>,
 }
 
-impl Limits {
-    fn of(view: &View<'_>) -> Self {
-        let most = view.state.settings.max_operators as usize;
-        let operators = most.saturating_sub(view.state.operators.limited_len());
+impl OperatorBudget {
+    fn new(view: &ClusterView<'_>) -> Self {
+        let limit = view.state.settings.max_operators as usize;
+        let remaining = limit.saturating_sub(view.state.operators.len_for_limit());
         Self {
-            operators,
-            taken: HashSet::new(),
-            moving: BTreeMap::new(),
+            remaining,
+            claimed_ranges: HashSet::new(),
+            move_counts: BTreeMap::new(),
         }
     }
 
-    fn admit(&mut self, intent: &Intent, view: &View<'_>) -> Result<(), String> {
-        if self.operators == 0 {
+    fn admit(&mut self, intent: &OperatorIntent, view: &ClusterView<'_>) -> Result<(), String> {
+        if self.remaining == 0 {
             return Err(format!(
-                "{} operators are under way",
-                view.state.operators.limited_len()
+                "max_operators reached: {} operators are running",
+                view.state.operators.len_for_limit()
             ));
         }
         for range in intent.ranges() {
-            if self.taken.contains(&range) || view.is_busy(range) {
-                return Err(format!("another operator is under way for range {range}"));
+            if self.claimed_ranges.contains(&range) || view.has_operator(range) {
+                return Err(format!("another operator is running on range {range}"));
             }
             if view.leader(range).is_none() {
                 return Err(format!("range {range} has no leader"));
             }
         }
-        let mut stores = moved(intent, view);
-        // Nothing comes from a store that is down: others send what it had, and each of them has its own limit.
-        stores.retain(|store| view.health(*store) != Health::Down);
-        let most = view.state.settings.max_operators_per_store as usize;
+        let mut stores = affected_stores(intent, view);
+        // A down store sends no data. Other stores send its replicas, and each has its own limit.
+        stores.retain(|store| view.store_health(*store) != StoreHealth::Down);
+        let limit = view.state.settings.max_operators_per_store as usize;
         for store in &stores {
-            let moving = view.moving_on(*store) + self.moving.get(store).copied().unwrap_or(0);
-            if moving >= most {
-                return Err(format!("{moving} operators move data to or from store {store}"));
+            let moves = view.move_count(*store) + self.move_counts.get(store).copied().unwrap_or(0);
+            if moves >= limit {
+                return Err(format!(
+                    "max_operators_per_store reached: {moves} operators are moving data to or from \
+                     store {store}"
+                ));
             }
         }
         for store in stores {
-            *self.moving.entry(store).or_default() += 1;
+            *self.move_counts.entry(store).or_default() += 1;
         }
-        self.operators -= 1;
-        self.taken.extend(intent.ranges());
+        self.remaining -= 1;
+        self.claimed_ranges.extend(intent.ranges());
         Ok(())
     }
 }
 
-/// The stores that a change moves data to or from.
-fn moved(intent: &Intent, view: &View<'_>) -> Vec<StoreId> {
+/// Returns the stores that a change moves data to or from.
+fn affected_stores(intent: &OperatorIntent, view: &ClusterView<'_>) -> Vec<StoreId> {
     match &intent.kind {
-        Kind::Merge { into } => {
+        OperatorKind::Merge { into } => {
             let stores = |range| -> HashSet<StoreId> {
                 let range = view.state.map.get(range);
                 let replicas = range.into_iter().flat_map(|range| &range.replicas);
@@ -176,14 +201,17 @@ fn moved(intent: &Intent, view: &View<'_>) -> Vec<StoreId> {
             let (from, to) = (stores(intent.range), stores(*into));
             from.symmetric_difference(&to).copied().collect()
         }
-        Kind::MoveReplica { from, to } => vec![*from, *to],
-        Kind::AddReplica { to } => vec![*to],
-        Kind::Scatter { moves, .. } => moves.iter().flat_map(|way| [way.from, way.to]).collect(),
-        Kind::CreateFirst { .. }
-        | Kind::Split { .. }
-        | Kind::RemoveReplica { .. }
-        | Kind::TransferLeader { .. }
-        | Kind::Recover(_) => Vec::new(),
+        OperatorKind::MoveReplica { from, to } => vec![*from, *to],
+        OperatorKind::AddReplica { to } => vec![*to],
+        OperatorKind::Scatter { moves, .. } => moves
+            .iter()
+            .flat_map(|replica_move| [replica_move.from, replica_move.to])
+            .collect(),
+        OperatorKind::CreateFirst { .. }
+        | OperatorKind::Split { .. }
+        | OperatorKind::RemoveReplica { .. }
+        | OperatorKind::TransferLeader { .. }
+        | OperatorKind::Recover(_) => Vec::new(),
     }
 }
 
@@ -192,258 +220,332 @@ mod tests {
     use holdfast_common::types::ids::OperatorId;
 
     use super::*;
-    use crate::cluster::reports::Reports;
-    use crate::fsm::command::{Command, Outcome};
+    use crate::cluster::reports::StoreReports;
+    use crate::fsm::command::{Command, PlacementResult};
     use crate::fsm::settings::Schedulers;
-    use crate::schedule::MAX_IDEAS;
-    use crate::schedule::decision::{Decisions, Verdict};
-    use crate::tests::mock_cluster::{World, recovery};
+    use crate::schedule::MAX_PROPOSALS;
+    use crate::schedule::decision::{DecisionLog, DecisionOutcome};
+    use crate::tests::mock_cluster::{MockCluster, recovery};
 
-    fn taken(driver: &mut Driver, world: &World) -> usize {
-        driver
-            .weigh(&world.view())
+    fn admitted_count(controller: &mut OperatorController, cluster: &MockCluster) -> usize {
+        controller
+            .run_schedulers(&cluster.view())
             .iter()
-            .filter(|weighed| weighed.verdict.is_ok())
+            .filter(|reviewed| reviewed.result.is_ok())
             .count()
     }
 
-    /// Four ranges with one voter each, on the first of two stores.
-    fn split_up() -> World {
-        split_in_four(World::new(&["a", "b"]))
+    /// Returns a cluster of two stores, with four single-voter ranges on the first.
+    fn four_range_cluster() -> MockCluster {
+        split_in_four(MockCluster::new(&["a", "b"]))
     }
 
-    fn split_in_four(mut world: World) -> World {
-        world.state.settings.schedulers.repair = false;
+    fn split_in_four(mut cluster: MockCluster) -> MockCluster {
+        cluster.state.settings.schedulers.repair = false;
         for at in ["g", "p", "t"] {
-            let range = world.state.map.at(at.as_bytes()).unwrap().id.0;
-            let kind = Kind::Split {
+            let range = cluster.state.map.find(at.as_bytes()).unwrap().id.0;
+            let kind = OperatorKind::Split {
                 at: Some(holdfast_common::types::key::Key::new(at).unwrap()),
             };
-            world.start(range, kind).unwrap();
-            world.run();
+            cluster.start(range, kind).unwrap();
+            cluster.run();
         }
-        world.state.settings.schedulers.repair = true;
-        world
+        cluster.state.settings.schedulers.repair = true;
+        cluster
     }
 
     #[test]
-    fn nothing_is_decided_before_the_stores_have_said_what_they_have() {
-        let mut world = split_up();
-        assert_eq!(taken(&mut Driver::default(), &world), 4);
-        world.reports = Reports::default();
-        assert_eq!(taken(&mut Driver::default(), &world), 0);
-    }
-
-    #[test]
-    fn a_store_takes_no_more_than_its_limit_at_a_time() {
-        let mut world = split_up();
-        world.state.settings.max_operators_per_store = 3;
-        let weighed = Driver::default().weigh(&world.view());
-        let rejected: Vec<_> = weighed
-            .iter()
-            .filter_map(|weighed| weighed.verdict.as_ref().err())
-            .collect();
-        assert_eq!(rejected, ["3 operators move data to or from store 2"]);
-        world.state.settings.max_operators = 2;
-        assert_eq!(taken(&mut Driver::default(), &world), 2);
-    }
-
-    #[test]
-    fn a_scheduler_that_is_off_proposes_nothing() {
-        let mut world = split_up();
-        world.state.settings.schedulers.repair = false;
-        assert_eq!(Driver::default().weigh(&world.view()).len(), 0);
-    }
-
-    #[test]
-    fn large_ranges_are_split_the_largest_first() {
-        let mut world = split_up();
-        world.state.settings.schedulers.repair = false;
-        let large: Vec<RangeId> = world.stores.ranges.keys().copied().skip(1).take(2).collect();
-        world.stores.truth(large[0]).size_bytes = 100 << 20;
-        world.stores.truth(large[1]).size_bytes = 200 << 20;
-        world.heartbeats();
-        let weighed = Driver::default().weigh(&world.view());
-        let ranges: Vec<_> = weighed.iter().map(|weighed| weighed.idea.range).collect();
-        assert_eq!(ranges, [large[1], large[0]]);
+    fn nothing_is_scheduled_before_stores_report() {
+        let mut cluster = four_range_cluster();
         assert_eq!(
-            weighed[0].verdict.as_ref().unwrap().kind,
-            Kind::Split { at: None }
+            admitted_count(&mut OperatorController::default(), &cluster),
+            4
+        );
+        cluster.reports = StoreReports::default();
+        assert_eq!(
+            admitted_count(&mut OperatorController::default(), &cluster),
+            0
         );
     }
 
     #[test]
-    fn after_a_failure_the_range_is_left_alone_for_a_while() {
-        let mut world = World::new(&["a", "b"]);
-        let mut driver = Driver::default();
-        let intent = driver.weigh(&world.view()).remove(0).verdict.unwrap();
-        world.apply(Command::Start {
+    fn operator_limits_are_enforced() {
+        let mut cluster = four_range_cluster();
+        cluster.state.settings.max_operators_per_store = 3;
+        let reviewed = OperatorController::default().run_schedulers(&cluster.view());
+        let rejected: Vec<_> = reviewed
+            .iter()
+            .filter_map(|reviewed| reviewed.result.as_ref().err())
+            .collect();
+        assert_eq!(
+            rejected,
+            ["max_operators_per_store reached: 3 operators are moving data to or from store 2"]
+        );
+        cluster.state.settings.max_operators = 2;
+        assert_eq!(
+            admitted_count(&mut OperatorController::default(), &cluster),
+            2
+        );
+    }
+
+    #[test]
+    fn disabled_scheduler_proposes_nothing() {
+        let mut cluster = four_range_cluster();
+        cluster.state.settings.schedulers.repair = false;
+        assert_eq!(
+            OperatorController::default()
+                .run_schedulers(&cluster.view())
+                .len(),
+            0
+        );
+    }
+
+    #[test]
+    fn largest_range_is_split_first() {
+        let mut cluster = four_range_cluster();
+        cluster.state.settings.schedulers.repair = false;
+        let large: Vec<RangeId> = cluster
+            .stores
+            .ranges
+            .keys()
+            .copied()
+            .skip(1)
+            .take(2)
+            .collect();
+        cluster.stores.range_mut(large[0]).size_bytes = 100 << 20;
+        cluster.stores.range_mut(large[1]).size_bytes = 200 << 20;
+        cluster.heartbeats();
+        let reviewed = OperatorController::default().run_schedulers(&cluster.view());
+        let ranges: Vec<_> = reviewed
+            .iter()
+            .map(|reviewed| reviewed.proposal.range)
+            .collect();
+        assert_eq!(ranges, [large[1], large[0]]);
+        assert_eq!(
+            reviewed[0].result.as_ref().unwrap().kind,
+            OperatorKind::Split { at: None }
+        );
+    }
+
+    #[test]
+    fn scheduler_backs_off_after_failure() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        let mut controller = OperatorController::default();
+        let intent = controller
+            .run_schedulers(&cluster.view())
+            .remove(0)
+            .result
+            .unwrap();
+        cluster.apply(Command::StartOperator {
             intent,
-            now_ms: world.now,
+            now_ms: cluster.now,
         });
-        let operator = world.state.operators.running().next().unwrap().clone();
-        let status = Status::Failed("no luck".into());
-        driver.ended(&operator, &status, world.now);
-        world.apply(Command::End {
+        let operator = cluster.state.operators.running().next().unwrap().clone();
+        let status = OperatorStatus::Failed("injected failure".into());
+        controller.on_operator_finished(&operator, &status, cluster.now);
+        cluster.apply(Command::EndOperator {
             id: operator.id,
             status,
-            now_ms: world.now,
+            now_ms: cluster.now,
         });
-        assert_eq!(taken(&mut driver, &world), 0);
+        assert_eq!(admitted_count(&mut controller, &cluster), 0);
         for _ in 0..61 {
-            world.heartbeats();
+            cluster.heartbeats();
         }
-        assert_eq!(taken(&mut driver, &world), 1);
+        assert_eq!(admitted_count(&mut controller, &cluster), 1);
     }
 
     #[test]
-    fn a_range_that_is_left_alone_takes_nobodys_place() {
-        let mut world = World::new(&["a"]);
-        for at in 0..MAX_IDEAS {
+    fn backed_off_ranges_do_not_starve_others() {
+        let mut cluster = MockCluster::new(&["a"]);
+        for at in 0..MAX_PROPOSALS {
             let at = holdfast_common::types::key::Key::new(format!("{at:02}")).unwrap();
-            let range = world.state.map.at(at.as_bytes()).unwrap().id.0;
-            world.start(range, Kind::Split { at: Some(at) }).unwrap();
-            world.run();
+            let range = cluster.state.map.find(at.as_bytes()).unwrap().id.0;
+            cluster
+                .start(range, OperatorKind::Split { at: Some(at) })
+                .unwrap();
+            cluster.run();
         }
-        let ranges: Vec<_> = world.stores.ranges.keys().copied().collect();
+        let ranges: Vec<_> = cluster.stores.ranges.keys().copied().collect();
         for range in &ranges {
-            world.stores.truth(*range).size_bytes = 100 << 20;
+            cluster.stores.range_mut(*range).size_bytes = 100 << 20;
         }
-        world.heartbeats();
-        let mut driver = Driver::default();
-        let first = driver.weigh(&world.view());
-        for weighed in first {
-            let (intent, now_ms) = (weighed.verdict.unwrap(), world.now);
-            let Outcome::Started(Ok(id)) = world.apply(Command::Start { intent, now_ms }) else {
-                panic!("it is not started");
+        cluster.heartbeats();
+        let mut controller = OperatorController::default();
+        let first = controller.run_schedulers(&cluster.view());
+        for reviewed in first {
+            let (intent, now_ms) = (reviewed.result.unwrap(), cluster.now);
+            let PlacementResult::Started(Ok(id)) =
+                cluster.apply(Command::StartOperator { intent, now_ms })
+            else {
+                panic!("the operator did not start");
             };
-            let status = Status::Failed("no luck".into());
-            driver.ended(world.operator(id), &status, now_ms);
-            world.apply(Command::End { id, status, now_ms });
+            let status = OperatorStatus::Failed("injected failure".into());
+            controller.on_operator_finished(cluster.operator(id), &status, now_ms);
+            cluster.apply(Command::EndOperator { id, status, now_ms });
         }
-        assert_eq!(ranges.len(), MAX_IDEAS + 1);
-        assert_eq!(taken(&mut driver, &world), 1);
+        assert_eq!(ranges.len(), MAX_PROPOSALS + 1);
+        assert_eq!(admitted_count(&mut controller, &cluster), 1);
     }
 
     #[test]
-    fn a_decision_made_again_is_counted() {
-        let world = World::new(&["a", "b"]);
-        let idea = || Driver::default().weigh(&world.view()).remove(0).idea;
-        let mut decisions = Decisions::default();
+    fn repeated_decision_is_counted() {
+        let cluster = MockCluster::new(&["a", "b"]);
+        let proposal = || {
+            OperatorController::default()
+                .run_schedulers(&cluster.view())
+                .remove(0)
+                .proposal
+        };
+        let mut decisions = DecisionLog::default();
         for now in 0..3 {
-            decisions.note("repair", idea(), Verdict::Rejected("later".into()), now);
+            decisions.record(
+                "repair",
+                proposal(),
+                DecisionOutcome::Rejected("later".into()),
+                now,
+            );
         }
-        decisions.note("repair", idea(), Verdict::Taken(OperatorId(1)), 9);
-        let noted: Vec<_> = decisions
+        decisions.record(
+            "repair",
+            proposal(),
+            DecisionOutcome::Started(OperatorId(1)),
+            9,
+        );
+        let recorded: Vec<_> = decisions
             .iter()
-            .map(|decision| (decision.id, decision.times, decision.at_ms))
+            .map(|decision| (decision.id, decision.count, decision.at_ms))
             .collect();
-        assert_eq!(noted, [(2, 1, 9), (1, 3, 2)]);
+        assert_eq!(recorded, [(2, 1, 9), (1, 3, 2)]);
     }
 
-    /// Nothing but repairs.
-    fn repair_only(world: &mut World) {
-        world.state.settings.schedulers = Schedulers {
+    /// Disables all schedulers except `repair`.
+    fn repair_only(cluster: &mut MockCluster) {
+        cluster.state.settings.schedulers = Schedulers {
             repair: true,
             ..Schedulers::OFF
         };
     }
 
-    /// Starts what is admitted now.
-    fn begin(driver: &mut Driver, world: &mut World) -> Vec<Kind> {
-        let weighed = driver.weigh(&world.view()).into_iter();
-        let admitted: Vec<Intent> = weighed.filter_map(|weighed| weighed.verdict.ok()).collect();
+    /// Runs one pass and starts the admitted operators.
+    fn start_admitted(
+        controller: &mut OperatorController,
+        cluster: &mut MockCluster,
+    ) -> Vec<OperatorKind> {
+        let reviewed = controller.run_schedulers(&cluster.view()).into_iter();
+        let admitted: Vec<OperatorIntent> = reviewed
+            .filter_map(|reviewed| reviewed.result.ok())
+            .collect();
         let kinds = admitted.iter().map(|intent| intent.kind.clone()).collect();
         for intent in admitted {
-            let command = Command::Start {
+            let command = Command::StartOperator {
                 intent,
-                now_ms: world.now,
+                now_ms: cluster.now,
             };
-            let started = world.apply(command);
-            assert!(matches!(started, Outcome::Started(Ok(_))), "{started:?}");
+            let started = cluster.apply(command);
+            assert!(
+                matches!(started, PlacementResult::Started(Ok(_))),
+                "{started:?}"
+            );
         }
         kinds
     }
 
     #[test]
-    fn what_has_to_run_to_its_end_holds_up_nothing_else() {
-        let mut world = split_up();
-        repair_only(&mut world);
-        world.state.settings.max_operators = 1;
-        let range = world.state.map.iter().next().unwrap().clone();
-        // Its store does not answer.
-        world.start(range.id.0, recovery(&range)).unwrap();
-        assert_eq!(begin(&mut Driver::default(), &mut world).len(), 1);
+    fn irrevocable_operator_does_not_count_against_limit() {
+        let mut cluster = four_range_cluster();
+        repair_only(&mut cluster);
+        cluster.state.settings.max_operators = 1;
+        let range = cluster.state.map.iter().next().unwrap().clone();
+        // The recovery stays running, because its store does not respond.
+        cluster.start(range.id.0, recovery(&range)).unwrap();
+        assert_eq!(
+            start_admitted(&mut OperatorController::default(), &mut cluster).len(),
+            1
+        );
     }
 
     #[test]
-    fn a_lost_store_is_no_limit_to_how_fast_it_is_replaced() {
-        let mut world = World::new(&["a"; 5]);
-        world.replicate(&[2, 3]);
-        let mut world = split_in_four(world);
-        repair_only(&mut world);
-        world.state.settings.max_operators_per_store = 2;
-        world.stores.sleep(StoreId(3));
-        world.now += world.state.settings.store_replace_after_ms;
-        world.heartbeats();
-        let mut driver = Driver::default();
-        assert_eq!(begin(&mut driver, &mut world).len(), 2, "to store 4");
-        assert_eq!(begin(&mut driver, &mut world).len(), 2, "to store 5");
+    fn down_store_does_not_limit_its_replacement() {
+        let mut cluster = MockCluster::new(&["a"; 5]);
+        cluster.replicate(&[2, 3]);
+        let mut cluster = split_in_four(cluster);
+        repair_only(&mut cluster);
+        cluster.state.settings.max_operators_per_store = 2;
+        cluster.stores.stop(StoreId(3));
+        cluster.now += cluster.state.settings.store_replace_after_ms;
+        cluster.heartbeats();
+        let mut controller = OperatorController::default();
+        assert_eq!(
+            start_admitted(&mut controller, &mut cluster).len(),
+            2,
+            "to store 4"
+        );
+        assert_eq!(
+            start_admitted(&mut controller, &mut cluster).len(),
+            2,
+            "to store 5"
+        );
     }
 
     #[test]
-    fn what_is_missing_does_not_queue_for_the_emptiest_store() {
-        let mut world = split_in_four(World::new(&["a"; 3]));
-        repair_only(&mut world);
-        world.state.settings.replication_factor = 2;
-        world.state.settings.max_operators_per_store = 1;
-        let ranges: Vec<RangeId> = world.state.map.iter().map(|range| range.id).collect();
+    fn repairs_do_not_queue_for_the_emptiest_store() {
+        let mut cluster = split_in_four(MockCluster::new(&["a"; 3]));
+        repair_only(&mut cluster);
+        cluster.state.settings.replication_factor = 2;
+        cluster.state.settings.max_operators_per_store = 1;
+        let ranges: Vec<RangeId> = cluster.state.map.iter().map(|range| range.id).collect();
         for range in &ranges[..2] {
-            world.start(range.0, Kind::AddReplica { to: StoreId(3) }).unwrap();
-            world.run();
+            cluster
+                .start(range.0, OperatorKind::AddReplica { to: StoreId(3) })
+                .unwrap();
+            cluster.run();
         }
-        let mut driver = Driver::default();
-        let add = |to| [Kind::AddReplica { to: StoreId(to) }];
-        assert_eq!(begin(&mut driver, &mut world), add(2));
-        // That one is never done.
-        assert_eq!(begin(&mut driver, &mut world), add(3));
+        let mut controller = OperatorController::default();
+        let add = |to| [OperatorKind::AddReplica { to: StoreId(to) }];
+        assert_eq!(start_admitted(&mut controller, &mut cluster), add(2));
+        // The first operator never finishes.
+        assert_eq!(start_admitted(&mut controller, &mut cluster), add(3));
     }
 
     #[test]
-    fn a_store_that_was_waited_for_in_vain_comes_last_for_a_while() {
-        let mut world = World::new(&["a"; 3]);
-        repair_only(&mut world);
-        world.state.settings.replication_factor = 2;
-        let mut driver = Driver::default();
-        let add = |to| [Kind::AddReplica { to: StoreId(to) }];
-        for (wait, taker) in [(0, 2), (61, 3), (3_700, 2)] {
-            (0..wait).for_each(|_| world.heartbeats());
-            assert_eq!(begin(&mut driver, &mut world), add(taker));
-            let operator = world.state.operators.running().next().unwrap().clone();
-            let (id, now_ms) = (operator.id, world.now);
-            let status = Status::TimedOut("nothing came".into());
-            driver.ended(&operator, &status, now_ms);
-            world.apply(Command::End { id, status, now_ms });
+    fn store_is_penalized_after_a_timeout() {
+        let mut cluster = MockCluster::new(&["a"; 3]);
+        repair_only(&mut cluster);
+        cluster.state.settings.replication_factor = 2;
+        let mut controller = OperatorController::default();
+        let add = |to| [OperatorKind::AddReplica { to: StoreId(to) }];
+        for (wait, target) in [(0, 2), (61, 3), (3_700, 2)] {
+            (0..wait).for_each(|_| cluster.heartbeats());
+            assert_eq!(start_admitted(&mut controller, &mut cluster), add(target));
+            let operator = cluster.state.operators.running().next().unwrap().clone();
+            let (id, now_ms) = (operator.id, cluster.now);
+            let status = OperatorStatus::TimedOut("injected timeout".into());
+            controller.on_operator_finished(&operator, &status, now_ms);
+            cluster.apply(Command::EndOperator { id, status, now_ms });
         }
     }
 
     #[test]
-    fn a_store_is_not_blamed_for_what_a_leader_did_not_do() {
-        let mut world = World::new(&["a"; 3]);
-        repair_only(&mut world);
-        world.state.settings.replication_factor = 2;
-        let mut driver = Driver::default();
+    fn store_is_not_penalized_for_a_leader_timeout() {
+        let mut cluster = MockCluster::new(&["a"; 3]);
+        repair_only(&mut cluster);
+        cluster.state.settings.replication_factor = 2;
+        let mut controller = OperatorController::default();
         for wait in [0, 61] {
-            (0..wait).for_each(|_| world.heartbeats());
-            let add = [Kind::AddReplica { to: StoreId(2) }];
-            assert_eq!(begin(&mut driver, &mut world), add);
-            let mut operator = world.state.operators.running().next().unwrap().clone();
-            let (id, now_ms) = (operator.id, world.now);
+            (0..wait).for_each(|_| cluster.heartbeats());
+            let add = [OperatorKind::AddReplica { to: StoreId(2) }];
+            assert_eq!(start_admitted(&mut controller, &mut cluster), add);
+            let mut operator = cluster.state.operators.running().next().unwrap().clone();
+            let (id, now_ms) = (operator.id, cluster.now);
             operator.current = 1;
-            assert!(matches!(operator.action(), Some(Action::AddLearner { .. })));
-            let status = Status::TimedOut("nobody leads the range".into());
-            driver.ended(&operator, &status, now_ms);
-            world.apply(Command::End { id, status, now_ms });
+            assert!(matches!(
+                operator.current_step(),
+                Some(OperatorStep::AddLearner { .. })
+            ));
+            let status = OperatorStatus::TimedOut("the range has no leader".into());
+            controller.on_operator_finished(&operator, &status, now_ms);
+            cluster.apply(Command::EndOperator { id, status, now_ms });
         }
     }
 }

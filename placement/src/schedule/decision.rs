@@ -1,102 +1,110 @@
-//! What the schedulers decided, and why: a bounded memory that the admin API serves.
+//! Bounded log of scheduler decisions and their reasons, served by the admin API.
 
 use std::collections::VecDeque;
 
 use holdfast_common::types::ids::{OperatorId, RangeId};
 
-use super::{Idea, Score};
-use crate::operator::Kind;
+use super::{Proposal, StoreScore};
+use crate::operator::OperatorKind;
 
-/// Most decisions that are remembered.
+/// Maximum number of decisions retained.
 const MAX_DECISIONS: usize = 500;
 
-/// One decision.
+/// A scheduler's proposal and its outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
-    /// Its number; grows.
+    /// Decision ID; increases monotonically.
     pub id: u64,
-    /// Wall time, milliseconds, when it was last made.
+    /// Time at which the decision was last made, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// How often it was made in a row.
-    pub times: u64,
-    /// The scheduler.
+    /// Number of times that the decision was made.
+    pub count: u64,
+    /// Name of the scheduler.
     pub scheduler: &'static str,
     /// The range.
     pub range: RangeId,
-    /// What was to be done, if anything could be.
-    pub change: Option<Kind>,
-    /// Why.
-    pub why: String,
-    /// What the choice was made by.
-    pub scores: Vec<Score>,
-    /// What became of it.
-    pub verdict: Verdict,
+    /// The proposed change, or `None` if none was possible.
+    pub change: Option<OperatorKind>,
+    /// The scheduler's reason.
+    pub reason: String,
+    /// The store scores behind the choice.
+    pub scores: Vec<StoreScore>,
+    /// The outcome of the proposal.
+    pub outcome: DecisionOutcome,
 }
 
-/// What became of an idea.
+/// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum DecisionOutcome {
     /// An operator was started.
-    Taken(OperatorId),
-    /// It was not, because of this.
+    Started(OperatorId),
+    /// No operator was started, for this reason.
     Rejected(String),
 }
 
-/// The last decisions.
+/// The most recent scheduler decisions.
 #[derive(Debug, Default)]
-pub struct Decisions {
-    last: VecDeque<Decision>,
-    next: u64,
+pub struct DecisionLog {
+    entries: VecDeque<Decision>,
+    last_id: u64,
 }
 
-impl Decisions {
-    /// Notes a decision. One that was made before in the same words is counted, not repeated: schedulers look again every
-    /// moment, and what can't be done stays so for long.
-    pub fn note(&mut self, scheduler: &'static str, idea: Idea, verdict: Verdict, now_ms: u64) {
-        let same = |known: &&mut Decision| {
-            known.scheduler == scheduler
-                && known.range == idea.range
-                && is_alike(known.change.as_ref(), idea.change.as_ref())
-                && known.verdict == verdict
+impl DecisionLog {
+    /// Records a decision. A repeat of a retained decision only increments its count, because
+    /// schedulers run often and a blocked proposal can stay blocked for a long time.
+    pub fn record(
+        &mut self,
+        scheduler: &'static str,
+        proposal: Proposal,
+        outcome: DecisionOutcome,
+        now_ms: u64,
+    ) {
+        let is_same = |existing: &&mut Decision| {
+            existing.scheduler == scheduler
+                && existing.range == proposal.range
+                && is_same_change(existing.change.as_ref(), proposal.change.as_ref())
+                && existing.outcome == outcome
         };
-        if let Some(known) = self.last.iter_mut().rev().find(same) {
-            (known.at_ms, known.times, known.why) = (now_ms, known.times + 1, idea.why);
-            (known.change, known.scores) = (idea.change, idea.scores);
+        if let Some(existing) = self.entries.iter_mut().rev().find(is_same) {
+            (existing.at_ms, existing.count, existing.reason) =
+                (now_ms, existing.count + 1, proposal.reason);
+            (existing.change, existing.scores) = (proposal.change, proposal.scores);
             return;
         }
-        self.next += 1;
-        let Idea {
+        self.last_id += 1;
+        let Proposal {
             range,
             change,
-            why,
+            reason,
             scores,
-        } = idea;
-        self.last.push_back(Decision {
-            id: self.next,
+        } = proposal;
+        self.entries.push_back(Decision {
+            id: self.last_id,
             at_ms: now_ms,
-            times: 1,
+            count: 1,
             scheduler,
             range,
             change,
-            why,
+            reason,
             scores,
-            verdict,
+            outcome,
         });
-        if self.last.len() > MAX_DECISIONS {
-            self.last.pop_front();
+        if self.entries.len() > MAX_DECISIONS {
+            self.entries.pop_front();
         }
     }
 
-    /// Latest first.
+    /// Returns the decisions, latest first.
     pub fn iter(&self) -> impl Iterator<Item = &Decision> {
-        self.last.iter().rev()
+        self.entries.iter().rev()
     }
 }
 
-/// Whether two changes are the same wish. The place of a split follows the load from look to look.
-fn is_alike(one: Option<&Kind>, other: Option<&Kind>) -> bool {
+/// Returns true if two changes count as the same. Split keys are ignored, because they follow the
+/// load from pass to pass.
+fn is_same_change(one: Option<&OperatorKind>, other: Option<&OperatorKind>) -> bool {
     match (one, other) {
-        (Some(Kind::Split { .. }), Some(Kind::Split { .. })) => true,
+        (Some(OperatorKind::Split { .. }), Some(OperatorKind::Split { .. })) => true,
         _ => one == other,
     }
 }

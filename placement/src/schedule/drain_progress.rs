@@ -1,154 +1,176 @@
-//! How fast stores that are to leave are being emptied, measured, and how long that will take. Pure.
+//! Measured rate and ETA of store drains and decommissions. Performs no I/O.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::StoreId;
 
-use crate::cluster::view::{Millis, View};
-use crate::fsm::state::{Store, StoreIntent};
+use crate::cluster::view::{ClusterView, Millis};
+use crate::fsm::state::{StoreIntent, StoreRecord};
 
-/// The pace at which each leaving store is emptied, since this member first saw it leave.
+/// Progress of each draining or decommissioning store, since this member first saw it in that
+/// state.
 #[derive(Debug, Default)]
-pub struct Paces(BTreeMap<StoreId, Pace>);
+pub struct DrainTracker(BTreeMap<StoreId, DrainProgress>);
 
 #[derive(Clone, Copy, Debug)]
-struct Pace {
+struct DrainProgress {
     intent: StoreIntent,
-    began: Millis,
-    at_first: Left,
+    started_at: Millis,
+    initial: RemainingWork,
     now: Millis,
-    left: Left,
+    remaining: RemainingWork,
 }
 
-/// What is left on a store.
+/// What remains to be moved off a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Left {
-    /// Leaderships of a store that is drained, replicas of one that is decommissioned.
-    pieces: u64,
-    /// Bytes of them, about.
+struct RemainingWork {
+    /// Number of leaders for a drain, or of replicas for a decommission.
+    count: u64,
+    /// Approximate size of those replicas, in bytes.
     bytes: u64,
 }
 
-/// What the pace promises.
+/// Rate and ETA of a drain or decommission.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Estimate {
-    /// Bytes a second that have left so far.
+pub struct DrainEstimate {
+    /// Mean rate so far, in bytes per second.
     pub bytes_per_second: f64,
-    /// Seconds until all is done at this pace; none while nothing has left yet.
+    /// Seconds until completion at this rate, or `None` if nothing has moved yet.
     pub seconds_left: Option<f64>,
 }
 
-impl Paces {
-    /// Looks how far each leaving store is.
-    pub fn observe(&mut self, view: &View<'_>) {
-        let leaving =
-            |store: &&Store| matches!(store.intent, StoreIntent::Draining | StoreIntent::Decommissioning);
-        let stores: Vec<&Store> = view.state.stores.values().filter(leaving).collect();
-        self.0.retain(|id, _| stores.iter().any(|store| store.id == *id));
+impl DrainTracker {
+    /// Updates the progress of every draining or decommissioning store.
+    pub fn observe(&mut self, view: &ClusterView<'_>) {
+        let is_evacuating = |store: &&StoreRecord| {
+            matches!(
+                store.intent,
+                StoreIntent::Draining | StoreIntent::Decommissioning
+            )
+        };
+        let stores: Vec<&StoreRecord> = view.state.stores.values().filter(is_evacuating).collect();
+        self.0
+            .retain(|id, _| stores.iter().any(|store| store.id == *id));
         for store in stores {
-            let left = left(store, view);
-            let pace = self
+            let remaining = remaining_work(store, view);
+            let progress = self
                 .0
                 .entry(store.id)
-                .or_insert_with(|| Pace::begin(store.intent, left, view.now));
-            // More than before, or something else: what was measured says nothing any more.
-            if pace.intent != store.intent || left.pieces > pace.left.pieces {
-                *pace = Pace::begin(store.intent, left, view.now);
+                .or_insert_with(|| DrainProgress::new(store.intent, remaining, view.now));
+            // Restart the measurement if the intent changed or the remaining work grew.
+            if progress.intent != store.intent || remaining.count > progress.remaining.count {
+                *progress = DrainProgress::new(store.intent, remaining, view.now);
             }
-            (pace.now, pace.left) = (view.now, left);
+            (progress.now, progress.remaining) = (view.now, remaining);
         }
     }
 
-    /// What the pace of a store promises, if it is to leave.
-    pub fn estimate(&self, store: StoreId) -> Option<Estimate> {
-        self.0.get(&store).map(Pace::estimate)
+    /// Returns the estimate for a store, if it is draining or decommissioning.
+    pub fn estimate(&self, store: StoreId) -> Option<DrainEstimate> {
+        self.0.get(&store).map(DrainProgress::estimate)
     }
 }
 
-impl Pace {
-    fn begin(intent: StoreIntent, left: Left, now: Millis) -> Self {
+impl DrainProgress {
+    fn new(intent: StoreIntent, remaining: RemainingWork, now: Millis) -> Self {
         Self {
             intent,
-            began: now,
-            at_first: left,
+            started_at: now,
+            initial: remaining,
             now,
-            left,
+            remaining,
         }
     }
 
-    fn estimate(&self) -> Estimate {
-        let seconds = (self.now.saturating_sub(self.began)) as f64 / 1_000.0;
-        let gone = |first: u64, left: u64| first.saturating_sub(left) as f64;
-        let bytes = gone(self.at_first.bytes, self.left.bytes);
-        let pieces = gone(self.at_first.pieces, self.left.pieces);
-        // Bytes take the time, unless there are none to speak of.
-        let to_go = if bytes > 0.0 {
-            self.left.bytes as f64 / bytes
+    fn estimate(&self) -> DrainEstimate {
+        let seconds = (self.now.saturating_sub(self.started_at)) as f64 / 1_000.0;
+        let moved = |first: u64, remaining: u64| first.saturating_sub(remaining) as f64;
+        let bytes = moved(self.initial.bytes, self.remaining.bytes);
+        let count = moved(self.initial.count, self.remaining.count);
+        // Extrapolate from bytes, or from the count if no bytes have moved.
+        let remaining_ratio = if bytes > 0.0 {
+            self.remaining.bytes as f64 / bytes
         } else {
-            self.left.pieces as f64 / pieces
+            self.remaining.count as f64 / count
         };
-        Estimate {
+        DrainEstimate {
             bytes_per_second: if seconds > 0.0 { bytes / seconds } else { 0.0 },
-            seconds_left: (pieces > 0.0 && to_go.is_finite()).then_some(to_go * seconds),
+            seconds_left: (count > 0.0 && remaining_ratio.is_finite())
+                .then_some(remaining_ratio * seconds),
         }
     }
 }
 
-fn left(store: &Store, view: &View<'_>) -> Left {
-    let mut left = Left::default();
+fn remaining_work(store: &StoreRecord, view: &ClusterView<'_>) -> RemainingWork {
+    let mut remaining = RemainingWork::default();
     for range in view.state.map.iter() {
-        let leads = || {
+        let is_leader = || {
             view.leader(range.id)
                 .is_some_and(|leader| leader.store == store.id)
         };
-        let counts = match store.intent {
-            StoreIntent::Draining => leads(),
+        let is_remaining = match store.intent {
+            StoreIntent::Draining => is_leader(),
             _ => range.replica_on(store.id).is_some(),
         };
-        if counts {
-            left.pieces += 1;
-            // A leadership has no bytes to move.
+        if is_remaining {
+            remaining.count += 1;
+            // A leader transfer moves no data.
             if store.intent == StoreIntent::Decommissioning {
-                left.bytes += view
+                remaining.bytes += view
                     .reports
-                    .leading(range.id)
-                    .map_or(0, |leading| leading.size_bytes);
+                    .leader_stats(range.id)
+                    .map_or(0, |stats| stats.size_bytes);
             }
         }
     }
-    left
+    remaining
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn pace(began: Left, left: Left, seconds: u64) -> Estimate {
-        let mut pace = Pace::begin(StoreIntent::Decommissioning, began, 5_000);
-        (pace.now, pace.left) = (5_000 + seconds * 1_000, left);
-        pace.estimate()
+    fn estimate_after(
+        initial: RemainingWork,
+        remaining: RemainingWork,
+        seconds: u64,
+    ) -> DrainEstimate {
+        let mut progress = DrainProgress::new(StoreIntent::Decommissioning, initial, 5_000);
+        (progress.now, progress.remaining) = (5_000 + seconds * 1_000, remaining);
+        progress.estimate()
     }
 
     #[test]
-    fn what_has_left_tells_how_long_the_rest_takes() {
-        let (all, some) = (
-            Left {
-                pieces: 10,
+    fn eta_is_extrapolated_from_progress() {
+        let (all, partial) = (
+            RemainingWork {
+                count: 10,
                 bytes: 1_000,
             },
-            Left {
-                pieces: 9,
+            RemainingWork {
+                count: 9,
                 bytes: 750,
             },
         );
-        let estimate = pace(all, some, 10);
+        let estimate = estimate_after(all, partial, 10);
         assert_eq!(estimate.bytes_per_second, 25.0);
         assert_eq!(estimate.seconds_left, Some(30.0));
-        // Empty ranges have no bytes, and take their time all the same.
-        let estimate = pace(Left { pieces: 10, bytes: 0 }, Left { pieces: 6, bytes: 0 }, 8);
+        // Empty ranges have no bytes, but still take time to move.
+        let estimate = estimate_after(
+            RemainingWork {
+                count: 10,
+                bytes: 0,
+            },
+            RemainingWork { count: 6, bytes: 0 },
+            8,
+        );
         assert_eq!(estimate.seconds_left, Some(12.0));
-        assert_eq!(pace(all, all, 10).seconds_left, None, "nothing has left");
-        let done = pace(all, Left::default(), 10);
+        assert_eq!(
+            estimate_after(all, all, 10).seconds_left,
+            None,
+            "nothing has moved yet"
+        );
+        let done = estimate_after(all, RemainingWork::default(), 10);
         assert_eq!(done.seconds_left, Some(0.0));
     }
 }

@@ -1,22 +1,27 @@
-//! Empties stores: a draining store gives its leaderships away, a decommissioning one its replicas too.
+//! The `evacuate` scheduler: moves leaders off draining stores, and replicas off decommissioning
+//! stores.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
-use super::selector::{as_f64, can_spare, destinations_beside, heirs, leaderships, sort};
-use super::{Idea, MAX_IDEAS, Scheduler, Score, first_of_each};
-use crate::cluster::view::{RangeHealth, View};
+use super::selector::{
+    as_f64, can_remove_voter, leader_candidates, projected_leader_counts,
+    rank_targets_with_assigned, sort_scores,
+};
+use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
+use crate::cluster::view::{ClusterView, RangeHealth};
 use crate::fsm::settings::Settings;
-use crate::fsm::state::{Store, StoreIntent};
-use crate::operator::Kind;
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::operator::OperatorKind;
 
-/// See the module. Whoever drains a store wants it done, so no setting switches this off; resuming the store does.
+/// The `evacuate` scheduler. It acts only on explicit requests, so no setting disables it. Resume a
+/// store to stop its evacuation.
 #[derive(Clone, Copy, Debug)]
-pub struct Evacuate;
+pub struct EvacuateStores;
 
-impl Scheduler for Evacuate {
+impl Scheduler for EvacuateStores {
     fn name(&self) -> &'static str {
         "evacuate"
     }
@@ -25,103 +30,130 @@ impl Scheduler for Evacuate {
         true
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let leaving = |intent: StoreIntent| {
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let with_intent = |intent: StoreIntent| {
             let stores = view.state.stores.values();
             stores
                 .filter(move |store| store.intent == intent)
                 .collect::<Vec<_>>()
         };
-        let (drained, emptied) = (
-            leaving(StoreIntent::Draining),
-            leaving(StoreIntent::Decommissioning),
+        let (draining, decommissioning) = (
+            with_intent(StoreIntent::Draining),
+            with_intent(StoreIntent::Decommissioning),
         );
-        if drained.is_empty() && emptied.is_empty() {
+        if draining.is_empty() && decommissioning.is_empty() {
             return Vec::new();
         }
-        // As `repair` says.
+        // Skip ranges without a quorum, for the same reason as `repair`.
         let idle = view
             .idle_ranges()
             .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
-        let mut chosen = Chosen {
-            leads: leaderships(view),
+        let mut assignments = Assignments {
+            leaders: projected_leader_counts(view),
             moves: BTreeMap::new(),
         };
-        let idea = |range: &Descriptor| {
-            let moved = emptied
+        let proposal = |range: &Descriptor| {
+            let replica_move = decommissioning
                 .iter()
-                .find_map(|store| move_away(range, store, &mut chosen, view));
-            if moved.as_ref().is_some_and(|moved| moved.change.is_some()) {
-                return moved;
+                .find_map(|store| move_replica(range, store, &mut assignments, view));
+            if replica_move
+                .as_ref()
+                .is_some_and(|replica_move| replica_move.change.is_some())
+            {
+                return replica_move;
             }
-            let mut drained = drained.iter();
-            let handed_over = drained.find_map(|store| hand_over(range, store, &mut chosen, view));
-            handed_over.or(moved)
+            let mut draining = draining.iter();
+            let transfer =
+                draining.find_map(|store| transfer_leader(range, store, &mut assignments, view));
+            transfer.or(replica_move)
         };
-        first_of_each(idle.filter_map(idea), MAX_IDEAS, |idea| idea.is_possible(view))
+        limit_proposals(idle.filter_map(proposal), MAX_PROPOSALS, |proposal| {
+            proposal.is_actionable(view)
+        })
     }
 }
 
-/// What was chosen at this look counts for what is chosen next, or all would go to the same store.
-struct Chosen {
-    leads: BTreeMap<StoreId, usize>,
+/// Leader and move counts including this pass's choices, so that the choices do not all go to the
+/// same store.
+struct Assignments {
+    leaders: BTreeMap<StoreId, usize>,
     moves: BTreeMap<StoreId, usize>,
 }
 
-fn move_away(range: &Descriptor, store: &Store, chosen: &mut Chosen, view: &View<'_>) -> Option<Idea> {
+fn move_replica(
+    range: &Descriptor,
+    store: &StoreRecord,
+    assignments: &mut Assignments,
+    view: &ClusterView<'_>,
+) -> Option<Proposal> {
     let replica = *range.replica_on(store.id)?;
     if replica.role != Role::Voter {
-        return None; // `repair` removes learners that were left behind.
+        return None; // `repair` removes leftover learners.
     }
     let voters = range.voters().count();
-    let why = format!("store {} is being decommissioned", store.id);
-    // A range with more voters than it is to have has one that may simply go, unless others are away: `repair` removes those first. That too
-    // few stores are left for so many is no reason: another may have been lost since this one was told to go.
+    let reason = format!("store {} is being decommissioned", store.id);
+    // A surplus voter can simply be removed, unless other voters are down; `repair` removes those
+    // first. Only the replication factor defines a surplus, not the number of remaining stores:
+    // another store may have been lost since decommissioning started.
     if voters > usize::from(view.state.settings.replication_factor) {
-        return can_spare(range, replica.id, view).then(|| Idea {
+        return can_remove_voter(range, replica.id, view).then(|| Proposal {
             range: range.id,
-            change: Some(Kind::RemoveReplica { replica: replica.id }),
-            why,
+            change: Some(OperatorKind::RemoveReplica {
+                replica: replica.id,
+            }),
+            reason,
             scores: Vec::new(),
         });
     }
-    let scores = destinations_beside(range, replica, &chosen.moves, view);
+    let scores = rank_targets_with_assigned(range, replica, &assignments.moves, view);
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
-        *chosen.moves.entry(to).or_default() += 1;
+        *assignments.moves.entry(to).or_default() += 1;
     }
-    Some(Idea {
+    Some(Proposal {
         range: range.id,
-        change: to.map(|to| Kind::MoveReplica { from: store.id, to }),
-        why: match to {
-            Some(_) => why,
-            None => format!("{why}; no store can take the replica"),
+        change: to.map(|to| OperatorKind::MoveReplica { from: store.id, to }),
+        reason: match to {
+            Some(_) => reason,
+            None => format!("{reason}; no eligible target store"),
         },
         scores,
     })
 }
 
-fn hand_over(range: &Descriptor, store: &Store, chosen: &mut Chosen, view: &View<'_>) -> Option<Idea> {
-    view.leader(range.id).filter(|leader| leader.store == store.id)?;
-    let mut scores: Vec<Score> = heirs(range, view)
+fn transfer_leader(
+    range: &Descriptor,
+    store: &StoreRecord,
+    assignments: &mut Assignments,
+    view: &ClusterView<'_>,
+) -> Option<Proposal> {
+    view.leader(range.id)
+        .filter(|leader| leader.store == store.id)?;
+    let mut scores: Vec<StoreScore> = leader_candidates(range, view)
         .into_iter()
-        .map(|heir| Score {
-            store: heir.store,
-            score: as_f64(chosen.leads.get(&heir.store).copied().unwrap_or(0)),
+        .map(|candidate| StoreScore {
+            store: candidate.store,
+            score: as_f64(
+                assignments
+                    .leaders
+                    .get(&candidate.store)
+                    .copied()
+                    .unwrap_or(0),
+            ),
         })
         .collect();
-    sort(&mut scores);
+    sort_scores(&mut scores);
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
-        *chosen.leads.entry(to).or_default() += 1;
+        *assignments.leaders.entry(to).or_default() += 1;
     }
-    let why = format!("store {} is being drained", store.id);
-    Some(Idea {
+    let reason = format!("store {} is being drained", store.id);
+    Some(Proposal {
         range: range.id,
-        change: to.map(|to| Kind::TransferLeader { to }),
-        why: match to {
-            Some(_) => why,
-            None => format!("{why}; no other voter can lead"),
+        change: to.map(|to| OperatorKind::TransferLeader { to }),
+        reason: match to {
+            Some(_) => reason,
+            None => format!("{reason}; no other voter can become leader"),
         },
         scores,
     })

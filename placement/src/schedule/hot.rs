@@ -1,45 +1,52 @@
-//! Spreads load over the stores: takes from stores of which more than their share is asked.
+//! The `hot` scheduler: moves load off overloaded stores (like PD's hot region scheduler).
 //!
-//! A leadership moves first: it takes the load along and no data. If no voter of the store's ranges is on a store that has
-//! little to do, a follower's replica moves to such a store, and the leadership after it at a later look. A change must
-//! leave the giver with clearly more than the taker had before it and gets, so that the two come closer by more than
-//! measurements vary; and the taker is one that has less than its share. So each one lowers the sum of the squares of the loads by a least amount, and there is an end to it.
-//! What a change can't better is left alone and said: mostly a range that is too large a piece, which `split_by_load`
-//! divides if there is a place for it, or one key.
+//! It prefers leader transfers, which move load without moving data. If none of the store's ranges
+//! has a voter on a lightly loaded store, it moves a follower replica to such a store, and a later
+//! pass transfers the leadership.
+//!
+//! After a change, the source must still have clearly more load than the target had before, so that
+//! the gap narrows by more than the measurement noise. The target must be below the mean. Each
+//! change therefore lowers the sum of the squared loads by a minimum amount, which guarantees
+//! convergence.
+//!
+//! An imbalance that no change can improve is only reported. The usual cause is a single hot key,
+//! or a range with too much load to place anywhere, which `split_by_load` splits if it has a
+//! suitable split key.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::{Descriptor, Role};
 
-use super::selector::{heirs, neighbours, preference};
-use super::store_load::{Burden, future_leader, units};
-use super::{Idea, Scheduler};
-use crate::cluster::view::{Health, View};
+use super::selector::{count_zone_peers, leader_candidates, preference_rank};
+use super::store_load::{StoreLoads, projected_leader, range_load};
+use super::{Proposal, Scheduler};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::settings::Settings;
 use crate::fsm::state::StoreIntent;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `hot` scheduler.
 #[derive(Clone, Copy, Debug)]
-pub struct Hot;
+pub struct BalanceHotRanges;
 
-/// Its name.
+/// The scheduler's name.
 pub(super) const NAME: &str = "hot";
 
-/// Most changes begun at a look, and most stores named for which nothing can be done.
-const CHANGES: usize = 4;
+/// Maximum number of changes per pass, and of stores reported as impossible to relieve.
+const MAX_CHANGES_PER_PASS: usize = 4;
 
-/// A change must move so much of what the giver has too much...
-const WORTH: f64 = 0.1;
+/// A change must move at least this fraction of the source's excess load.
+const MIN_EXCESS_FRACTION: f64 = 0.1;
 
-/// ...unless it is made of many that do not, and that have so much of it together.
-const WORTH_TOGETHER: f64 = 0.5;
+/// Ranges below that threshold are moved too if together they make up this fraction of the excess.
+const MIN_COMBINED_FRACTION: f64 = 0.5;
 
-/// By how much of the mean the giver must then have more than the taker had before, at least.
-const MARGIN: f64 = 0.1;
+/// After a change, the source must exceed the target's previous load by at least this fraction of
+/// the mean.
+const MARGIN_RATIO: f64 = 0.1;
 
-impl Scheduler for Hot {
+impl Scheduler for BalanceHotRanges {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -48,249 +55,292 @@ impl Scheduler for Hot {
         settings.schedulers.hot
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let mut plan = Plan::of(view);
-        let (mut ideas, mut laments) = (Vec::new(), Vec::new());
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let mut plan = HotPlan::new(view);
+        let (mut proposals, mut blocked) = (Vec::new(), Vec::new());
         let mut stuck = BTreeSet::new();
-        while ideas.len() < CHANGES
-            && let Some((from, load)) = plan.next_giver(&stuck)
+        while proposals.len() < MAX_CHANGES_PER_PASS
+            && let Some((from, load)) = plan.next_source(&stuck)
         {
-            match plan.relief(from, load) {
-                Some(relief) => ideas.push(plan.take(from, load, &relief)),
+            match plan.find_solution(from, load) {
+                Some(solution) => proposals.push(plan.propose_solution(from, load, &solution)),
                 None => {
                     stuck.insert(from);
-                    laments.extend(plan.lament(from, load));
+                    blocked.extend(plan.blocked_proposal(from, load));
                 }
             }
         }
-        laments.truncate(CHANGES);
-        ideas.append(&mut laments);
-        ideas
+        blocked.truncate(MAX_CHANGES_PER_PASS);
+        proposals.append(&mut blocked);
+        proposals
     }
 }
 
-/// The stores that have more than their share and that no move would relieve.
-pub(super) fn stuck(view: &View<'_>) -> BTreeSet<StoreId> {
-    // Those that whoever asks has to leave alone can be moved all the same.
-    let view = &view.with_resting(HashSet::new());
-    let plan = Plan::of(view);
-    let overloaded = plan.burden.overloaded().into_iter();
-    // Where `leader_preference` names but one store, it has all, and smaller ranges would be of no help.
+/// Returns the overloaded stores that no change would relieve.
+pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
+    // Ignore the calling scheduler's backoff, because this scheduler can still move those ranges.
+    let view = &view.with_backoff(HashSet::new());
+    let plan = HotPlan::new(view);
+    let overloaded = plan.store_loads.overloaded().into_iter();
+    // If `leader_preference` selects a single store, that store gets all the load, and smaller
+    // ranges would not help.
     let has_peers = |store: StoreId| {
         let others = view.state.stores.values().filter(|other| other.id != store);
-        let mut able =
-            others.filter(|other| other.intent == StoreIntent::Active && view.health(other.id) == Health::Up);
-        able.any(|other| preference(other.id, view) <= preference(store, view))
+        let mut eligible = others.filter(|other| {
+            other.intent == StoreIntent::Active && view.store_health(other.id) == StoreHealth::Up
+        });
+        eligible.any(|other| preference_rank(other.id, view) <= preference_rank(store, view))
     };
-    let stuck = overloaded.filter(|(store, load)| has_peers(*store) && plan.relief(*store, *load).is_none());
+    let stuck = overloaded
+        .filter(|(store, load)| has_peers(*store) && plan.find_solution(*store, *load).is_none());
     stuck.map(|(store, _)| store).collect()
 }
 
-/// A change that would help.
-struct Relief<'a> {
+/// A candidate change that relieves an overloaded store.
+struct HotSolution<'a> {
     range: &'a Descriptor,
     units: f64,
-    /// Who will lead the range.
+    /// The store that will lead the range.
     to: StoreId,
-    change: Kind,
-    /// What the busier of the two stores will have.
-    busier: f64,
+    change: OperatorKind,
+    /// Load of the busier of the two stores after the change.
+    peak_load: f64,
 }
 
-struct Plan<'a> {
-    view: &'a View<'a>,
-    burden: Burden,
-    /// The ranges with something to do that each store leads, and will.
-    led: BTreeMap<StoreId, Vec<(f64, &'a Descriptor)>>,
-    taken: BTreeSet<RangeId>,
+struct HotPlan<'a> {
+    view: &'a ClusterView<'a>,
+    store_loads: StoreLoads,
+    /// The ranges with non-negligible load, by projected leader store.
+    led_ranges: BTreeMap<StoreId, Vec<(f64, &'a Descriptor)>>,
+    chosen: BTreeSet<RangeId>,
 }
 
-impl<'a> Plan<'a> {
-    fn of(view: &'a View<'a>) -> Self {
-        let burden = Burden::of(view);
-        let mut led: BTreeMap<StoreId, Vec<(f64, &Descriptor)>> = BTreeMap::new();
-        if burden.matters() {
+impl<'a> HotPlan<'a> {
+    fn new(view: &'a ClusterView<'a>) -> Self {
+        let store_loads = StoreLoads::new(view);
+        let mut led_ranges: BTreeMap<StoreId, Vec<(f64, &Descriptor)>> = BTreeMap::new();
+        if store_loads.is_worth_balancing() {
             for range in view.state.map.iter() {
-                let units = units(range.id, view);
-                if let Some(leader) = future_leader(range, view).filter(|_| burden.is_noticeable(units)) {
-                    led.entry(leader).or_default().push((units, range));
+                let units = range_load(range.id, view);
+                if let Some(leader) =
+                    projected_leader(range, view).filter(|_| store_loads.is_above_noise(units))
+                {
+                    led_ranges.entry(leader).or_default().push((units, range));
                 }
             }
         }
-        for ranges in led.values_mut() {
+        for ranges in led_ranges.values_mut() {
             ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.id.cmp(&b.1.id)));
         }
         Self {
             view,
-            burden,
-            led,
-            taken: BTreeSet::new(),
+            store_loads,
+            led_ranges,
+            chosen: BTreeSet::new(),
         }
     }
 
-    fn next_giver(&self, stuck: &BTreeSet<StoreId>) -> Option<(StoreId, f64)> {
-        let overloaded = self.burden.overloaded().into_iter();
-        overloaded.into_iter().find(|(store, _)| !stuck.contains(store))
+    fn next_source(&self, stuck: &BTreeSet<StoreId>) -> Option<(StoreId, f64)> {
+        let overloaded = self.store_loads.overloaded().into_iter();
+        overloaded
+            .into_iter()
+            .find(|(store, _)| !stuck.contains(store))
     }
 
-    /// The ranges that a store could give away now, those left out that would change next to nothing: where one range is
-    /// too much, to send all the others away costs as many changes and helps little.
-    fn givable(&self, from: StoreId, load: f64) -> impl Iterator<Item = (f64, &'a Descriptor)> {
-        let excess = load - self.burden.mean();
-        let led = self.led.get(&from).into_iter().flatten().copied();
-        let worth = WORTH * excess;
-        let crumbs: f64 = led
+    /// Returns the ranges that can be moved off a store now. Skips ranges with too little load to
+    /// matter: if one range causes the overload, moving all the others takes many changes and helps
+    /// little.
+    fn movable_ranges(
+        &self,
+        from: StoreId,
+        load: f64,
+    ) -> impl Iterator<Item = (f64, &'a Descriptor)> {
+        let excess = load - self.store_loads.mean();
+        let led_ranges = self.led_ranges.get(&from).into_iter().flatten().copied();
+        let threshold = MIN_EXCESS_FRACTION * excess;
+        let small_total: f64 = led_ranges
             .clone()
             .map(|(units, _)| units)
-            .filter(|units| *units < worth)
+            .filter(|units| *units < threshold)
             .sum();
-        let least = if crumbs >= WORTH_TOGETHER * excess {
+        let min_load = if small_total >= MIN_COMBINED_FRACTION * excess {
             0.0
         } else {
-            worth
+            threshold
         };
-        led.filter(move |(units, range)| {
-            *units >= least
+        led_ranges.filter(move |(units, range)| {
+            *units >= min_load
                 && self.view.reports.is_load_measured(range.id)
-                && !self.taken.contains(&range.id)
-                && !self.view.is_busy(range.id)
-                && !self.view.rests(range.id)
+                && !self.chosen.contains(&range.id)
+                && !self.view.has_operator(range.id)
+                && !self.view.is_backed_off(range.id)
                 && !range.is_joint()
         })
     }
 
-    /// What the busier of the two would have, if `to` taking so much from a store with `load` brings them closer.
-    fn busier(&self, load: f64, units: f64, to: StoreId) -> Option<f64> {
-        let taker = self.burden.known(to)?;
-        let is_closer = load - units - taker >= MARGIN * self.burden.mean();
-        (is_closer && taker < self.burden.mean()).then(|| (load - units).max(taker + units))
+    /// Returns the load of the busier store after `units` move from a store with `load` to `to`, or
+    /// `None` if that does not narrow the gap enough.
+    fn peak_load_after(&self, load: f64, units: f64, to: StoreId) -> Option<f64> {
+        let target_load = self.store_loads.get(to)?;
+        let is_closer = load - units - target_load >= MARGIN_RATIO * self.store_loads.mean();
+        (is_closer && target_load < self.store_loads.mean())
+            .then(|| (load - units).max(target_load + units))
     }
 
-    fn relief(&self, from: StoreId, load: f64) -> Option<Relief<'a>> {
+    fn find_solution(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
         self.best_transfer(from, load)
             .or_else(|| self.best_move(from, load))
     }
 
-    fn best_transfer(&self, from: StoreId, load: f64) -> Option<Relief<'a>> {
-        let reliefs = self.givable(from, load).flat_map(|(units, range)| {
-            let heirs = heirs(range, self.view).into_iter();
-            heirs.filter_map(move |heir| {
-                let to = heir.store;
-                if preference(to, self.view) > preference(from, self.view) {
-                    return None; // `balance_leaders` would bring it back.
+    fn best_transfer(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
+        let solutions = self.movable_ranges(from, load).flat_map(|(units, range)| {
+            let candidates = leader_candidates(range, self.view).into_iter();
+            candidates.filter_map(move |candidate| {
+                let to = candidate.store;
+                if preference_rank(to, self.view) > preference_rank(from, self.view) {
+                    return None; // `balance_leaders` would move it back.
                 }
                 if self.view.is_full(to) {
-                    return None; // It would refuse the range's puts.
+                    return None; // The store would reject the range's puts.
                 }
-                Some(Relief {
+                Some(HotSolution {
                     range,
                     units,
                     to,
-                    change: Kind::TransferLeader { to },
-                    busier: self.busier(load, units, to)?,
+                    change: OperatorKind::TransferLeader { to },
+                    peak_load: self.peak_load_after(load, units, to)?,
                 })
             })
         });
-        best(reliefs)
+        best(solutions)
     }
 
-    fn best_move(&self, from: StoreId, load: f64) -> Option<Relief<'a>> {
+    fn best_move(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
         let healthy = self
-            .givable(from, load)
-            .filter(|(_, range)| self.view.is_whole(range));
-        let reliefs = healthy.flat_map(|(units, range)| {
+            .movable_ranges(from, load)
+            .filter(|(_, range)| self.view.is_fully_replicated(range));
+        let solutions = healthy.flat_map(|(units, range)| {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
-                if self.view.doubts(to) || preference(to, self.view) > preference(from, self.view) {
+                if self.view.is_penalized(to)
+                    || preference_rank(to, self.view) > preference_rank(from, self.view)
+                {
                     return None;
                 }
-                Some(Relief {
+                Some(HotSolution {
                     range,
                     units,
                     to,
-                    busier: self.busier(load, units, to)?,
-                    change: Kind::MoveReplica {
-                        from: self.displaced(range, from, to)?,
+                    peak_load: self.peak_load_after(load, units, to)?,
+                    change: OperatorKind::MoveReplica {
+                        from: self.replica_to_replace(range, from, to)?,
                         to,
                     },
                 })
             })
         });
-        best(reliefs)
+        best(solutions)
     }
 
-    /// The store whose replica makes room for one on `to`: the busiest that does not lead, if the zones are no worse for it.
-    fn displaced(&self, range: &Descriptor, leader: StoreId, to: StoreId) -> Option<StoreId> {
+    /// Returns the store whose replica moves to `to`: the most loaded follower store whose
+    /// replacement does not reduce zone spread.
+    fn replica_to_replace(
+        &self,
+        range: &Descriptor,
+        leader: StoreId,
+        to: StoreId,
+    ) -> Option<StoreId> {
         let voters = range
             .replicas
             .iter()
             .filter(|replica| replica.role == Role::Voter);
-        let is_alone = voters.clone().count() == 1;
+        let is_only_voter = voters.clone().count() == 1;
         let stores = &self.view.state.stores;
-        let suits = voters.filter(|replica| {
+        let eligible = voters.filter(|replica| {
             let leaving = Some(**replica);
-            let known = stores.get(&replica.store).zip(stores.get(&to));
-            (is_alone || replica.store != leader)
-                && known.is_some_and(|(old, new)| {
-                    neighbours(range, leaving, new, self.view) <= neighbours(range, leaving, old, self.view)
+            let records = stores.get(&replica.store).zip(stores.get(&to));
+            (is_only_voter || replica.store != leader)
+                && records.is_some_and(|(old, new)| {
+                    count_zone_peers(range, leaving, new, self.view)
+                        <= count_zone_peers(range, leaving, old, self.view)
                 })
         });
-        let load = |store| self.burden.known(store).unwrap_or(0.0);
-        suits
+        let load = |store| self.store_loads.get(store).unwrap_or(0.0);
+        eligible
             .map(|replica| replica.store)
             .max_by(|a, b| load(*a).total_cmp(&load(*b)).then(a.cmp(b)))
     }
 
-    fn take(&mut self, from: StoreId, load: f64, relief: &Relief<'_>) -> Idea {
-        let share = |units| self.burden.share(units);
-        let taker = self.burden.known(relief.to).unwrap_or(0.0);
-        let idea = Idea {
-            range: relief.range.id,
-            change: Some(relief.change.clone()),
-            why: format!(
-                "store {from} takes {:.2} times its share of the load, store {} {:.2}, this range {:.2}",
-                share(load),
-                relief.to,
-                share(taker),
-                share(relief.units)
+    fn propose_solution(
+        &mut self,
+        from: StoreId,
+        load: f64,
+        solution: &HotSolution<'_>,
+    ) -> Proposal {
+        let ratio = |units| self.store_loads.ratio_to_mean(units);
+        let target_load = self.store_loads.get(solution.to).unwrap_or(0.0);
+        let proposal = Proposal {
+            range: solution.range.id,
+            change: Some(solution.change.clone()),
+            reason: format!(
+                "load imbalance: store {from} is at {:.2}x the mean, store {} at {:.2}x; this \
+                 range accounts for {:.2}x",
+                ratio(load),
+                solution.to,
+                ratio(target_load),
+                ratio(solution.units)
             ),
-            scores: self.burden.scores(),
+            scores: self.store_loads.scores(),
         };
-        self.taken.insert(relief.range.id);
-        self.burden.shift(from, relief.to, relief.units);
-        idea
+        self.chosen.insert(solution.range.id);
+        self.store_loads
+            .apply_move(from, solution.to, solution.units);
+        proposal
     }
 
-    /// That a store has too much and nothing can be moved, and why. Not while one of its ranges rests: to move that may help.
-    fn lament(&self, from: StoreId, load: f64) -> Option<Idea> {
-        let led = self.led.get(&from)?;
-        let (units, range) = led.first().copied()?;
-        if self.view.is_busy(range.id) || led.iter().any(|(_, range)| self.view.rests(range.id)) {
+    /// Returns a proposal that explains why an overloaded store cannot be relieved. Returns `None`
+    /// while one of its ranges is backed off, because moving that range may help.
+    fn blocked_proposal(&self, from: StoreId, load: f64) -> Option<Proposal> {
+        let led_ranges = self.led_ranges.get(&from)?;
+        let (units, range) = led_ranges.first().copied()?;
+        if self.view.has_operator(range.id)
+            || led_ranges
+                .iter()
+                .any(|(_, range)| self.view.is_backed_off(range.id))
+        {
             return None;
         }
-        let hot = self.view.reports.leading(range.id)?.hot.as_ref();
-        let because = match hot.and_then(|hot| hot.key.as_ref()) {
-            Some(key) => format!(", {} % of it for the one key \"{}\"", key.percent, key.key),
+        let hot = self.view.reports.leader_stats(range.id)?.hot.as_ref();
+        let hot_key_note = match hot.and_then(|hot| hot.key.as_ref()) {
+            Some(key) => format!(
+                ", with {}% of its load on hot key \"{}\"",
+                key.percent, key.key
+            ),
             None => String::new(),
         };
-        Some(Idea {
+        Some(Proposal {
             range: range.id,
             change: None,
-            why: format!(
-                "store {from} takes {:.2} times its share of the load and no move would better that: this range alone is \
-                 {:.2}{because}",
-                self.burden.share(load),
-                self.burden.share(units)
+            reason: format!(
+                "store {from} is at {:.2}x the mean load and no move would help: this range alone \
+                 accounts for {:.2}x{hot_key_note}",
+                self.store_loads.ratio_to_mean(load),
+                self.store_loads.ratio_to_mean(units)
             ),
-            scores: self.burden.scores(),
+            scores: self.store_loads.scores(),
         })
     }
 }
 
-/// The one that levels most; of those alike, the one that moves least.
-fn best<'a>(reliefs: impl Iterator<Item = Relief<'a>>) -> Option<Relief<'a>> {
-    reliefs.min_by(|a, b| {
-        let order = a.busier.total_cmp(&b.busier).then(a.units.total_cmp(&b.units));
-        order.then(a.range.id.cmp(&b.range.id)).then(a.to.cmp(&b.to))
+/// Returns the solution with the lowest peak load. Ties go to the one that moves the least load.
+fn best<'a>(solutions: impl Iterator<Item = HotSolution<'a>>) -> Option<HotSolution<'a>> {
+    solutions.min_by(|a, b| {
+        let order = a
+            .peak_load
+            .total_cmp(&b.peak_load)
+            .then(a.units.total_cmp(&b.units));
+        order
+            .then(a.range.id.cmp(&b.range.id))
+            .then(a.to.cmp(&b.to))
     })
 }

@@ -1,29 +1,30 @@
-//! How long the schedulers rest between two looks. Pure.
+//! The interval between scheduling passes. Performs no I/O.
 //!
-//! A look goes over every range, and nothing is applied meanwhile: so the more ranges there are, the rarer it is taken, and rarer still while it finds
-//! nothing to do.
+//! A pass visits every range and blocks command application meanwhile. The interval therefore grows
+//! with the number of ranges, and grows further while there is nothing to schedule.
 
 use std::time::Duration;
 
-/// The shortest rest.
-pub const SHORTEST: Duration = Duration::from_millis(200);
+/// Minimum interval between two passes.
+pub const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One part in how many of the time they may look.
-const SHARE: u32 = 20;
+/// The interval is at least this multiple of a pass's duration.
+const BUSY_FACTOR: u32 = 20;
 
-/// The same in a calm cluster.
-const CALM_SHARE: u32 = 500;
+/// The corresponding multiple for an idle cluster.
+const IDLE_FACTOR: u32 = 500;
 
-/// Calm alone makes no rest longer than this, which is how often stores report.
-const LONGEST_CALM: Duration = Duration::from_secs(1);
+/// Idleness alone never raises the interval above this, which is the store heartbeat interval.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The rest after a look that `took` so long. A cluster `is_calm` if no operator runs and none was proposed.
-pub fn rest(took: Duration, is_calm: bool) -> Duration {
-    let least = match is_calm {
-        true => (took * CALM_SHARE).clamp(SHORTEST, LONGEST_CALM),
-        false => SHORTEST,
+/// Returns the interval after a pass that took `pass_duration`. The cluster is idle if no operator
+/// is running and none was proposed.
+pub fn next_interval(pass_duration: Duration, is_idle: bool) -> Duration {
+    let floor = match is_idle {
+        true => (pass_duration * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_IDLE_INTERVAL),
+        false => MIN_INTERVAL,
     };
-    least.max(took * SHARE)
+    floor.max(pass_duration * BUSY_FACTOR)
 }
 
 #[cfg(test)]
@@ -31,15 +32,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calm_lengthens_the_rest_after_a_costly_look_up_to_a_second() {
-        for (took_us, busy_ms, calm_ms) in [
+    fn idleness_extends_interval_up_to_one_second() {
+        for (pass_us, busy_ms, idle_ms) in [
             (100, 200, 200),
             (1_000, 200, 500),
             (20_000, 400, 1_000),
             (100_000, 2_000, 2_000),
         ] {
-            let rest_ms = |is_calm| rest(Duration::from_micros(took_us), is_calm).as_millis();
-            assert_eq!((rest_ms(false), rest_ms(true)), (busy_ms, calm_ms));
+            let interval_ms =
+                |is_idle| next_interval(Duration::from_micros(pass_us), is_idle).as_millis();
+            assert_eq!((interval_ms(false), interval_ms(true)), (busy_ms, idle_ms));
         }
     }
 }

@@ -1,22 +1,22 @@
-//! Merges small ranges that hardly anything is asked of with a neighbour: every range costs its stores tasks, memory and
-//! heartbeats, whatever it holds.
+//! The `merge` scheduler: merges small, cold ranges with a neighbour. Every range costs its stores
+//! tasks, memory and heartbeats, whatever its size.
 //!
-//! A pair is merged when one of the two is small, both together stay far below the size at which they would be split again,
-//! few requests come, and their bounds have been what they are for a while: an empty key space that somebody has cut up in
-//! advance is given the time to fill.
+//! Two ranges are merged if one of them is small, their combined size is well below the split
+//! threshold, they receive few requests, and their bounds have not changed for a while. The delay
+//! gives a pre-split, empty key space time to fill.
 
 use holdfast_common::types::range::Descriptor;
 
-use super::{Idea, MAX_IDEAS, Scheduler};
-use crate::cluster::view::{Health, View};
+use super::{MAX_PROPOSALS, Proposal, Scheduler};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `merge` scheduler.
 #[derive(Clone, Copy, Debug)]
-pub struct MergeSmall;
+pub struct MergeSmallRanges;
 
-impl Scheduler for MergeSmall {
+impl Scheduler for MergeSmallRanges {
     fn name(&self) -> &'static str {
         "merge"
     }
@@ -25,85 +25,98 @@ impl Scheduler for MergeSmall {
         settings.schedulers.merge && settings.merge_bytes > 0
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let (mut ideas, mut possible) = (Vec::new(), 0);
-        // The last range that was looked at and is not in a pair yet.
-        let mut before: Option<(&Descriptor, Figures)> = None;
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let (mut proposals, mut actionable) = (Vec::new(), 0);
+        // The previous range, if it is eligible and not yet part of a pair.
+        let mut previous: Option<(&Descriptor, MergeStats)> = None;
         for range in view.state.map.iter() {
-            let now = figures(range, view).map(|figures| (range, figures));
-            let pair = before.take().zip(now);
-            let why =
-                pair.and_then(|((left, a), (right, b))| Some((left, worth(left, &a, right, &b, view)?)));
-            match why {
-                Some((left, why)) => {
-                    let idea = Idea {
+            let current = merge_stats(range, view).map(|stats| (range, stats));
+            let pair = previous.take().zip(current);
+            let reason = pair.and_then(|((left, a), (right, b))| {
+                Some((left, merge_reason(left, &a, right, &b, view)?))
+            });
+            match reason {
+                Some((left, reason)) => {
+                    let proposal = Proposal {
                         range: range.id,
-                        change: Some(Kind::Merge { into: left.id }),
-                        why,
+                        change: Some(OperatorKind::Merge { into: left.id }),
+                        reason,
                         scores: Vec::new(),
                     };
-                    possible += usize::from(idea.is_possible(view));
-                    ideas.push(idea);
+                    actionable += usize::from(proposal.is_actionable(view));
+                    proposals.push(proposal);
                 }
-                None => before = now,
+                None => previous = current,
             }
-            if possible == MAX_IDEAS {
+            if actionable == MAX_PROPOSALS {
                 break;
             }
         }
-        ideas
+        proposals
     }
 }
 
-/// What decides about a range.
+/// Size and request rate of a merge candidate.
 #[derive(Clone, Copy, Debug)]
-struct Figures {
+struct MergeStats {
     bytes: u64,
     ops: f64,
 }
 
-/// The figures of a range that could be merged: nothing is being done to it, its replicas are where they should be and
-/// alive, and its bounds have been what they are for long enough.
-fn figures(range: &Descriptor, view: &View<'_>) -> Option<Figures> {
+/// Returns a range's stats if it is eligible for a merge: it has no running operator, it is fully
+/// replicated on live stores, and its bounds are old enough.
+fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats> {
     let voters = range.voters().count();
-    let whole = voters == range.replicas.len() && voters == view.state.wanted_voters();
+    let is_replicated = voters == range.replicas.len() && voters == view.state.target_voters();
     let mut replicas = range.replicas.iter();
-    let lives = replicas.all(|replica| view.health(replica.store) == Health::Up);
-    if view.is_busy(range.id) || range.is_joint() || !whole || !lives {
+    let all_up = replicas.all(|replica| view.store_health(replica.store) == StoreHealth::Up);
+    if view.has_operator(range.id) || range.is_joint() || !is_replicated || !all_up {
         return None;
     }
     view.leader(range.id)?;
-    let (bounds, since) = view.reports.bounds(range.id)?;
+    let (bounds, since) = view.reports.bounds_version(range.id)?;
     let age = view.now.saturating_sub(since);
     if bounds != range.epoch.bounds || age < view.state.settings.merge_after_ms {
         return None;
     }
-    let leading = view.reports.leading(range.id)?;
-    Some(Figures {
-        bytes: leading.size_bytes,
-        ops: leading.reads_per_second + leading.writes_per_second,
+    let stats = view.reports.leader_stats(range.id)?;
+    Some(MergeStats {
+        bytes: stats.size_bytes,
+        ops: stats.reads_per_second + stats.writes_per_second,
     })
 }
 
-/// Why two neighbours should be one, if they should.
-fn worth(left: &Descriptor, a: &Figures, right: &Descriptor, b: &Figures, view: &View<'_>) -> Option<String> {
+/// Returns the reason to merge two neighbours, or `None` if they should not be merged.
+fn merge_reason(
+    left: &Descriptor,
+    left_stats: &MergeStats,
+    right: &Descriptor,
+    right_stats: &MergeStats,
+    view: &ClusterView<'_>,
+) -> Option<String> {
     let settings = &view.state.settings;
-    let (bytes, ops) = (a.bytes.saturating_add(b.bytes), a.ops + b.ops);
-    let small = a.bytes.min(b.bytes) < settings.merge_bytes && bytes < settings.split_bytes / 2;
-    let cold = ops <= settings.merge_ops_per_second as f64;
-    let touch = left.span.join(&right.span).is_some();
-    let alike = left.replicas.len() == right.replicas.len();
-    (touch && small && cold && alike && can_follow(left, right, view)).then(|| {
-        format!(
-            "{bytes} bytes and {ops:.1} requests a second together with range {}",
-            left.id
-        )
-    })
+    let (bytes, ops) = (
+        left_stats.bytes.saturating_add(right_stats.bytes),
+        left_stats.ops + right_stats.ops,
+    );
+    let is_small = left_stats.bytes.min(right_stats.bytes) < settings.merge_bytes
+        && bytes < settings.split_bytes / 2;
+    let is_cold = ops <= settings.merge_ops_per_second as f64;
+    let is_adjacent = left.span.join(&right.span).is_some();
+    let same_replica_count = left.replicas.len() == right.replicas.len();
+    (is_adjacent && is_small && is_cold && same_replica_count && can_colocate(left, right, view))
+        .then(|| {
+            format!(
+                "small and cold: {bytes} bytes and {ops:.1} requests/s combined with range {}",
+                left.id
+            )
+        })
 }
 
-/// Whether the right range's replicas can go to where the left one's are, as they have to first.
-fn can_follow(left: &Descriptor, right: &Descriptor, view: &View<'_>) -> bool {
+/// Returns true if the right range's replicas can move to the left range's stores, which a merge
+/// requires.
+fn can_colocate(left: &Descriptor, right: &Descriptor, view: &ClusterView<'_>) -> bool {
     let stores = left.replicas.iter().map(|replica| replica.store);
     let mut missing = stores.filter(|store| right.replica_on(*store).is_none());
-    missing.all(|store| view.candidates(right).any(|taker| taker.id == store))
+    missing.all(|store| view.candidates(right).any(|target| target.id == store))
 }

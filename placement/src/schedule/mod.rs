@@ -1,8 +1,9 @@
-//! Schedulers: each looks at the cluster and says what it would do about one concern. Pure.
+//! Schedulers: each inspects the cluster and proposes operators for one concern. Performs no I/O.
 //!
-//! A scheduler only chooses; the [`Driver`] holds its choices against the limits, records what becomes of them, and hands
-//! those that are taken to the leading member. To add one: implement [`Scheduler`] in a file of its own, add it to
-//! [`all`] and its switch to [`Schedulers`](crate::fsm::settings::Schedulers).
+//! A scheduler only proposes. The [`OperatorController`] checks the proposals against the limits
+//! and passes the results to the placement leader, which starts the admitted ones. To add a
+//! scheduler, implement [`Scheduler`] in a new module, add it to [`all_schedulers`], and add its
+//! switch to [`Schedulers`](crate::fsm::settings::Schedulers).
 
 mod balance;
 mod balance_leaders;
@@ -25,94 +26,102 @@ pub mod store_load;
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-pub use self::balance::Balance;
+pub use self::balance::BalanceReplicas;
 pub use self::balance_leaders::BalanceLeaders;
-pub use self::controller::Driver;
-pub use self::evacuate::Evacuate;
-pub use self::hot::Hot;
-pub use self::merge::MergeSmall;
-pub use self::repair::Repair;
+pub use self::controller::OperatorController;
+pub use self::evacuate::EvacuateStores;
+pub use self::hot::BalanceHotRanges;
+pub use self::merge::MergeSmallRanges;
+pub use self::repair::RepairReplicas;
 pub use self::scatter::scatter;
 pub use self::split::SplitBySize;
 pub use self::split_by_load::SplitByLoad;
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// Most ideas that a scheduler has at a time, those that can be carried out and the others apart; the rest is found again at the next look.
-pub const MAX_IDEAS: usize = 64;
+/// Maximum number of proposals per scheduler and pass, counted separately for actionable and
+/// blocked ones. The rest are found again in the next pass.
+pub const MAX_PROPOSALS: usize = 64;
 
-/// Chooses changes for one concern.
+/// Proposes changes for one concern.
 pub trait Scheduler: Send + Sync {
-    /// Its name, in decisions, in operators and in the settings.
+    /// Returns the name used in decisions, operators and settings.
     fn name(&self) -> &'static str;
 
-    /// Whether the settings let it act.
+    /// Returns true if the settings enable the scheduler.
     fn is_enabled(&self, settings: &Settings) -> bool;
 
-    /// What it would do now, most urgent first, and then what it would do if it could, or if the range did not [rest](View::rests); of
-    /// each at most [`MAX_IDEAS`]. Ranges with an operator under way are left alone. Where a choice counts for the next one, those that
-    /// rest are left out, too.
-    fn propose(&self, view: &View<'_>) -> Vec<Idea>;
+    /// Returns the actionable proposals, most urgent first, followed by those that are blocked or
+    /// whose range is [backed off](ClusterView::is_backed_off). Each group has at most
+    /// [`MAX_PROPOSALS`].
+    ///
+    /// Ranges with a running operator are skipped. A scheduler whose choices depend on each other
+    /// also skips backed-off ranges.
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal>;
 }
 
-/// What a scheduler thinks of a range.
+/// A scheduler's proposal for one range.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Idea {
+pub struct Proposal {
     /// The range.
     pub range: RangeId,
-    /// What to do; none when something should be done and nothing can be.
-    pub change: Option<Kind>,
-    /// Why, or why not.
-    pub why: String,
-    /// What the choice was made by: stores and their scores, the best first.
-    pub scores: Vec<Score>,
+    /// The proposed change, or `None` if a change is needed but none is possible.
+    pub change: Option<OperatorKind>,
+    /// Human-readable reason for the change, or for why none is possible.
+    pub reason: String,
+    /// The store scores behind the choice, best first.
+    pub scores: Vec<StoreScore>,
 }
 
-impl Idea {
-    /// Whether something can be done now.
-    fn is_possible(&self, view: &View<'_>) -> bool {
-        self.change.is_some() && !view.rests(self.range)
+impl Proposal {
+    /// Returns true if the proposal can be executed now.
+    fn is_actionable(&self, view: &ClusterView<'_>) -> bool {
+        self.change.is_some() && !view.is_backed_off(self.range)
     }
 }
 
-/// The first ideas that can be carried out, and then the first that can't, at most `most` of each: what can't be done is told, and
-/// keeps nothing else from being done.
-fn first_of_each<T>(ideas: impl Iterator<Item = T>, most: usize, is_possible: impl Fn(&T) -> bool) -> Vec<T> {
-    let (mut possible, mut stuck) = (Vec::new(), Vec::new());
-    for idea in ideas {
-        if is_possible(&idea) {
-            possible.push(idea);
-        } else if stuck.len() < most {
-            stuck.push(idea);
+/// Returns the first `limit` actionable proposals, followed by up to `limit` blocked ones. Blocked
+/// proposals are thus reported without displacing actionable ones.
+fn limit_proposals<T>(
+    proposals: impl Iterator<Item = T>,
+    limit: usize,
+    is_actionable: impl Fn(&T) -> bool,
+) -> Vec<T> {
+    let (mut actionable, mut blocked) = (Vec::new(), Vec::new());
+    for proposal in proposals {
+        if is_actionable(&proposal) {
+            actionable.push(proposal);
+        } else if blocked.len() < limit {
+            blocked.push(proposal);
         }
-        if possible.len() == most {
+        if actionable.len() == limit {
             break;
         }
     }
-    possible.append(&mut stuck);
-    possible
+    actionable.append(&mut blocked);
+    actionable
 }
 
-/// How well a store suits.
+/// A store's suitability as a target.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Score {
+pub struct StoreScore {
     /// The store.
     pub store: StoreId,
-    /// The lower the better.
+    /// Lower is better.
     pub score: f64,
 }
 
-/// Every scheduler, most urgent first.
-pub fn all() -> Vec<Box<dyn Scheduler>> {
+/// Returns all schedulers, in priority order.
+pub fn all_schedulers() -> Vec<Box<dyn Scheduler>> {
     vec![
-        Box::new(Repair),
-        Box::new(Evacuate),
+        Box::new(RepairReplicas),
+        Box::new(EvacuateStores),
         Box::new(SplitBySize),
         Box::new(SplitByLoad),
-        Box::new(MergeSmall),
-        Box::new(Hot),
-        Box::new(Balance),
+        Box::new(MergeSmallRanges),
+        Box::new(BalanceHotRanges),
+        Box::new(BalanceReplicas),
         Box::new(BalanceLeaders),
     ]
 }

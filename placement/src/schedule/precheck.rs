@@ -1,180 +1,203 @@
-//! What it would take for a store to leave, and whether it can. Pure.
+//! Precheck for draining or decommissioning a store: what would have to move, and whether it can.
+//! Performs no I/O.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::Score;
-use super::selector::{destinations_beside, is_at_home, neighbours};
-use crate::cluster::view::{SPARE, View};
-use crate::fsm::state::{Store, StoreIntent};
-use crate::operator::Kind;
+use super::StoreScore;
+use super::selector::{count_zone_peers, is_schedulable, rank_targets_with_assigned};
+use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::operator::OperatorKind;
 
-/// Problems that are told; of more, only the number.
-const MAX_TOLD: usize = 8;
+/// Maximum number of problems listed. Further ones are only counted.
+const MAX_LISTED_PROBLEMS: usize = 8;
 
-/// What is left on a store that leaves, and where it would go.
+/// What remains on a draining or decommissioning store, and where it would go.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Departure {
-    /// Ranges that it leads.
+pub struct EvacuationPlan {
+    /// Number of leaders on the store.
     pub leaders: usize,
-    /// Replicas that it holds.
+    /// Number of replicas on the store.
     pub ranges: usize,
-    /// Bytes of them, about.
+    /// Approximate size of those replicas, in bytes.
     pub bytes: u64,
-    /// Where each would go; empty for a drain.
-    pub moves: Vec<Move>,
-    /// Replicas that would end in a zone where their range has another.
+    /// The target of each replica. Empty for a drain.
+    pub moves: Vec<PlannedMove>,
+    /// Number of replicas that would share a zone with another replica of their range.
     pub shared_zones: usize,
-    /// Why it can't leave; empty when it can.
+    /// Reasons why the store cannot be evacuated. Empty if it can.
     pub problems: Vec<String>,
 }
 
-/// A replica's way.
+/// The planned move of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Move {
-    /// Of which range.
+pub struct PlannedMove {
+    /// The replica's range.
     pub range: RangeId,
-    /// To which store.
+    /// The target store.
     pub to: StoreId,
-    /// Bytes, about.
+    /// Approximate size, in bytes.
     pub bytes: u64,
 }
 
-/// Looks at what would become of a store's replicas and leaderships, were its intent `intent`.
-pub fn departure(store: &Store, intent: StoreIntent, view: &View<'_>) -> Departure {
-    let mut survey = Survey {
+/// Computes what would happen to a store's replicas and leaders if its intent were `intent`.
+pub fn plan_evacuation(
+    store: &StoreRecord,
+    intent: StoreIntent,
+    view: &ClusterView<'_>,
+) -> EvacuationPlan {
+    let mut planner = EvacuationPlanner {
         view,
-        departure: Departure::default(),
-        given: BTreeMap::new(),
-        given_bytes: BTreeMap::new(),
-        untold: 0,
+        plan: EvacuationPlan::default(),
+        assigned: BTreeMap::new(),
+        assigned_bytes: BTreeMap::new(),
+        omitted_problems: 0,
     };
     if intent == StoreIntent::Decommissioning {
-        survey.count_who_stays(store);
+        planner.check_remaining_stores(store);
     }
     for range in view.state.map.iter() {
         if let Some(replica) = range.replica_on(store.id).copied() {
-            survey.examine(range, replica, intent);
+            planner.count_replica(range, replica, intent);
         }
         if intent == StoreIntent::Decommissioning
-            && let Some(range) = outcome(range, view)
+            && let Some(range) = projected_descriptor(range, view)
             && let Some(replica) = range.replica_on(store.id).copied()
         {
-            survey.place(&range, replica);
+            planner.place_replica(&range, replica);
         }
     }
-    survey.end()
+    planner.finish()
 }
 
-/// A range as it will be when what is under way or half done is over, or none if it will be part of its neighbour: a replica
-/// that is on its way from here to there has a place, and stands in nobody's.
-fn outcome(range: &Descriptor, view: &View<'_>) -> Option<Descriptor> {
-    let under_way = view.state.operators.on_range(range.id);
-    let merges = under_way.is_some_and(|operator| {
-        operator.range() == range.id && matches!(operator.intent.kind, Kind::Merge { .. })
+/// Returns a range's descriptor after its running operator or unfinished membership change, or
+/// `None` if it is being merged away. A replica that is being moved thus counts only on its target
+/// store.
+fn projected_descriptor(range: &Descriptor, view: &ClusterView<'_>) -> Option<Descriptor> {
+    let running = view.state.operators.on_range(range.id);
+    let is_merge_source = running.is_some_and(|operator| {
+        operator.range() == range.id && matches!(operator.intent.kind, OperatorKind::Merge { .. })
     });
-    if merges {
+    if is_merge_source {
         return None;
     }
-    let mut outcome = under_way.map_or_else(|| range.clone(), |operator| operator.outcome(range));
-    // Learners that were left behind are removed.
-    outcome.replicas.retain(|replica| replica.role == Role::Voter);
-    Some(outcome)
+    let mut projected = running.map_or_else(
+        || range.clone(),
+        |operator| operator.resulting_descriptor(range),
+    );
+    // Leftover learners will be removed.
+    projected
+        .replicas
+        .retain(|replica| replica.role == Role::Voter);
+    Some(projected)
 }
 
-/// A departure while the ranges are gone through.
-struct Survey<'a> {
-    view: &'a View<'a>,
-    departure: Departure,
-    /// Replicas that each store was given so far, and their bytes.
-    given: BTreeMap<StoreId, usize>,
-    given_bytes: BTreeMap<StoreId, u64>,
-    /// Problems beyond those that are told.
-    untold: usize,
+/// Builds an [`EvacuationPlan`] range by range.
+struct EvacuationPlanner<'a> {
+    view: &'a ClusterView<'a>,
+    plan: EvacuationPlan,
+    /// Number and size of the replicas assigned to each store so far.
+    assigned: BTreeMap<StoreId, usize>,
+    assigned_bytes: BTreeMap<StoreId, u64>,
+    /// Number of problems beyond those listed.
+    omitted_problems: usize,
 }
 
-impl Survey<'_> {
-    fn count_who_stays(&mut self, store: &Store) {
+impl EvacuationPlanner<'_> {
+    fn check_remaining_stores(&mut self, store: &StoreRecord) {
         let state = self.view.state;
-        let stays = |other: &&Store| {
-            other.id != store.id && matches!(other.intent, StoreIntent::Active | StoreIntent::Draining)
+        let stays = |other: &&StoreRecord| {
+            other.id != store.id
+                && matches!(other.intent, StoreIntent::Active | StoreIntent::Draining)
         };
         let others = state.stores.values().filter(stays).count();
-        let wanted = self.wanted_voters();
-        if others < wanted && !state.map.is_empty() {
-            self.blame(format!(
-                "{others} stores would be left, and every range is to have {wanted} replicas: add a store first"
+        let replication_factor = self.replication_factor();
+        if others < replication_factor && !state.map.is_empty() {
+            self.add_problem(format!(
+                "only {others} stores would remain, but replication_factor is \
+                 {replication_factor}: add a store first"
             ));
         }
     }
 
-    fn wanted_voters(&self) -> usize {
+    fn replication_factor(&self) -> usize {
         usize::from(self.view.state.settings.replication_factor)
     }
 
-    fn size(&self, range: RangeId) -> u64 {
-        let leading = self.view.reports.leading(range);
-        leading.map_or(0, |leading| leading.size_bytes)
+    fn range_size(&self, range: RangeId) -> u64 {
+        let stats = self.view.reports.leader_stats(range);
+        stats.map_or(0, |stats| stats.size_bytes)
     }
 
-    fn examine(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
+    fn count_replica(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
         let leader = self.view.leader(range.id);
-        let leads = leader.is_some_and(|leader| leader.store == replica.store);
-        self.departure.ranges += 1;
-        self.departure.bytes += self.size(range.id);
-        self.departure.leaders += usize::from(leads);
-        // One that is behind, or was not heard of just now, is waited for.
-        let may_lead = |other: &Replica| other.store != replica.store && is_at_home(other.store, self.view);
-        if intent == StoreIntent::Draining && leads && !range.voters().any(may_lead) {
-            self.blame(format!("range {}: no other voter can lead", range.id));
+        let is_leader = leader.is_some_and(|leader| leader.store == replica.store);
+        self.plan.ranges += 1;
+        self.plan.bytes += self.range_size(range.id);
+        self.plan.leaders += usize::from(is_leader);
+        // A voter that is lagging or briefly unreachable is not a problem: the drain waits for it.
+        let may_lead = |other: &Replica| {
+            other.store != replica.store && is_schedulable(other.store, self.view)
+        };
+        if intent == StoreIntent::Draining && is_leader && !range.voters().any(may_lead) {
+            self.add_problem(format!(
+                "range {}: no other voter can become leader",
+                range.id
+            ));
         }
     }
 
-    /// Finds a store for a replica, unless its range has a voter too many and it may simply go.
-    fn place(&mut self, range: &Descriptor, replica: Replica) {
-        if range.voters().count() > self.wanted_voters() {
+    /// Finds a target store for a replica, unless its range has a surplus voter and the replica can
+    /// simply be removed.
+    fn place_replica(&mut self, range: &Descriptor, replica: Replica) {
+        if range.voters().count() > self.replication_factor() {
             return;
         }
-        let bytes = self.size(range.id);
-        let scores = destinations_beside(range, replica, &self.given, self.view);
-        let fits = |score: &&Score| self.has_room_for(score.store, bytes);
+        let bytes = self.range_size(range.id);
+        let scores = rank_targets_with_assigned(range, replica, &self.assigned, self.view);
+        let fits = |score: &&StoreScore| self.has_space_for(score.store, bytes);
         let Some(to) = scores.iter().find(fits).map(|best| best.store) else {
-            return self.blame(format!("range {}: no store can take its replica", range.id));
+            return self.add_problem(format!("range {}: no eligible target store", range.id));
         };
-        *self.given.entry(to).or_default() += 1;
-        *self.given_bytes.entry(to).or_default() += bytes;
+        *self.assigned.entry(to).or_default() += 1;
+        *self.assigned_bytes.entry(to).or_default() += bytes;
         let destination = self.view.state.stores.get(&to);
-        let shares = destination.is_some_and(|to| neighbours(range, Some(replica), to, self.view) > 0);
-        self.departure.shared_zones += usize::from(shares);
+        let shares_zone =
+            destination.is_some_and(|to| count_zone_peers(range, Some(replica), to, self.view) > 0);
+        self.plan.shared_zones += usize::from(shares_zone);
         let range = range.id;
-        self.departure.moves.push(Move { range, to, bytes });
+        self.plan.moves.push(PlannedMove { range, to, bytes });
     }
 
-    /// Whether a store has room for one more range beside those that it was given already.
-    fn has_room_for(&self, store: StoreId, bytes: u64) -> bool {
+    /// Returns true if a store has space for `bytes` in addition to the replicas already assigned
+    /// to it.
+    fn has_space_for(&self, store: StoreId, bytes: u64) -> bool {
         let Some(report) = self.view.reports.store(store) else {
             return false;
         };
-        let spare = report.capacity.total / SPARE;
-        let given = self.given_bytes.get(&store).copied().unwrap_or(0);
+        let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
+        let assigned = self.assigned_bytes.get(&store).copied().unwrap_or(0);
         report.capacity.total == 0
-            || report.capacity.available > spare.saturating_add(given.saturating_add(bytes))
+            || report.capacity.available > reserve.saturating_add(assigned.saturating_add(bytes))
     }
 
-    fn blame(&mut self, problem: String) {
-        if self.departure.problems.len() < MAX_TOLD {
-            self.departure.problems.push(problem);
+    fn add_problem(&mut self, problem: String) {
+        if self.plan.problems.len() < MAX_LISTED_PROBLEMS {
+            self.plan.problems.push(problem);
         } else {
-            self.untold += 1;
+            self.omitted_problems += 1;
         }
     }
 
-    fn end(mut self) -> Departure {
-        if self.untold > 0 {
-            self.departure.problems.push(format!("and {} more", self.untold));
+    fn finish(mut self) -> EvacuationPlan {
+        if self.omitted_problems > 0 {
+            self.plan
+                .problems
+                .push(format!("and {} more", self.omitted_problems));
         }
-        self.departure
+        self.plan
     }
 }

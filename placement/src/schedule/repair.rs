@@ -1,20 +1,21 @@
-//! Brings every range to the replication factor: adds what is missing, replaces what is lost, removes what is too much.
+//! The `repair` scheduler: keeps every range at the replication factor by adding missing voters,
+//! replacing lost ones and removing surplus ones.
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::selector::{can_spare, class, destinations, neighbours};
-use super::{Idea, MAX_IDEAS, Scheduler, Score, first_of_each};
-use crate::cluster::view::{Health, RangeHealth, View};
+use super::selector::{can_remove_voter, count_zone_peers, rank_targets, score_tier};
+use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
+use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::settings::Settings;
-use crate::fsm::state::{Store, StoreIntent};
-use crate::operator::Kind;
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `repair` scheduler.
 #[derive(Clone, Copy, Debug)]
-pub struct Repair;
+pub struct RepairReplicas;
 
-impl Scheduler for Repair {
+impl Scheduler for RepairReplicas {
     fn name(&self) -> &'static str {
         "repair"
     }
@@ -23,80 +24,102 @@ impl Scheduler for Repair {
         settings.schedulers.repair
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        // Of a range without a majority nothing can be changed, and there may be so many that the others would never have their turn.
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        // Skip ranges without a quorum. They cannot be changed, and there may be enough of them to
+        // starve the others.
         let idle = view
             .idle_ranges()
             .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
-        let mut needy: Vec<(Urgency, &Descriptor, Need)> = idle
-            .filter_map(|range| need(range, view).map(|(urgency, need)| (urgency, range, need)))
+        let mut unhealthy: Vec<(RepairPriority, &Descriptor, RepairAction)> = idle
+            .filter_map(|range| {
+                needed_repair(range, view).map(|(priority, action)| (priority, range, action))
+            })
             .collect();
-        needy.sort_by_key(|(urgency, range, _)| (*urgency, range.id));
-        // A place is looked for only until there is enough to do.
-        let ideas = needy
+        unhealthy.sort_by_key(|(priority, range, _)| (*priority, range.id));
+        // The iterator is lazy, so targets are selected only until there are enough proposals.
+        let proposals = unhealthy
             .into_iter()
-            .filter_map(|(_, range, need)| meet(range, need, view));
-        first_of_each(ideas, MAX_IDEAS, |idea| idea.is_possible(view))
+            .filter_map(|(_, range, action)| propose_repair(range, action, view));
+        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
+            proposal.is_actionable(view)
+        })
     }
 }
 
-/// What is done first.
+/// Priority of a repair; the lowest comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    /// Voters left, counted from one: the fewer the worse.
-    Lost(usize),
+enum RepairPriority {
+    /// Holds the number of live voters. Fewer is more urgent.
+    UnderReplicated(usize),
     Surplus,
-    Stray,
+    StrayLearner,
 }
 
-/// What would put a range right.
+/// The change that would repair a range.
 #[derive(Clone, Copy, Debug)]
-enum Need {
-    /// A learner goes: its operator ended before it became a voter, and another replica on that store has to wait until it is gone.
-    Without(Replica),
-    /// There is one voter more.
-    More,
-    /// There is one voter less.
-    Less,
-    /// Another voter takes the place of this one.
-    InsteadOf(Replica),
+enum RepairAction {
+    /// Removes a learner whose operator ended before promoting it. It blocks any other replica of
+    /// the range on its store.
+    RemoveLearner(Replica),
+    /// Adds a voter.
+    AddVoter,
+    /// Removes a voter.
+    RemoveVoter,
+    /// Replaces this voter with a new one.
+    ReplaceVoter(Replica),
 }
 
-fn need(range: &Descriptor, view: &View<'_>) -> Option<(Urgency, Need)> {
+fn needed_repair(
+    range: &Descriptor,
+    view: &ClusterView<'_>,
+) -> Option<(RepairPriority, RepairAction)> {
     let voters = voters(range);
-    let wanted = view.state.wanted_voters();
-    let there = voters.iter().filter(|voter| !view.is_missing(range.id, voter));
-    let short = Urgency::Lost(there.count());
+    let target = view.state.target_voters();
+    let live = voters
+        .iter()
+        .filter(|voter| !view.is_voter_down(range.id, voter));
+    let under_replicated = RepairPriority::UnderReplicated(live.count());
     let lost = voters.iter().find(|voter| is_lost(range, voter, view));
     let learner = range
         .replicas
         .iter()
         .find(|replica| replica.role == Role::Learner);
     if let Some(stray) = learner {
-        // What the range lacks has to wait for that.
-        let lacks = voters.len() < wanted || lost.is_some();
-        let urgency = if lacks { short } else { Urgency::Stray };
-        return Some((urgency, Need::Without(*stray)));
+        // A missing voter has to wait for the learner's removal, which therefore gets its priority.
+        let needs_voter = voters.len() < target || lost.is_some();
+        let priority = if needs_voter {
+            under_replicated
+        } else {
+            RepairPriority::StrayLearner
+        };
+        return Some((priority, RepairAction::RemoveLearner(*stray)));
     }
-    if voters.len() < wanted {
-        return Some((short, Need::More));
+    if voters.len() < target {
+        return Some((under_replicated, RepairAction::AddVoter));
     }
-    if voters.len() > most_voters(view) {
-        return Some((Urgency::Surplus, Need::Less));
+    if voters.len() > max_voters(view) {
+        return Some((RepairPriority::Surplus, RepairAction::RemoveVoter));
     }
-    lost.map(|lost| (short, Need::InsteadOf(*lost)))
+    lost.map(|lost| (under_replicated, RepairAction::ReplaceVoter(*lost)))
 }
 
-fn meet(range: &Descriptor, need: Need, view: &View<'_>) -> Option<Idea> {
-    match need {
-        Need::Without(stray) => {
-            let why = format!("learner {} on store {} was left behind", stray.id, stray.store);
-            let change = Kind::RemoveReplica { replica: stray.id };
-            Some(idea(range, change, why, Vec::new()))
+fn propose_repair(
+    range: &Descriptor,
+    action: RepairAction,
+    view: &ClusterView<'_>,
+) -> Option<Proposal> {
+    match action {
+        RepairAction::RemoveLearner(stray) => {
+            let reason = format!(
+                "learner {} on store {} is left over from an earlier operator",
+                stray.id, stray.store
+            );
+            let change = OperatorKind::RemoveReplica { replica: stray.id };
+            Some(proposal(range, change, reason, Vec::new()))
         }
-        Need::More => Some(add(range, view)),
-        Need::Less => surplus(range, view),
-        Need::InsteadOf(lost) => Some(replace(range, lost, view)),
+        RepairAction::AddVoter => Some(add_voter(range, view)),
+        RepairAction::RemoveVoter => remove_surplus(range, view),
+        RepairAction::ReplaceVoter(lost) => Some(replace_voter(range, lost, view)),
     }
 }
 
@@ -106,100 +129,136 @@ fn voters(range: &Descriptor) -> Vec<Replica> {
     voters.copied().collect()
 }
 
-/// Above so many one goes. That too few stores stay for them is no reason: the last copies are not given up for that.
-fn most_voters(view: &View<'_>) -> usize {
+/// Returns the number of voters above which one is removed. It ignores the number of stores,
+/// because a shortage of stores does not justify dropping replicas.
+fn max_voters(view: &ClusterView<'_>) -> usize {
     usize::from(view.state.settings.replication_factor)
 }
 
-/// Whether a voter never comes back, or has been away for so long that it is not expected to.
-fn is_lost(range: &Descriptor, voter: &Replica, view: &View<'_>) -> bool {
-    let patience = view.state.settings.store_replace_after_ms;
-    let is_down = view.health(voter.store) == Health::Down;
-    let is_gone = is_down && (is_given_up(voter.store, view) || view.silence(voter.store) >= patience);
-    is_gone || view.unheard(range.id, voter.id) >= patience
+/// Returns true if a voter's store is marked lost, or the voter has been down or unreachable for
+/// `store_replace_after_ms`.
+fn is_lost(range: &Descriptor, voter: &Replica, view: &ClusterView<'_>) -> bool {
+    let replace_after = view.state.settings.store_replace_after_ms;
+    let is_down = view.store_health(voter.store) == StoreHealth::Down;
+    let is_store_gone = is_down
+        && (is_store_lost(voter.store, view) || view.heartbeat_age(voter.store) >= replace_after);
+    is_store_gone || view.unreachable_for(range.id, voter.id) >= replace_after
 }
 
-fn is_given_up(store: StoreId, view: &View<'_>) -> bool {
-    let known = view.state.stores.get(&store);
-    known.is_some_and(|store| store.intent == StoreIntent::Lost)
+fn is_store_lost(store: StoreId, view: &ClusterView<'_>) -> bool {
+    let record = view.state.stores.get(&store);
+    record.is_some_and(|store| store.intent == StoreIntent::Lost)
 }
 
-fn add(range: &Descriptor, view: &View<'_>) -> Idea {
-    let (count, wanted) = (voters(range).len(), view.state.wanted_voters());
-    let why = format!("{count} of {wanted} voters");
-    let scores = destinations(range, None, view);
-    match choose(&scores, view) {
-        Some(to) => idea(range, Kind::AddReplica { to }, why, scores),
-        None => nowhere(range, why),
+fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
+    let (count, target) = (voters(range).len(), view.state.target_voters());
+    let reason = format!("under-replicated: {count} of {target} voters");
+    let scores = rank_targets(range, None, view);
+    match choose_target(&scores, view) {
+        Some(to) => proposal(range, OperatorKind::AddReplica { to }, reason, scores),
+        None => no_target(range, reason),
     }
 }
 
-fn replace(range: &Descriptor, lost: Replica, view: &View<'_>) -> Idea {
+fn replace_voter(range: &Descriptor, lost: Replica, view: &ClusterView<'_>) -> Proposal {
     let from = lost.store;
-    let why = if is_given_up(from, view) {
-        format!("the data of store {from} is damaged")
-    } else if view.health(from) == Health::Down {
-        format!("store {from} has been down for {} s", view.silence(from) / 1_000)
+    let reason = if is_store_lost(from, view) {
+        format!("store {from} has corrupt data")
+    } else if view.store_health(from) == StoreHealth::Down {
+        format!(
+            "store {from} has been down for {} s",
+            view.heartbeat_age(from) / 1_000
+        )
     } else {
-        let seconds = view.unheard(range.id, lost.id) / 1_000;
-        format!("the leader has heard nothing from store {from} for {seconds} s")
+        let seconds = view.unreachable_for(range.id, lost.id) / 1_000;
+        format!("store {from} has been unreachable from the leader for {seconds} s")
     };
-    let scores = destinations(range, Some(lost), view);
-    match choose(&scores, view) {
-        Some(to) => idea(range, Kind::MoveReplica { from, to }, why, scores),
-        None => nowhere(range, why),
+    let scores = rank_targets(range, Some(lost), view);
+    match choose_target(&scores, view) {
+        Some(to) => proposal(
+            range,
+            OperatorKind::MoveReplica { from, to },
+            reason,
+            scores,
+        ),
+        None => no_target(range, reason),
     }
 }
 
-/// The best store that may be given one more at present, of those that are as good for the zones as the best: copies that are missing do not
-/// queue for the emptiest store, which may be one that no data reaches.
-fn choose(scores: &[Score], view: &View<'_>) -> Option<StoreId> {
+/// Picks the best store in the top tier that is below `max_operators_per_store`, or else the best
+/// store. Repairs thus do not queue for the emptiest store, which other stores may be unable to
+/// reach.
+fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreId> {
     let best = scores.first()?;
-    let most = view.state.settings.max_operators_per_store as usize;
-    let alike = scores.iter().take_while(|score| class(score) == class(best));
-    let mut stores = alike.map(|score| score.store);
-    let free = stores.find(|store| view.moving_on(*store) < most);
+    let limit = view.state.settings.max_operators_per_store as usize;
+    let best_tier = scores
+        .iter()
+        .take_while(|score| score_tier(score) == score_tier(best));
+    let mut stores = best_tier.map(|score| score.store);
+    let free = stores.find(|store| view.move_count(*store) < limit);
     Some(free.unwrap_or(best.store))
 }
 
-/// Takes a voter away: one that is missing before one that is there; then one whose store is to be emptied, the leader too, or others would
-/// have to be moved off there; then one with the most others in its zone; else the one on the fullest store. Not the leader otherwise, and
-/// none that would leave fewer voters that are there than there should be, or no majority of them on stores that are up.
-fn surplus(range: &Descriptor, view: &View<'_>) -> Option<Idea> {
-    let (voters, most) = (voters(range), most_voters(view));
+/// Proposes to remove a surplus voter. Prefers, in order: a voter that is down; one on a store that
+/// is leaving the cluster; the one with the most peers in its zone; the one on the store with the
+/// most replicas.
+///
+/// The leader is removed only if its store is leaving, since it would have to be moved anyway. A
+/// live voter is removed only if enough live voters remain and a majority of the rest are on stores
+/// that are up.
+fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
+    let (voters, limit) = (voters(range), max_voters(view));
     let leader = view.leader(range.id)?.replica;
-    let is_missing = |voter: &Replica| view.is_missing(range.id, voter);
-    let there = voters.iter().filter(|voter| !is_missing(voter)).count();
+    let is_down = |voter: &Replica| view.is_voter_down(range.id, voter);
+    let live = voters.iter().filter(|voter| !is_down(voter)).count();
     let store = |voter: &Replica| view.state.stores.get(&voter.store);
-    let leaves = |voter: &Replica| store(voter).is_some_and(Store::is_leaving);
-    let crowd = |voter: &Replica| store(voter).map_or(0, |store| neighbours(range, None, store, view));
-    let can_go = voters
+    let is_leaving = |voter: &Replica| store(voter).is_some_and(StoreRecord::is_leaving);
+    let zone_peers = |voter: &Replica| {
+        store(voter).map_or(0, |store| count_zone_peers(range, None, store, view))
+    };
+    let removable = voters
         .iter()
-        .filter(|voter| voter.id != leader || leaves(voter))
-        .filter(|voter| is_missing(voter) || (there > most && can_spare(range, voter.id, view)));
-    let goes = can_go.max_by_key(|voter| {
-        let held = view.replicas_on(voter.store);
-        (is_missing(voter), leaves(voter), crowd(voter), held, voter.id)
+        .filter(|voter| voter.id != leader || is_leaving(voter))
+        .filter(|voter| {
+            is_down(voter) || (live > limit && can_remove_voter(range, voter.id, view))
+        });
+    let victim = removable.max_by_key(|voter| {
+        let replica_count = view.replica_count(voter.store);
+        (
+            is_down(voter),
+            is_leaving(voter),
+            zone_peers(voter),
+            replica_count,
+            voter.id,
+        )
     })?;
-    let why = format!("{} voters, {most} wanted", voters.len());
-    let change = Kind::RemoveReplica { replica: goes.id };
-    Some(idea(range, change, why, Vec::new()))
+    let reason = format!(
+        "over-replicated: {} voters, replication_factor is {limit}",
+        voters.len()
+    );
+    let change = OperatorKind::RemoveReplica { replica: victim.id };
+    Some(proposal(range, change, reason, Vec::new()))
 }
 
-fn idea(range: &Descriptor, kind: Kind, why: String, scores: Vec<Score>) -> Idea {
-    Idea {
+fn proposal(
+    range: &Descriptor,
+    kind: OperatorKind,
+    reason: String,
+    scores: Vec<StoreScore>,
+) -> Proposal {
+    Proposal {
         range: range.id,
         change: Some(kind),
-        why,
+        reason,
         scores,
     }
 }
 
-fn nowhere(range: &Descriptor, why: String) -> Idea {
-    Idea {
+fn no_target(range: &Descriptor, reason: String) -> Proposal {
+    Proposal {
         range: range.id,
         change: None,
-        why: format!("{why}; no store can take a replica"),
+        reason: format!("{reason}; no eligible target store"),
         scores: Vec::new(),
     }
 }
@@ -212,143 +271,154 @@ mod tests {
 
     use super::*;
     use crate::fsm::command::Command;
-    use crate::tests::mock_cluster::World;
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn changes(world: &World) -> Vec<Option<Kind>> {
-        Repair
-            .propose(&world.view())
+    fn changes(cluster: &MockCluster) -> Vec<Option<OperatorKind>> {
+        RepairReplicas
+            .propose(&cluster.view())
             .into_iter()
-            .map(|idea| idea.change)
+            .map(|proposal| proposal.change)
             .collect()
     }
 
-    fn add(to: u64) -> Vec<Option<Kind>> {
-        vec![Some(Kind::AddReplica { to: StoreId(to) })]
+    fn add(to: u64) -> Vec<Option<OperatorKind>> {
+        vec![Some(OperatorKind::AddReplica { to: StoreId(to) })]
     }
 
-    /// Lets a store be silent for `seconds`.
-    fn silence(world: &mut World, store: u64, seconds: u64) {
-        world.stores.holds.remove(&StoreId(store));
+    /// Stops a store and lets `seconds` pass.
+    fn stop_store_for(cluster: &mut MockCluster, store: u64, seconds: u64) {
+        cluster.stores.running.remove(&StoreId(store));
         for _ in 0..seconds {
-            world.heartbeats();
+            cluster.heartbeats();
         }
     }
 
     #[test]
-    fn a_range_gets_as_many_voters_as_there_are_stores_for() {
-        let mut world = World::new(&["a"]);
-        assert_eq!(changes(&world), []);
-        world = World::new(&["a", "b"]);
-        assert_eq!(changes(&world), add(2));
-        world.replicate(&[2]);
-        assert_eq!(changes(&world), []);
+    fn voter_count_is_capped_by_store_count() {
+        let mut cluster = MockCluster::new(&["a"]);
+        assert_eq!(changes(&cluster), []);
+        cluster = MockCluster::new(&["a", "b"]);
+        assert_eq!(changes(&cluster), add(2));
+        cluster.replicate(&[2]);
+        assert_eq!(changes(&cluster), []);
     }
 
     #[test]
-    fn another_zone_comes_before_an_emptier_store() {
-        let mut world = World::new(&["a", "a", "b"]);
-        assert_eq!(changes(&world), add(3));
-        world.replicate(&[3]);
-        assert_eq!(changes(&world), add(2), "zones are spent");
-    }
-
-    #[test]
-    fn of_equal_zones_the_emptier_store_is_taken() {
-        let mut world = World::new(&["a", "b", "b"]);
-        world.replicate(&[2]);
-        world.start(1, Kind::Split { at: None }).unwrap();
-        world.run();
-        let scores = |world: &World| Repair.propose(&world.view()).remove(0).scores;
+    fn new_zone_is_preferred_to_emptier_store() {
+        let mut cluster = MockCluster::new(&["a", "a", "b"]);
+        assert_eq!(changes(&cluster), add(3));
+        cluster.replicate(&[3]);
         assert_eq!(
-            scores(&world)
+            changes(&cluster),
+            add(2),
+            "every zone already has a replica"
+        );
+    }
+
+    #[test]
+    fn emptier_store_is_preferred_among_equal_zones() {
+        let mut cluster = MockCluster::new(&["a", "b", "b"]);
+        cluster.replicate(&[2]);
+        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        cluster.run();
+        let scores =
+            |cluster: &MockCluster| RepairReplicas.propose(&cluster.view()).remove(0).scores;
+        assert_eq!(
+            scores(&cluster)
                 .iter()
                 .map(|score| score.store.0)
                 .collect::<Vec<_>>(),
             [3]
         );
-        assert_eq!(Repair.propose(&world.view()).len(), 2, "both halves lack a voter");
+        assert_eq!(
+            RepairReplicas.propose(&cluster.view()).len(),
+            2,
+            "both halves lack a voter"
+        );
     }
 
     #[test]
-    fn a_store_that_is_away_for_a_moment_is_not_replaced() {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        silence(&mut world, 3, 100);
-        assert_eq!(changes(&world), []);
-        silence(&mut world, 3, 600);
+    fn briefly_down_store_is_not_replaced() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        stop_store_for(&mut cluster, 3, 100);
+        assert_eq!(changes(&cluster), []);
+        stop_store_for(&mut cluster, 3, 600);
         assert_eq!(
-            changes(&world),
-            [Some(Kind::MoveReplica {
+            changes(&cluster),
+            [Some(OperatorKind::MoveReplica {
                 from: StoreId(3),
                 to: StoreId(4)
             })]
         );
-        let why = &Repair.propose(&world.view())[0].why;
-        assert!(why.starts_with("store 3 has been down for"), "{why}");
+        let reason = &RepairReplicas.propose(&cluster.view())[0].reason;
+        assert!(reason.starts_with("store 3 has been down for"), "{reason}");
     }
 
     #[test]
-    fn without_a_store_to_go_to_nothing_can_be_done_and_that_is_said() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        silence(&mut world, 3, 700);
-        let ideas = Repair.propose(&world.view());
-        assert_eq!(ideas.len(), 1);
-        assert_eq!(ideas[0].change, None);
+    fn lack_of_target_store_is_reported() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        stop_store_for(&mut cluster, 3, 700);
+        let proposals = RepairReplicas.propose(&cluster.view());
+        assert_eq!(proposals.len(), 1);
+        assert_eq!(proposals[0].change, None);
         assert!(
-            ideas[0].why.contains("no store can take a replica"),
+            proposals[0].reason.contains("no eligible target store"),
             "{}",
-            ideas[0].why
+            proposals[0].reason
         );
     }
 
     #[test]
-    fn a_full_store_takes_nothing() {
-        let mut world = World::new(&["a", "b"]);
-        world
+    fn full_store_is_not_a_target() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        cluster
             .stores
-            .truth(holdfast_common::types::ids::RangeId(1))
+            .range_mut(holdfast_common::types::ids::RangeId(1))
             .size_bytes = 600 << 30;
-        world.heartbeats();
-        assert_eq!(changes(&world), [None]);
+        cluster.heartbeats();
+        assert_eq!(changes(&cluster), [None]);
     }
 
     #[test]
-    fn what_is_on_its_way_to_a_store_that_fills_up_goes_to_another() {
-        let mut world = World::new(&["a", "b", "b"]);
-        assert_eq!(changes(&world), add(2));
-        let id = world.start(1, Kind::AddReplica { to: StoreId(2) }).unwrap();
-        world.stores.room.insert(StoreId(2), 0);
-        world.heartbeats();
-        world.run();
-        let status = &world.operator(id).status;
+    fn repair_is_retargeted_when_target_fills_up() {
+        let mut cluster = MockCluster::new(&["a", "b", "b"]);
+        assert_eq!(changes(&cluster), add(2));
+        let id = cluster
+            .start(1, OperatorKind::AddReplica { to: StoreId(2) })
+            .unwrap();
+        cluster.stores.usable_bytes.insert(StoreId(2), 0);
+        cluster.heartbeats();
+        cluster.run();
+        let status = &cluster.operator(id).status;
         assert_eq!(
             status.reason(),
             Some("create_replica: the disk of store 2 is full")
         );
-        assert_eq!(changes(&world), add(3));
+        assert_eq!(changes(&cluster), add(3));
     }
 
     #[test]
-    fn a_surplus_voter_goes_from_the_fullest_store_but_never_the_leader() {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        world.state.settings.replication_factor = 2;
-        let leader = world.stores.ranges[&holdfast_common::types::ids::RangeId(1)].leader;
-        let [Some(Kind::RemoveReplica { replica })] = changes(&world)[..] else {
+    fn surplus_removal_spares_the_leader() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        cluster.state.settings.replication_factor = 2;
+        let leader = cluster.stores.ranges[&holdfast_common::types::ids::RangeId(1)].leader;
+        let [Some(OperatorKind::RemoveReplica { replica })] = changes(&cluster)[..] else {
             panic!()
         };
         assert_ne!(Some(replica), leader);
     }
 
     #[test]
-    fn a_surplus_is_not_removed_while_live_voters_are_few() {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        silence(&mut world, 3, 100);
-        world.state.settings.replication_factor = 2;
-        // The one that is down goes; the two that live stay.
-        let down = world
+    fn surplus_removal_keeps_live_voters() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        stop_store_for(&mut cluster, 3, 100);
+        cluster.state.settings.replication_factor = 2;
+        // The down voter is removed, and the two live ones stay.
+        let down = cluster
             .state
             .map
             .iter()
@@ -357,142 +427,169 @@ mod tests {
             .replica_on(StoreId(3))
             .unwrap()
             .id;
-        assert_eq!(changes(&world), [Some(Kind::RemoveReplica { replica: down })]);
-        world.state.settings.replication_factor = 3;
-        assert_eq!(changes(&world), []);
+        assert_eq!(
+            changes(&cluster),
+            [Some(OperatorKind::RemoveReplica { replica: down })]
+        );
+        cluster.state.settings.replication_factor = 3;
+        assert_eq!(changes(&cluster), []);
     }
 
     #[test]
-    fn of_too_many_voters_those_go_that_were_not_heard_of_lately() {
-        let mut world = World::new(&["a"; 5]);
-        world.state.settings.replication_factor = 5;
-        world.replicate(&[2, 3, 4, 5]);
-        world.state.settings.replication_factor = 3;
-        // They have just failed, and are not down yet. Without one of the others two of four would be there.
-        for silent in [2, 3] {
-            silence(&mut world, silent, 5);
+    fn surplus_removal_prefers_suspect_voters() {
+        let mut cluster = MockCluster::new(&["a"; 5]);
+        cluster.state.settings.replication_factor = 5;
+        cluster.replicate(&[2, 3, 4, 5]);
+        cluster.state.settings.replication_factor = 3;
+        // The two stores have just failed and are not down yet. Removing another voter would leave
+        // only two of four up.
+        for store in [2, 3] {
+            stop_store_for(&mut cluster, store, 5);
         }
-        let range = world.state.map.iter().next().unwrap();
+        let range = cluster.state.map.iter().next().unwrap();
         let third = range.replica_on(StoreId(3)).unwrap().id;
-        assert_eq!(changes(&world), [Some(Kind::RemoveReplica { replica: third })]);
+        assert_eq!(
+            changes(&cluster),
+            [Some(OperatorKind::RemoveReplica { replica: third })]
+        );
     }
 
     #[test]
-    fn a_learner_left_behind_is_removed_before_anything_else() {
-        let mut world = World::new(&["a", "b", "c"]);
+    fn leftover_learner_is_removed_first() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
         let learner = Replica {
             id: holdfast_common::types::ids::ReplicaId(2),
             store: StoreId(2),
             role: Role::Learner,
         };
-        world.apply(crate::fsm::command::Command::AllocateIds { count: 5 });
+        cluster.apply(crate::fsm::command::Command::AllocateIds { count: 5 });
         let stray = Replica {
             id: holdfast_common::types::ids::ReplicaId(5),
             ..learner
         };
-        world
+        cluster
             .stores
-            .change(holdfast_common::types::ids::RangeId(1), |members| {
+            .change_members(holdfast_common::types::ids::RangeId(1), |members| {
                 members.push(stray)
             });
-        world.heartbeats();
-        assert_eq!(changes(&world), [Some(Kind::RemoveReplica { replica: stray.id })]);
+        cluster.heartbeats();
+        assert_eq!(
+            changes(&cluster),
+            [Some(OperatorKind::RemoveReplica { replica: stray.id })]
+        );
     }
 
-    /// Five voters, where three are to be.
-    fn five_for_three(zones: &[&str; 5]) -> World {
-        let mut world = World::new(zones);
-        world.state.settings.replication_factor = 5;
-        world.replicate(&[2, 3, 4, 5]);
-        world.state.settings.replication_factor = 3;
-        world
+    /// Returns a cluster with five voters and a replication factor of three.
+    fn over_replicated_cluster(zones: &[&str; 5]) -> MockCluster {
+        let mut cluster = MockCluster::new(zones);
+        cluster.state.settings.replication_factor = 5;
+        cluster.replicate(&[2, 3, 4, 5]);
+        cluster.state.settings.replication_factor = 3;
+        cluster
     }
 
-    /// Lets it happen what is wanted until nothing is; the stores that have the first range then.
-    fn at_rest(world: &mut World) -> Vec<u64> {
-        while let Some(Some(change)) = changes(world).pop() {
-            world.start(1, change).unwrap();
-            world.run();
+    /// Applies repairs until none is proposed. Returns the stores of the first range.
+    fn converge(cluster: &mut MockCluster) -> Vec<u64> {
+        while let Some(Some(change)) = changes(cluster).pop() {
+            cluster.start(1, change).unwrap();
+            cluster.run();
         }
-        let range = world.state.map.iter().next().unwrap();
-        let mut stores: Vec<u64> = range.replicas.iter().map(|replica| replica.store.0).collect();
+        let range = cluster.state.map.iter().next().unwrap();
+        let mut stores: Vec<u64> = range
+            .replicas
+            .iter()
+            .map(|replica| replica.store.0)
+            .collect();
         stores.sort_unstable();
         stores
     }
 
     #[test]
-    fn of_too_many_voters_those_go_whose_stores_are_to_be_emptied() {
-        let mut world = five_for_three(&["a"; 5]);
+    fn surplus_removal_prefers_decommissioning_stores() {
+        let mut cluster = over_replicated_cluster(&["a"; 5]);
         for store in [StoreId(1), StoreId(2)] {
             let intent = StoreIntent::Decommissioning;
-            world.apply(Command::Retire { store, intent });
+            cluster.apply(Command::SetStoreIntent { store, intent });
         }
-        assert_eq!(at_rest(&mut world), [3, 4, 5], "nothing has to be moved");
+        assert_eq!(
+            converge(&mut cluster),
+            [3, 4, 5],
+            "no replica has to be moved"
+        );
     }
 
     #[test]
-    fn of_too_many_voters_those_go_that_share_a_zone() {
-        let mut world = five_for_three(&["a", "a", "b", "b", "c"]);
-        assert_eq!(at_rest(&mut world), [1, 3, 5]);
+    fn surplus_removal_prefers_shared_zones() {
+        let mut cluster = over_replicated_cluster(&["a", "a", "b", "b", "c"]);
+        assert_eq!(converge(&mut cluster), [1, 3, 5]);
     }
 
     #[test]
-    fn a_voter_that_its_leader_does_not_hear_is_replaced_although_its_store_is_up() {
-        let mut world = World::new(&["a", "b", "c", "d"]);
-        world.replicate(&[2, 3]);
-        world.stores.holds.get_mut(&StoreId(3)).unwrap().clear();
-        let health = |world: &World| {
-            let range = world.state.map.iter().next().unwrap();
-            world.view().range_health(range)
+    fn unreachable_voter_on_live_store_is_replaced() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        cluster.replicate(&[2, 3]);
+        cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
+        let health = |cluster: &MockCluster| {
+            let range = cluster.state.map.iter().next().unwrap();
+            cluster.view().range_health(range)
         };
-        (0..20).for_each(|_| world.heartbeats());
-        assert_eq!(health(&world), RangeHealth::Ok, "it may have been for a moment");
-        (0..20).for_each(|_| world.heartbeats());
-        assert_eq!(health(&world), RangeHealth::DownReplica);
-        assert_eq!(changes(&world), []);
-        (0..600).for_each(|_| world.heartbeats());
+        (0..20).for_each(|_| cluster.heartbeats());
+        assert_eq!(health(&cluster), RangeHealth::Ok, "the outage may be brief");
+        (0..20).for_each(|_| cluster.heartbeats());
+        assert_eq!(health(&cluster), RangeHealth::DownReplica);
+        assert_eq!(changes(&cluster), []);
+        (0..600).for_each(|_| cluster.heartbeats());
         let (from, to) = (StoreId(3), StoreId(4));
-        assert_eq!(changes(&world), [Some(Kind::MoveReplica { from, to })]);
+        assert_eq!(
+            changes(&cluster),
+            [Some(OperatorKind::MoveReplica { from, to })]
+        );
     }
 
     #[test]
-    fn a_learner_in_the_way_of_a_missing_voter_is_as_urgent_as_that() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2]);
-        world.start(1, Kind::Split { at: None }).unwrap();
-        world.run();
-        world.apply(Command::AllocateIds { count: 1 });
+    fn learner_blocking_a_repair_gets_its_priority() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2]);
+        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        cluster.run();
+        cluster.apply(Command::AllocateIds { count: 1 });
         let stray = Replica {
-            id: ReplicaId(world.state.next.range_or_replica - 1),
+            id: ReplicaId(cluster.state.next_ids.range_or_replica - 1),
             store: StoreId(3),
             role: Role::Learner,
         };
-        world.stores.change(RangeId(1), |members| members.push(stray));
-        world.heartbeats();
-        let remove = Some(Kind::RemoveReplica { replica: stray.id });
-        assert_eq!(changes(&world)[0], remove, "both ranges lack a voter");
+        cluster
+            .stores
+            .change_members(RangeId(1), |members| members.push(stray));
+        cluster.heartbeats();
+        let remove = Some(OperatorKind::RemoveReplica { replica: stray.id });
+        assert_eq!(changes(&cluster)[0], remove, "both ranges lack a voter");
     }
 
     #[test]
-    fn the_range_with_the_fewest_voters_comes_first_however_many_there_are() {
-        const RANGES: u64 = 16 * MAX_IDEAS as u64 + 1;
-        let mut world = World::new(&["a", "b", "c"]);
-        let first = world.state.next.range_or_replica;
-        world.apply(Command::AllocateIds { count: 10_000 });
-        let only = world.stores.ranges.remove(&RangeId(1)).unwrap();
-        world.stores.holds.values_mut().for_each(|held| held.clear());
-        let begins = |number: u64| match number {
+    fn range_with_fewest_voters_is_repaired_first() {
+        const RANGES: u64 = 16 * MAX_PROPOSALS as u64 + 1;
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        let first = cluster.state.next_ids.range_or_replica;
+        cluster.apply(Command::AllocateIds { count: 10_000 });
+        let template = cluster.stores.ranges.remove(&RangeId(1)).unwrap();
+        cluster
+            .stores
+            .running
+            .values_mut()
+            .for_each(|held| held.clear());
+        let start_key = |number: u64| match number {
             0 | RANGES => Vec::new(),
             inside => inside.to_be_bytes().to_vec(),
         };
         for number in 0..RANGES {
             let id = first + 3 * number;
-            // All have two of three voters, and the last has one.
+            // The last range has one of three voters, and all others have two.
             let stores = if number + 1 < RANGES { 1..=2 } else { 1..=1 };
-            let mut range = only.clone();
+            let mut range = template.clone();
             range.leader = Some(ReplicaId(id + 1));
             range.descriptor.id = RangeId(id);
-            range.descriptor.span = Span::new(begins(number), begins(number + 1)).unwrap();
+            range.descriptor.span = Span::new(start_key(number), start_key(number + 1)).unwrap();
             range.descriptor.epoch = Epoch {
                 bounds: 2,
                 membership: 5,
@@ -500,7 +597,7 @@ mod tests {
             range.descriptor.replicas.clear();
             for store in stores {
                 let (replica, role) = (ReplicaId(id + store), Role::Voter);
-                let held = world.stores.holds.get_mut(&StoreId(store)).unwrap();
+                let held = cluster.stores.running.get_mut(&StoreId(store)).unwrap();
                 held.insert(replica, RangeId(id));
                 range.descriptor.replicas.push(Replica {
                     id: replica,
@@ -508,10 +605,10 @@ mod tests {
                     role,
                 });
             }
-            world.stores.ranges.insert(RangeId(id), range);
+            cluster.stores.ranges.insert(RangeId(id), range);
         }
-        world.heartbeats();
+        cluster.heartbeats();
         let last = RangeId(first + 3 * (RANGES - 1));
-        assert_eq!(Repair.propose(&world.view())[0].range, last);
+        assert_eq!(RepairReplicas.propose(&cluster.view())[0].range, last);
     }
 }

@@ -1,21 +1,31 @@
-//! Re-places a range at random among the stores that hold least: for ranges that were split off one place and are about to be
-//! written to all at once. Asked for by people, not a scheduler. Pure.
+//! Scatter: moves a range's replicas to random stores among the least filled. Performs no I/O.
+//!
+//! Useful for ranges that were split from one range and are about to be written concurrently. It
+//! runs on request and is not a scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::Score;
-use super::selector::{destinations, is_at_home, leaderships, neighbours, preference, score, sort};
-use crate::cluster::view::View;
-use crate::operator::{Kind, Relocation};
+use super::StoreScore;
+use super::selector::{
+    count_zone_peers, is_schedulable, preference_rank, projected_leader_counts, rank_targets,
+    sort_scores, target_score,
+};
+use crate::cluster::view::ClusterView;
+use crate::operator::{OperatorKind, ReplicaMove};
 
-/// How many replicas more than the least a store may hold and still be chosen.
-const SLACK: f64 = 1.5;
+/// A store is eligible if it holds at most this many replicas more than the best store.
+const SCORE_SLACK: f64 = 1.5;
 
-/// Chooses new places for the voters of a range and one of them to lead. `pick` gives a number below the one that it is given.
-pub fn scatter(range: &Descriptor, view: &View<'_>, pick: &mut dyn FnMut(usize) -> usize) -> Kind {
+/// Chooses new stores for the voters of a range, and its leader. `pick(n)` must return a random
+/// number below `n`.
+pub fn scatter(
+    range: &Descriptor,
+    view: &ClusterView<'_>,
+    pick: &mut dyn FnMut(usize) -> usize,
+) -> OperatorKind {
     let mut voters: Vec<Replica> = range
         .replicas
         .iter()
@@ -25,72 +35,91 @@ pub fn scatter(range: &Descriptor, view: &View<'_>, pick: &mut dyn FnMut(usize) 
     for i in (1..voters.len()).rev() {
         voters.swap(i, pick(i + 1));
     }
-    let mut placed: BTreeSet<StoreId> = range.replicas.iter().map(|replica| replica.store).collect();
+    let mut placed: BTreeSet<StoreId> =
+        range.replicas.iter().map(|replica| replica.store).collect();
     let mut moves = Vec::new();
-    // As the range will be: zones are counted with what was chosen before.
-    let mut becoming = range.clone();
+    // The range after the moves chosen so far, which count for zone spread.
+    let mut projected = range.clone();
     for voter in voters {
-        let Some(to) = place(&becoming, voter, &placed, view, pick) else {
+        let Some(to) = choose_store(&projected, voter, &placed, view, pick) else {
             continue;
         };
         placed.insert(to);
-        for replica in becoming.replicas.iter_mut().filter(|known| known.id == voter.id) {
+        for replica in projected
+            .replicas
+            .iter_mut()
+            .filter(|existing| existing.id == voter.id)
+        {
             replica.store = to;
         }
-        moves.push(Relocation {
+        moves.push(ReplicaMove {
             from: voter.store,
             to,
         });
     }
-    let leader = lead(&becoming, view, pick);
-    Kind::Scatter { moves, leader }
+    let leader = choose_leader(&projected, view, pick);
+    OperatorKind::Scatter { moves, leader }
 }
 
-/// A store for a voter among those that would hold least; none when that is where it is, which counts as a place like the others.
-fn place(
+/// Picks a store for a voter among those that would hold the fewest replicas. The current store is
+/// a candidate too; returns `None` if it is picked.
+fn choose_store(
     range: &Descriptor,
     voter: Replica,
     placed: &BTreeSet<StoreId>,
-    view: &View<'_>,
+    view: &ClusterView<'_>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> Option<StoreId> {
-    let mut scores: Vec<Score> = destinations(range, Some(voter), view);
+    let mut scores: Vec<StoreScore> = rank_targets(range, Some(voter), view);
     scores.retain(|score| !placed.contains(&score.store));
-    let here = view.state.stores.get(&voter.store);
-    scores.extend(here.filter(|here| is_at_home(here.id, view)).map(|here| {
-        let others = view.replicas_on(here.id).saturating_sub(1);
-        Score {
-            store: here.id,
-            score: score(neighbours(range, Some(voter), here, view), others),
-        }
-    }));
-    sort(&mut scores);
-    let least = scores.first()?.score;
-    scores.retain(|score| score.score <= least + SLACK);
+    let current = view.state.stores.get(&voter.store);
+    scores.extend(
+        current
+            .filter(|current| is_schedulable(current.id, view))
+            .map(|current| {
+                let others = view.replica_count(current.id).saturating_sub(1);
+                StoreScore {
+                    store: current.id,
+                    score: target_score(
+                        count_zone_peers(range, Some(voter), current, view),
+                        others,
+                    ),
+                }
+            }),
+    );
+    sort_scores(&mut scores);
+    let best_score = scores.first()?.score;
+    scores.retain(|score| score.score <= best_score + SCORE_SLACK);
     let chosen = scores[pick(scores.len()).min(scores.len() - 1)].store;
     (chosen != voter.store).then_some(chosen)
 }
 
-/// One of the voters' stores that lead least.
-fn lead(range: &Descriptor, view: &View<'_>, pick: &mut dyn FnMut(usize) -> usize) -> StoreId {
-    let counts: BTreeMap<StoreId, usize> = leaderships(view);
-    let leads = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
+/// Picks one of the voters' stores with the best `leader_preference` rank and the fewest leaders.
+fn choose_leader(
+    range: &Descriptor,
+    view: &ClusterView<'_>,
+    pick: &mut dyn FnMut(usize) -> usize,
+) -> StoreId {
+    let counts: BTreeMap<StoreId, usize> = projected_leader_counts(view);
+    let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
     let voters = range
         .replicas
         .iter()
         .filter(|replica| replica.role == Role::Voter);
     let stores: Vec<StoreId> = voters
         .map(|voter| voter.store)
-        .filter(|store| is_at_home(*store, view))
+        .filter(|store| is_schedulable(*store, view))
         .collect();
-    let rank = |store: &StoreId| (preference(*store, view), leads(store));
-    let least = stores.iter().map(rank).min();
+    let rank = |store: &StoreId| (preference_rank(*store, view), leader_count(store));
+    let best_rank = stores.iter().map(rank).min();
     let best: Vec<StoreId> = stores
         .into_iter()
-        .filter(|store| Some(rank(store)) == least)
+        .filter(|store| Some(rank(store)) == best_rank)
         .collect();
     match best.len() {
-        0 => view.leader(range.id).map_or(StoreId::NONE, |leader| leader.store),
+        0 => view
+            .leader(range.id)
+            .map_or(StoreId::NONE, |leader| leader.store),
         count => best[pick(count).min(count - 1)],
     }
 }
@@ -102,75 +131,81 @@ mod tests {
     use holdfast_common::types::key::Key;
 
     use super::*;
-    use crate::operator::Status;
-    use crate::schedule::{Repair, Scheduler};
-    use crate::tests::mock_cluster::World;
+    use crate::operator::OperatorStatus;
+    use crate::schedule::{RepairReplicas, Scheduler};
+    use crate::tests::mock_cluster::MockCluster;
 
-    /// Numbers that look like chance and are the same every time.
-    fn dice() -> impl FnMut(usize) -> usize {
+    /// Returns a deterministic pseudo-random generator.
+    fn test_rng() -> impl FnMut(usize) -> usize {
         let mut state = 7u64;
         move |below| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             usize::try_from(state >> 33).unwrap_or(0) % below.max(1)
         }
     }
 
-    /// Six stores in three zones; all ranges on the first three, led by the first.
-    fn crowded(ranges: usize) -> World {
-        let mut world = World::new(&["a", "b", "c", "a", "b", "c"]);
-        world.replicate(&[2, 3]);
+    /// Returns six stores in three zones. All ranges are on the first three stores and led by the
+    /// first.
+    fn unscattered_cluster(ranges: usize) -> MockCluster {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
         for number in 1..ranges {
             let at = Key::new(format!("{number:04}").into_bytes()).unwrap();
-            let last = world.state.map.iter().last().unwrap().id;
-            world.start(last.0, Kind::Split { at: Some(at) }).unwrap();
-            world.run();
+            let last = cluster.state.map.iter().last().unwrap().id;
+            cluster
+                .start(last.0, OperatorKind::Split { at: Some(at) })
+                .unwrap();
+            cluster.run();
         }
-        assert_eq!(Repair.propose(&world.view()), []);
-        world
+        assert_eq!(RepairReplicas.propose(&cluster.view()), []);
+        cluster
     }
 
     #[test]
-    fn ranges_that_were_crowded_are_all_over_the_place() {
-        let mut world = crowded(24);
-        let mut pick = dice();
-        for range in world.state.map.iter().cloned().collect::<Vec<_>>() {
-            let range = world.state.map.get(range.id).unwrap().clone();
-            let change = scatter(&range, &world.view(), &mut pick);
-            let id = world.start(range.id.0, change).unwrap();
-            world.run();
-            world.heartbeats();
-            assert_eq!(world.operator(id).status, Status::Done);
+    fn scatter_spreads_replicas_and_leaders() {
+        let mut cluster = unscattered_cluster(24);
+        let mut pick = test_rng();
+        for range in cluster.state.map.iter().cloned().collect::<Vec<_>>() {
+            let range = cluster.state.map.get(range.id).unwrap().clone();
+            let change = scatter(&range, &cluster.view(), &mut pick);
+            let id = cluster.start(range.id.0, change).unwrap();
+            cluster.run();
+            cluster.heartbeats();
+            assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
         }
         let (mut replicas, mut leaders) = (BTreeMap::new(), BTreeMap::new());
-        for range in world.state.map.iter() {
+        for range in cluster.state.map.iter() {
             let mut zones = BTreeSet::new();
             assert_eq!(range.replicas.len(), 3);
             for replica in &range.replicas {
                 assert_eq!(replica.role, Role::Voter);
                 *replicas.entry(replica.store).or_insert(0) += 1;
-                zones.insert(world.state.stores[&replica.store].labels["zone"].clone());
+                zones.insert(cluster.state.stores[&replica.store].labels["zone"].clone());
             }
-            assert_eq!(zones.len(), 3, "zones come first");
-            let leader = world.view().leader(range.id).unwrap().store;
+            assert_eq!(zones.len(), 3, "zone spread is preserved");
+            let leader = cluster.view().leader(range.id).unwrap().store;
             *leaders.entry(leader).or_insert(0) += 1;
         }
         assert!(
-            replicas.len() == 6 && replicas.values().all(|held| (8..=16).contains(held)),
+            replicas.len() == 6 && replicas.values().all(|count| (8..=16).contains(count)),
             "{replicas:?}"
         );
         assert!(
-            leaders.len() == 6 && leaders.values().all(|led| (2..=7).contains(led)),
+            leaders.len() == 6 && leaders.values().all(|count| (2..=7).contains(count)),
             "{leaders:?}"
         );
     }
 
     #[test]
-    fn where_there_is_no_other_place_only_the_leader_may_change() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        let range = world.state.map.iter().next().unwrap().clone();
-        let Kind::Scatter { moves, .. } = scatter(&range, &world.view(), &mut dice()) else {
-            panic!("not a scatter");
+    fn without_spare_stores_only_the_leader_changes() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        let range = cluster.state.map.iter().next().unwrap().clone();
+        let OperatorKind::Scatter { moves, .. } = scatter(&range, &cluster.view(), &mut test_rng())
+        else {
+            panic!("expected a scatter");
         };
         assert_eq!(moves, []);
     }

@@ -1,90 +1,107 @@
-//! Where a replica can go, and where a leadership can. Pure.
+//! Filters and scores for selecting the target store of a replica or a leader. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::Score;
-use crate::cluster::view::{Health, View};
-use crate::fsm::state::{Store, StoreIntent};
-use crate::operator::Kind;
+use super::StoreScore;
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::operator::OperatorKind;
 
-/// The label by which stores fail together.
-const ZONE: &str = "zone";
+/// The store label that names the failure domain.
+const ZONE_LABEL: &str = "zone";
 
-/// What another replica in the same zone counts, in replicas: more than any store has, so that zones come first.
-const SAME_ZONE: f64 = 1e6;
+/// Cost of another replica in the same zone. It exceeds any store's replica count, so zone spread
+/// takes priority.
+const SAME_ZONE_COST: f64 = 1e6;
 
-/// What counts against a store that was waited for in vain: more than all zones.
-const DOUBTFUL: f64 = 1e9;
+/// Cost of a penalized store. It exceeds any zone cost.
+const PENALTY_COST: f64 = 1e9;
 
-/// Entries that a voter may lack and still be handed the leadership.
-const NEARLY_THERE: u64 = 1_000;
+/// Maximum lag, in log entries, of the target of a leader transfer.
+const MAX_TRANSFER_LAG: u64 = 1_000;
 
-/// The stores that a replica could go to, best first: those that are not in [doubt](View::doubts), then other zones before zones that have a
-/// replica already (one that is being replaced does not count), then the fewest replicas.
-pub(super) fn destinations(range: &Descriptor, leaving: Option<Replica>, view: &View<'_>) -> Vec<Score> {
-    let mut scores: Vec<Score> = view
+/// Returns the possible target stores for a replica, best first. Prefers stores that are not
+/// [penalized](ClusterView::is_penalized), then zones with the fewest replicas of the range (not
+/// counting `leaving`), then stores with the fewest replicas.
+pub(super) fn rank_targets(
+    range: &Descriptor,
+    leaving: Option<Replica>,
+    view: &ClusterView<'_>,
+) -> Vec<StoreScore> {
+    let mut scores: Vec<StoreScore> = view
         .candidates(range)
         .map(|store| {
-            let neighbours = neighbours(range, leaving, store, view);
-            let doubt = if view.doubts(store.id) { DOUBTFUL } else { 0.0 };
-            Score {
+            let zone_peers = count_zone_peers(range, leaving, store, view);
+            let penalty = if view.is_penalized(store.id) {
+                PENALTY_COST
+            } else {
+                0.0
+            };
+            StoreScore {
                 store: store.id,
-                score: doubt + score(neighbours, view.replicas_on(store.id)),
+                score: penalty + target_score(zone_peers, view.replica_count(store.id)),
             }
         })
         .collect();
-    sort(&mut scores);
+    sort_scores(&mut scores);
     scores
 }
 
-/// How well a store suits that has so many of the range's other replicas in its zone, and so many replicas.
-pub(super) fn score(neighbours: usize, replicas: usize) -> f64 {
-    SAME_ZONE * as_f64(neighbours) + as_f64(replicas)
+/// Scores a store that has `zone_peers` of the range's other replicas in its zone and holds
+/// `replicas` replicas.
+pub(super) fn target_score(zone_peers: usize, replicas: usize) -> f64 {
+    SAME_ZONE_COST * as_f64(zone_peers) + as_f64(replicas)
 }
 
-/// Places of one class differ only in how many replicas their stores hold.
-pub(super) fn class(score: &Score) -> u64 {
-    (score.score / SAME_ZONE) as u64
+/// Returns the tier of a score. Stores in the same tier differ only in their replica counts.
+pub(super) fn score_tier(score: &StoreScore) -> u64 {
+    (score.score / SAME_ZONE_COST) as u64
 }
 
-/// As [`destinations`], with the replicas that each store was `given` at this look counted, or all would go to the same one.
-pub(super) fn destinations_beside(
+/// Like [`rank_targets`], but also counts the replicas `assigned` to each store in this pass, so
+/// that they do not all go to the same store.
+pub(super) fn rank_targets_with_assigned(
     range: &Descriptor,
     leaving: Replica,
-    given: &BTreeMap<StoreId, usize>,
-    view: &View<'_>,
-) -> Vec<Score> {
-    let mut scores = destinations(range, Some(leaving), view);
+    assigned: &BTreeMap<StoreId, usize>,
+    view: &ClusterView<'_>,
+) -> Vec<StoreScore> {
+    let mut scores = rank_targets(range, Some(leaving), view);
     for score in &mut scores {
-        score.score += as_f64(given.get(&score.store).copied().unwrap_or(0));
+        score.score += as_f64(assigned.get(&score.store).copied().unwrap_or(0));
     }
-    sort(&mut scores);
+    sort_scores(&mut scores);
     scores
 }
 
-/// Whether a voter can go and no other come: of those that stay a majority is on stores that are up.
-pub(super) fn can_spare(range: &Descriptor, voter: ReplicaId, view: &View<'_>) -> bool {
-    let staying = || range.voters().filter(move |other| other.id != voter);
-    let up = staying().filter(|other| view.health(other.store) == Health::Up);
-    2 * up.count() > staying().count()
+/// Returns true if a voter can be removed without replacement: a majority of the remaining voters
+/// are on stores that are up.
+pub(super) fn can_remove_voter(
+    range: &Descriptor,
+    voter: ReplicaId,
+    view: &ClusterView<'_>,
+) -> bool {
+    let remaining = || range.voters().filter(move |other| other.id != voter);
+    let up = remaining().filter(|other| view.store_health(other.store) == StoreHealth::Up);
+    2 * up.count() > remaining().count()
 }
 
-/// How many other replicas of the range are in a store's zone; one that leaves does not count.
-pub(super) fn neighbours(
+/// Returns how many of the range's other replicas are in a store's zone, not counting `leaving`.
+pub(super) fn count_zone_peers(
     range: &Descriptor,
     leaving: Option<Replica>,
-    store: &Store,
-    view: &View<'_>,
+    store: &StoreRecord,
+    view: &ClusterView<'_>,
 ) -> usize {
     let Some(zone) = zone(store) else { return 0 };
-    let staying = range
+    let remaining = range
         .replicas
         .iter()
         .filter(|replica| leaving.is_none_or(|leaving| leaving.id != replica.id));
-    staying
+    remaining
         .filter(|replica| {
             let other = view.state.stores.get(&replica.store);
             replica.store != store.id && other.and_then(self::zone) == Some(zone)
@@ -92,85 +109,103 @@ pub(super) fn neighbours(
         .count()
 }
 
-/// The zone that a store is in, if it says so.
-pub(super) fn zone(store: &Store) -> Option<&String> {
-    store.labels.get(ZONE)
+/// Returns a store's zone, if it has a zone label.
+pub(super) fn zone(store: &StoreRecord) -> Option<&String> {
+    store.labels.get(ZONE_LABEL)
 }
 
-/// Whether a zone has at least two replicas of a range more than one of `zones` has: one of them would be safer there.
-pub(super) fn is_crowded(range: &Descriptor, zones: &BTreeSet<&String>, view: &View<'_>) -> bool {
+/// Returns true if some zone has at least two more replicas of the range than one of `zones`, where
+/// one of them would be safer.
+pub(super) fn is_zone_skewed(
+    range: &Descriptor,
+    zones: &BTreeSet<&String>,
+    view: &ClusterView<'_>,
+) -> bool {
     let stores = range
         .replicas
         .iter()
         .filter_map(|replica| view.state.stores.get(&replica.store));
-    let taken: Vec<&String> = stores.filter_map(zone).collect();
-    let count = |zone: &String| taken.iter().filter(|other| **other == zone).count();
-    let most = taken.iter().map(|zone| count(zone)).max();
-    let fewest = zones.iter().map(|zone| count(zone)).min();
-    most.zip(fewest).is_some_and(|(most, fewest)| most > fewest + 1)
+    let replica_zones: Vec<&String> = stores.filter_map(zone).collect();
+    let count = |zone: &String| replica_zones.iter().filter(|other| **other == zone).count();
+    let max_count = replica_zones.iter().map(|zone| count(zone)).max();
+    let min_count = zones.iter().map(|zone| count(zone)).min();
+    max_count
+        .zip(min_count)
+        .is_some_and(|(max_count, min_count)| max_count > min_count + 1)
 }
 
-/// The voters that could lead a range in place of the one that does: on stores that are up and are not to be emptied, with
-/// (nearly) everything in their log. A slow disk leads only in the place of another.
-pub(super) fn heirs(range: &Descriptor, view: &View<'_>) -> Vec<Replica> {
+/// Returns the voters that could take over a range's leadership: those that are nearly caught up,
+/// on active stores that are up. A store with a slow disk qualifies only if the leader's disk is
+/// slow too.
+pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<Replica> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();
     };
-    let able = |replica: &&Replica| {
+    let is_eligible = |replica: &&Replica| {
         replica.role == Role::Voter
             && replica.id != leader.replica
-            && is_at_home(replica.store, view)
+            && is_schedulable(replica.store, view)
             && (!view.is_slow(replica.store) || view.is_slow(leader.store))
             && view.progress(range.id, replica.id).is_some_and(|progress| {
-                progress.live && progress.lag_entries.is_some_and(|lag| lag <= NEARLY_THERE)
+                progress.live
+                    && progress
+                        .lag_entries
+                        .is_some_and(|lag| lag <= MAX_TRANSFER_LAG)
             })
     };
-    range.replicas.iter().filter(able).copied().collect()
+    range.replicas.iter().filter(is_eligible).copied().collect()
 }
 
-/// Whether a store takes part in the balance: it is up, and it is not to be emptied.
-pub(super) fn is_at_home(store: StoreId, view: &View<'_>) -> bool {
-    let known = view.state.stores.get(&store);
-    known.is_some_and(|known| known.intent == StoreIntent::Active) && view.health(store) == Health::Up
+/// Returns true if a store takes part in balancing: it is up and is not being evacuated.
+pub(super) fn is_schedulable(store: StoreId, view: &ClusterView<'_>) -> bool {
+    let record = view.state.stores.get(&store);
+    record.is_some_and(|record| record.intent == StoreIntent::Active)
+        && view.store_health(store) == StoreHealth::Up
 }
 
-/// How many ranges each store leads, and will once the transfers under way are done.
-pub(super) fn leaderships(view: &View<'_>) -> BTreeMap<StoreId, usize> {
+/// Returns the number of leaders on each store after the running transfers.
+pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreId, usize> {
     let mut counts = BTreeMap::new();
     for range in view.state.map.iter() {
-        let under_way = view.state.operators.on_range(range.id);
-        let leads = match under_way.map(|operator| &operator.intent.kind) {
-            Some(Kind::TransferLeader { to } | Kind::Scatter { leader: to, .. }) => Some(*to),
+        let running = view.state.operators.on_range(range.id);
+        let leader = match running.map(|operator| &operator.intent.kind) {
+            Some(
+                OperatorKind::TransferLeader { to } | OperatorKind::Scatter { leader: to, .. },
+            ) => Some(*to),
             _ => view.leader(range.id).map(|leader| leader.store),
         };
-        if let Some(store) = leads {
+        if let Some(store) = leader {
             *counts.entry(store).or_default() += 1;
         }
     }
     counts
 }
 
-/// How much a store is wanted for leaders, by the settings: the place of the first preferred label that it has, from zero.
-pub(super) fn preference(store: StoreId, view: &View<'_>) -> usize {
-    let wanted = &view.state.settings.leader_preference;
-    let has = |label: &String| {
+/// Returns a store's rank in `leader_preference`: the index of the first preferred label that it
+/// has. Lower is better.
+pub(super) fn preference_rank(store: StoreId, view: &ClusterView<'_>) -> usize {
+    let preferences = &view.state.settings.leader_preference;
+    let has_label = |label: &String| {
         let labels = view.state.stores.get(&store).map(|store| &store.labels);
         let pair = label.split_once('=');
         pair.is_some_and(|(name, value)| {
             labels
                 .and_then(|labels| labels.get(name))
-                .is_some_and(|known| known == value)
+                .is_some_and(|actual| actual == value)
         })
     };
-    wanted.iter().position(has).unwrap_or(wanted.len())
+    preferences
+        .iter()
+        .position(has_label)
+        .unwrap_or(preferences.len())
 }
 
-/// Best first.
-pub(super) fn sort(scores: &mut [Score]) {
+/// Sorts scores, best first.
+pub(super) fn sort_scores(scores: &mut [StoreScore]) {
     scores.sort_by(|a, b| a.score.total_cmp(&b.score).then(a.store.cmp(&b.store)));
 }
 
-/// Exact up to 2³².
+/// Converts a count to a float. Exact up to 2³².
 pub(super) fn as_f64(count: usize) -> f64 {
     u32::try_from(count).map_or(f64::from(u32::MAX), f64::from)
 }

@@ -1,11 +1,11 @@
-//! Splits ranges that have grown past the size that the settings name.
+//! The `split` scheduler: splits ranges that are larger than `split_bytes`.
 
-use super::{Idea, MAX_IDEAS, Scheduler, first_of_each};
-use crate::cluster::view::View;
+use super::{MAX_PROPOSALS, Proposal, Scheduler, limit_proposals};
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `split` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct SplitBySize;
 
@@ -18,19 +18,22 @@ impl Scheduler for SplitBySize {
         settings.schedulers.split
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
         let limit = view.state.settings.split_bytes;
         let idle = view.idle_ranges();
-        let led = idle.filter(|range| view.leader(range.id).is_some());
-        let sized = led.filter_map(|range| Some((range, view.reports.leading(range.id)?.size_bytes)));
-        let mut large: Vec<_> = sized.filter(|(_, size)| *size > limit).collect();
-        large.sort_by_key(|(range, size)| (std::cmp::Reverse(*size), range.id));
-        let ideas = large.into_iter().map(|(range, size)| Idea {
+        let with_leader = idle.filter(|range| view.leader(range.id).is_some());
+        let sized = with_leader
+            .filter_map(|range| Some((range, view.reports.leader_stats(range.id)?.size_bytes)));
+        let mut oversized: Vec<_> = sized.filter(|(_, size)| *size > limit).collect();
+        oversized.sort_by_key(|(range, size)| (std::cmp::Reverse(*size), range.id));
+        let proposals = oversized.into_iter().map(|(range, size)| Proposal {
             range: range.id,
-            change: Some(Kind::Split { at: None }),
-            why: format!("{size} bytes, more than {limit}"),
+            change: Some(OperatorKind::Split { at: None }),
+            reason: format!("size of {size} bytes exceeds split_bytes ({limit})"),
             scores: Vec::new(),
         });
-        first_of_each(ideas, MAX_IDEAS, |idea| idea.is_possible(view))
+        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
+            proposal.is_actionable(view)
+        })
     }
 }

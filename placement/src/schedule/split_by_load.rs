@@ -1,27 +1,29 @@
-//! Splits ranges of which too much is asked, at a key that halves the load.
+//! The `split_by_load` scheduler: splits hot ranges at a key that halves their load.
 //!
-//! *Too much* is more operations or bytes a second than the settings say; or, where a store has more than its share and no
-//! move would better that, a piece of the load that is too large to be spread. It must have lasted, and the leader must have found a key that really
-//! divides its requests. Where one key draws them no split would help: that is said, with the key, and nothing is split.
+//! A range is hot if it exceeds the configured operations or bytes per second. It is also hot if
+//! its store is overloaded, no move would help, and the range has too much load to be placed
+//! elsewhere. The load must be sustained, and the leader must have found a key that really divides
+//! the requests. If a single key receives the load, a split would not help, so the scheduler only
+//! reports that key.
 
 use std::collections::BTreeSet;
 
 use holdfast_common::proto::placement::HotSpot;
 use holdfast_common::types::load::Load;
 
-use super::store_load::Burden;
-use super::{Idea, MAX_IDEAS, Scheduler, first_of_each, hot};
-use crate::cluster::view::View;
+use super::store_load::StoreLoads;
+use super::{MAX_PROPOSALS, Proposal, Scheduler, hot, limit_proposals};
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::operator::Kind;
+use crate::operator::OperatorKind;
 
-/// See the module.
+/// The `split_by_load` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct SplitByLoad;
 
-/// A range with more than this part of a store's fair share is a piece too large to be spread. Pieces no larger than this
-/// can always be laid out so that no store has more than 1.4 times its share.
-pub(super) const COARSE: f64 = 0.4;
+/// A range with more than this fraction of the mean store load is too hot to balance. Ranges at or
+/// below it can always be placed so that no store exceeds 1.4 times the mean.
+pub(super) const MAX_RANGE_LOAD_RATIO: f64 = 0.4;
 
 impl Scheduler for SplitByLoad {
     fn name(&self) -> &'static str {
@@ -32,79 +34,98 @@ impl Scheduler for SplitByLoad {
         settings.schedulers.split_by_load
     }
 
-    fn propose(&self, view: &View<'_>) -> Vec<Idea> {
-        let burden = Burden::of(view);
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let store_loads = StoreLoads::new(view);
         let stuck = if view.state.settings.schedulers.hot {
-            hot::stuck(view)
+            hot::stuck_stores(view)
         } else {
             BTreeSet::new()
         };
-        let mut busy = Vec::new();
+        let mut hot_ranges = Vec::new();
         for range in view.idle_ranges() {
-            let (Some(leader), Some(leading)) = (view.leader(range.id), view.reports.leading(range.id))
+            let (Some(leader), Some(stats)) =
+                (view.leader(range.id), view.reports.leader_stats(range.id))
             else {
                 continue;
             };
-            let Some(spot) = leading.hot.as_ref().filter(|_| leading.is_measured) else {
+            let Some(hot_spot) = stats.hot.as_ref().filter(|_| stats.is_measured) else {
                 continue;
             };
-            let lasted = u64::from(spot.for_seconds) * 1_000 >= view.state.settings.split_load_after_ms;
-            let load = leading.load();
-            let too_much = too_much(&load, &view.state.settings).or_else(|| {
-                let (store, share) = (leader.store, burden.share(load.units()));
-                let is_coarse = stuck.contains(&store) && share > COARSE;
-                is_coarse.then(|| {
-                    format!("store {store} takes more than its share of the load, and this range {share:.2} of one")
+            let is_sustained = u64::from(hot_spot.duration_seconds) * 1_000
+                >= view.state.settings.split_load_after_ms;
+            let load = stats.load();
+            let overload = exceeded_limit(&load, &view.state.settings).or_else(|| {
+                let (store, ratio) = (leader.store, store_loads.ratio_to_mean(load.units()));
+                let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
+                is_too_hot.then(|| {
+                    format!(
+                        "store {store} is overloaded and this range accounts for {ratio:.2}x \
+                             the mean store load"
+                    )
                 })
             });
-            if let Some(too_much) = too_much.filter(|_| lasted && spot.is_conclusive) {
-                busy.push((load.units(), range.id, spot, too_much));
+            if let Some(overload) = overload.filter(|_| is_sustained && hot_spot.is_conclusive) {
+                hot_ranges.push((load.units(), range.id, hot_spot, overload));
             }
         }
-        busy.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-        let ideas = busy.into_iter().map(|(_, range, spot, too_much)| {
-            let (change, found) = verdict(spot);
-            Idea {
-                range,
-                change,
-                why: format!("{too_much}; {found}"),
-                scores: burden.scores(),
-            }
-        });
-        first_of_each(ideas, MAX_IDEAS, |idea| idea.is_possible(view))
+        hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+        let proposals = hot_ranges
+            .into_iter()
+            .map(|(_, range, hot_spot, overload)| {
+                let (change, detail) = choose_split(hot_spot);
+                Proposal {
+                    range,
+                    change,
+                    reason: format!("{overload}; {detail}"),
+                    scores: store_loads.scores(),
+                }
+            });
+        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
+            proposal.is_actionable(view)
+        })
     }
 }
 
-/// Why so much load is too much for one range, if it is.
-fn too_much(load: &Load, settings: &Settings) -> Option<String> {
+/// Describes the load limit that a range exceeds, if any.
+fn exceeded_limit(load: &Load, settings: &Settings) -> Option<String> {
     let (operations, bytes) = (load.operations(), load.bytes());
     if operations > settings.split_operations_per_second as f64 {
         let limit = settings.split_operations_per_second;
-        return Some(format!("{operations:.0} operations a second, more than {limit}"));
+        return Some(format!(
+            "{operations:.0} operations/s exceeds split_operations_per_second ({limit})"
+        ));
     }
     if bytes > settings.split_bytes_per_second as f64 {
         let limit = settings.split_bytes_per_second;
-        return Some(format!("{bytes:.0} bytes a second, more than {limit}"));
+        return Some(format!(
+            "{bytes:.0} bytes/s exceeds split_bytes_per_second ({limit})"
+        ));
     }
     None
 }
 
-/// What to do about it, and what was found.
-fn verdict(spot: &HotSpot) -> (Option<Kind>, String) {
-    match (&spot.cut, &spot.key) {
-        (Some(cut), _) => {
-            let (left, right) = (cut.left_percent, cut.right_percent);
-            let found = format!("{left} % of it is left of \"{}\", {right} % right", cut.at);
-            let at = Some(cut.at.clone());
-            (Some(Kind::Split { at }), found)
-        }
-        (None, Some(hot)) => {
-            let found = format!(
-                "the one key \"{}\" draws {} % of it: no split would help",
-                hot.key, hot.percent
+/// Returns the split to propose, if any, and a description of the load distribution.
+fn choose_split(hot_spot: &HotSpot) -> (Option<OperatorKind>, String) {
+    match (&hot_spot.split, &hot_spot.key) {
+        (Some(split), _) => {
+            let (left, right) = (split.left_percent, split.right_percent);
+            let detail = format!(
+                "{left}% of the load is before \"{}\" and {right}% after",
+                split.at
             );
-            (None, found)
+            let at = Some(split.at.clone());
+            (Some(OperatorKind::Split { at }), detail)
         }
-        (None, None) => (None, "no key divides it: no split would help".to_owned()),
+        (None, Some(hot_key)) => {
+            let detail = format!(
+                "hot key \"{}\" receives {}% of the load, so a split would not help",
+                hot_key.key, hot_key.percent
+            );
+            (None, detail)
+        }
+        (None, None) => (
+            None,
+            "no key divides the load, so a split would not help".to_owned(),
+        ),
     }
 }

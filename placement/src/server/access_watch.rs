@@ -1,52 +1,61 @@
-//! The stream that tells routers who may do what: everything at first and after each change, and every second that nothing
-//! has changed. That a revoked token ends soon everywhere rests on it: a member says so only while it leads.
+//! Streams the access rules to routers.
+//!
+//! The stream carries the full rules at the start and after each change, and an "unchanged"
+//! keepalive every second. Prompt revocation of tokens depends on it, so a member sends only after
+//! confirming its leadership.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::access::Told;
+use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
 
-use crate::coordinator::leader_state::Lead;
+use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 
-/// Time between two signs of life.
-const BEAT: Duration = Duration::from_secs(1);
+/// Interval between keepalives.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells a router the rules until it leaves, or until this member leads no more; returns why, unless the router left.
-pub(crate) async fn tell(member: &Member, lead: &Arc<Lead>, stream: &mut StreamReply) -> Option<Error> {
+/// Streams the rules until the router disconnects (returns `None`) or this member loses leadership
+/// (returns the error to send).
+pub(crate) async fn stream_rules(
+    member: &Member,
+    leader: &Arc<LeaderState>,
+    stream: &mut StreamReply,
+) -> Option<Error> {
     let shared = member.group.shared();
-    let mut changed = shared.hub().access();
-    let mut told = None;
-    let mut beats = clock::every(BEAT);
+    let mut changed = shared.hub().subscribe_access();
+    let mut sent_version = None;
+    let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
     loop {
-        // A member that was cut off leads in its own eyes for a while, and must not say that nothing was revoked.
+        // Confirm leadership with ReadIndex. A partitioned leader does not notice immediately that
+        // it was replaced, and must not report that nothing was revoked.
         changed.mark_unchanged();
-        if let Err(error) = member.group.catch_up().await {
+        if let Err(error) = member.group.read_barrier().await {
             return Some(error);
         }
         let rules = shared.state().access.rules.clone();
-        let item = if told == Some(rules.version) {
-            Told::Same
+        let item = if sent_version == Some(rules.version) {
+            AccessUpdate::Unchanged
         } else {
-            told = Some(rules.version);
-            Told::Rules(rules)
+            sent_version = Some(rules.version);
+            AccessUpdate::Rules(rules)
         };
         if stream
-            .send(proto::encode(&Ok::<Told, Error>(item)))
+            .send(proto::encode(&Ok::<AccessUpdate, Error>(item)))
             .await
             .is_err()
         {
             return None;
         }
         tokio::select! {
-            _ = beats.tick() => {}
-            more = changed.changed() => if more.is_err() { return None },
+            _ = keepalives.tick() => {}
+            result = changed.changed() => if result.is_err() { return None },
             () = stream.closed() => return None,
-            () = lead.ended() => return Some(member.group.not_leader()),
+            () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
 }

@@ -1,58 +1,61 @@
-//! What a placement member is told at its start: one struct, read from TOML and overridden by flags, checked before
-//! anything runs.
+//! Startup configuration of a placement member: read from TOML, overridden by flags, and validated
+//! before anything runs.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_common::raft::network::RaftTimings;
-use holdfast_common::security::tls::Files;
+use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use serde::{Deserialize, Serialize};
 
-use crate::fsm::command::Seat;
+use crate::fsm::command::MemberSlot;
 
-/// Everything that can be set about a member. Unknown names are refused, absent ones take their default.
+/// Configuration of a placement member. Unknown settings are rejected; omitted ones take their
+/// default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// This member's name, one of those in [`Config::members`].
+    /// Name of this member. Must appear in [`Config::members`].
     pub name: String,
-    /// Where it keeps everything; created when missing.
+    /// Data directory. Created if missing.
     pub data_dir: PathBuf,
-    /// Address for the admin API.
+    /// Listen address for the admin API.
     pub http: String,
-    /// Address for RPC.
+    /// Listen address for RPC.
     pub rpc: String,
-    /// What others dial for RPC, when that is not [`Config::rpc`].
+    /// RPC address that other processes connect to, if different from [`Config::rpc`].
     pub advertise: Option<String>,
-    /// What others dial for the admin API, when that is not [`Config::http`].
+    /// Admin API address that other processes connect to, if different from [`Config::http`].
     pub advertise_http: Option<String>,
-    /// Every member, this one too, as `NAME=RPC`; in the same order everywhere.
+    /// All members, including this one, as `NAME=RPC`. The order must be the same on every member.
     pub members: Vec<String>,
-    /// Routers through which the console looks at data, host and port each.
+    /// Routers that the console uses to access data, each as `host:port`.
     pub routers: Vec<String>,
-    /// The control API of the launcher that runs the cluster, host and port, if one does.
+    /// Control API of the launcher that runs the cluster, if any, as `host:port`.
     pub control: Option<String>,
-    /// Found a new cluster.
+    /// Initialize a new cluster.
     pub bootstrap: bool,
-    /// With [`Config::bootstrap`], found no new cluster, but take over the one with this id, whose placement members have lost their data for good.
+    /// With [`Config::bootstrap`], adopt the existing cluster with this ID instead of creating one.
+    /// Use this when all placement members have permanently lost their data.
     pub adopt: Option<String>,
-    /// Allow plain text on an address other than loopback.
+    /// Allow plaintext connections on non-loopback addresses.
     pub insecure: bool,
-    /// Ask for a credential with every request for the admin API, even before the first token was made.
+    /// Require a credential for every admin API request, even before the first token is created.
     pub auth: bool,
-    /// The authorities that are trusted, PEM; with [`Config::tls_cert`] and [`Config::tls_key`] it turns TLS on everywhere.
+    /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],
+    /// enables TLS on all connections.
     pub tls_ca: Option<PathBuf>,
-    /// This process's certificate, PEM.
+    /// Certificate of this process (PEM).
     pub tls_cert: Option<PathBuf>,
-    /// Its key, PEM.
+    /// Private key of the certificate (PEM).
     pub tls_key: Option<PathBuf>,
-    /// Time between a leader's heartbeats to the other members, milliseconds.
+    /// Interval between Raft heartbeats to the other members, in milliseconds.
     pub raft_heartbeat_ms: u64,
-    /// Shortest time without a leader after which a member campaigns, milliseconds.
+    /// Minimum Raft election timeout, in milliseconds.
     pub raft_election_min_ms: u64,
-    /// Longest such time, milliseconds.
+    /// Maximum Raft election timeout, in milliseconds.
     pub raft_election_max_ms: u64,
 }
 
@@ -82,91 +85,97 @@ impl Default for Config {
     }
 }
 
-/// What is wrong with a [`Config`].
+/// Validation error of a [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
-    /// A value that has no default is missing.
+pub enum ConfigError {
+    /// A required setting is missing.
     #[error("{0} is required")]
     Missing(&'static str),
-    /// An address is not one.
-    #[error("{field} = {value:?} is not an address: expected host:port")]
+    /// An address is malformed or does not resolve.
+    #[error("{field} = {value:?} is not a valid address: expected host:port")]
     Address {
-        /// The field.
+        /// Name of the setting.
         field: &'static str,
         /// Its value.
         value: String,
     },
-    /// Plain text on an address that others can reach.
+    /// A plaintext listener would be reachable from other machines.
     #[error(
-        "{field} = {value:?} can be reached from other machines and nothing is encrypted: bind to loopback, give --tls-ca, \
-         --tls-cert and --tls-key, or pass --insecure"
+        "{field} = {value:?} can be reached from other machines and TLS is not enabled: bind to \
+         loopback, set --tls-ca, --tls-cert and --tls-key, or pass --insecure"
     )]
     Exposed {
-        /// The field.
+        /// Name of the setting.
         field: &'static str,
         /// Its value.
         value: String,
     },
-    /// The files for TLS.
-    #[error("--tls-ca, --tls-cert and --tls-key belong together: give all three, or none")]
+    /// Only some of the TLS files are set.
+    #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
-    /// There is no such cluster to take over.
+    /// `adopt` is not a cluster ID.
     #[error(
-        "adopt = {0:?} is not the id of a cluster: `IDENTITY` in the data directory of each of its stores has that"
+        "adopt = {0:?} is not a valid cluster ID: look it up in the `IDENTITY` file in any store's \
+         data directory"
     )]
     Cluster(String),
-    /// The list of members is not one.
+    /// The member list is invalid.
     #[error("members: {0}")]
     Members(String),
-    /// Raft's timings don't fit each other.
+    /// The Raft timings are inconsistent.
     #[error("raft timings: {0}")]
     Timings(String),
 }
 
-/// All members, in the order of their configuration.
+/// Names and RPC addresses of the members in `--members`, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peers {
+pub struct ConfiguredMembers {
     list: Vec<(String, String)>,
 }
 
-impl Peers {
-    /// Reads `NAME=RPC` items: 1, 3 or 5, no name and no address twice.
+impl ConfiguredMembers {
+    /// Parses `NAME=RPC` items.
     ///
     /// # Errors
-    /// They are not that.
-    pub fn parse(members: &[String]) -> Result<Self, Invalid> {
-        let wrong = |what: String| Invalid::Members(what);
+    /// Fails unless there are 1, 3 or 5 well-formed items with distinct names and addresses.
+    pub fn parse(members: &[String]) -> Result<Self, ConfigError> {
+        let invalid = |message: String| ConfigError::Members(message);
         let mut list: Vec<(String, String)> = Vec::new();
         for item in members {
             let pair = item
                 .split_once('=')
                 .filter(|(name, address)| !name.is_empty() && !address.is_empty());
-            let (name, address) = pair.ok_or_else(|| wrong(format!("{item:?} is not NAME=RPC")))?;
-            if list.iter().any(|(other, dial)| other == name || dial == address) {
-                return Err(wrong(format!("{item:?} names a member or an address twice")));
+            let (name, address) =
+                pair.ok_or_else(|| invalid(format!("{item:?} is not in the form NAME=RPC")))?;
+            if list
+                .iter()
+                .any(|(other, other_address)| other == name || other_address == address)
+            {
+                return Err(invalid(format!("{item:?} has a duplicate name or address")));
             }
             list.push((name.to_owned(), address.to_owned()));
         }
         match list.len() {
             1 | 3 | 5 => Ok(Self { list }),
-            n => Err(wrong(format!(
-                "{n} members; there must be 1, 3 or 5: a majority of an even number survives no more failures"
+            n => Err(invalid(format!(
+                "got {n} members, expected 1, 3 or 5: an even number does not improve fault \
+                 tolerance"
             ))),
         }
     }
 
-    /// The names, in order.
+    /// Returns the names, in order.
     pub fn names(&self) -> Vec<String> {
         self.list.iter().map(|(name, _)| name.clone()).collect()
     }
 
-    /// What to dial for the member with this number, whatever number of its place it is.
-    pub fn address(&self, number: MemberId) -> Option<&str> {
-        let (_, address) = self.list.get(Seat::of(number).position()?)?;
+    /// Returns the RPC address of a member's slot, regardless of the ID's generation.
+    pub fn address(&self, member_id: MemberId) -> Option<&str> {
+        let (_, address) = self.list.get(MemberSlot::of(member_id).position()?)?;
         Some(address)
     }
 
-    /// What to dial for the member of this name.
+    /// Returns the RPC address of the named member.
     pub fn address_of(&self, name: &str) -> Option<&str> {
         self.list
             .iter()
@@ -174,13 +183,17 @@ impl Peers {
             .map(|(_, address)| address.as_str())
     }
 
-    /// The others: name and address.
+    /// Returns the name and RPC address of every member except `me`.
     pub fn others(&self, me: &str) -> Vec<(String, String)> {
-        self.list.iter().filter(|(name, _)| name != me).cloned().collect()
+        self.list
+            .iter()
+            .filter(|(name, _)| name != me)
+            .cloned()
+            .collect()
     }
 
-    /// The number that the member of this name begins with.
-    pub fn first_number(&self, name: &str) -> Option<MemberId> {
+    /// Returns the first member ID of the named member's slot.
+    pub fn initial_member_id(&self, name: &str) -> Option<MemberId> {
         let position = self.list.iter().position(|(other, _)| other == name)?;
         u64::try_from(position)
             .ok()
@@ -189,75 +202,77 @@ impl Peers {
 }
 
 impl Config {
-    /// Checks what can be checked without touching the disk or the network (names are resolved), and reads the members.
+    /// Validates the configuration and parses the member list. The only I/O is DNS resolution.
     ///
     /// # Errors
-    /// The first thing that is wrong.
-    pub fn validate(&self) -> Result<Peers, Invalid> {
+    /// Returns the first problem found.
+    pub fn validate(&self) -> Result<ConfiguredMembers, ConfigError> {
         if self.name.is_empty() {
-            return Err(Invalid::Missing("name"));
+            return Err(ConfigError::Missing("name"));
         }
         if self.data_dir.as_os_str().is_empty() {
-            return Err(Invalid::Missing("data_dir"));
+            return Err(ConfigError::Missing("data_dir"));
         }
         if self.members.is_empty() {
-            return Err(Invalid::Missing("members"));
+            return Err(ConfigError::Missing("members"));
         }
-        self.adopted()?;
-        let peers = Peers::parse(&self.members)?;
+        self.adopt_cluster_id()?;
+        let peers = ConfiguredMembers::parse(&self.members)?;
         let listed = peers.address_of(&self.name);
-        let listed = listed.ok_or_else(|| Invalid::Members(format!("{} is not one of them", self.name)))?;
-        let own = self.advertise.as_ref().unwrap_or(&self.rpc);
-        if listed != own {
-            return Err(Invalid::Members(format!(
-                "{} is at {listed} there, and here at {own}",
+        let listed = listed
+            .ok_or_else(|| ConfigError::Members(format!("{} is not in the list", self.name)))?;
+        let own_address = self.advertise.as_ref().unwrap_or(&self.rpc);
+        if listed != own_address {
+            return Err(ConfigError::Members(format!(
+                "{} is listed at {listed}, but this member advertises {own_address}",
                 self.name
             )));
         }
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
-            if resolve(field, value)? && !secured {
+            if is_exposed(field, value)? && !secured {
                 let value = value.clone();
-                return Err(Invalid::Exposed { field, value });
+                return Err(ConfigError::Exposed { field, value });
             }
         }
-        for beside in self.routers.iter().chain(&self.control) {
-            shaped("routers, control", beside)?;
+        for address in self.routers.iter().chain(&self.control) {
+            check_host_port("routers, control", address)?;
         }
         self.timings()
             .config()
-            .map_err(|error| Invalid::Timings(error.to_string()))?;
+            .map_err(|error| ConfigError::Timings(error.to_string()))?;
         Ok(peers)
     }
 
-    /// The cluster that is to be taken over.
+    /// Returns the ID of the cluster to adopt, if any.
     ///
     /// # Errors
-    /// It is no id.
-    pub fn adopted(&self) -> Result<Option<ClusterId>, Invalid> {
+    /// Fails if `adopt` is not a valid cluster ID.
+    pub fn adopt_cluster_id(&self) -> Result<Option<ClusterId>, ConfigError> {
         let Some(text) = &self.adopt else {
             return Ok(None);
         };
         let id = text.parse().ok().map(ClusterId).filter(|id| id.is_some());
-        id.map(Some).ok_or_else(|| Invalid::Cluster(text.clone()))
+        id.map(Some)
+            .ok_or_else(|| ConfigError::Cluster(text.clone()))
     }
 
-    /// The files for TLS, if it is wanted.
+    /// Returns the TLS files, or `None` if TLS is disabled.
     ///
     /// # Errors
-    /// Some are given and some are not.
-    pub fn tls_files(&self) -> Result<Option<Files>, Invalid> {
+    /// Fails if only some of them are set.
+    pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
         let (ca, cert, key) = (&self.tls_ca, &self.tls_cert, &self.tls_key);
-        Files::all(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| Invalid::Tls)
+        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 
-    /// Whether every request for the admin API must carry a credential from the start: it is asked for, or others can reach
-    /// the address.
-    pub fn demands_credentials(&self) -> bool {
-        self.auth || (!self.insecure && resolve("http", &self.http).unwrap_or(true))
+    /// Returns true if the admin API requires a credential from the start: either `auth` is set, or
+    /// the address is reachable from other machines and `insecure` is not set.
+    pub fn requires_auth(&self) -> bool {
+        self.auth || (!self.insecure && is_exposed("http", &self.http).unwrap_or(true))
     }
 
-    /// Raft's timings.
+    /// Returns the Raft timings.
     pub fn timings(&self) -> RaftTimings {
         RaftTimings {
             heartbeat: Duration::from_millis(self.raft_heartbeat_ms),
@@ -267,45 +282,48 @@ impl Config {
         }
     }
 
-    /// What others dial for RPC.
+    /// Returns the advertised RPC address.
     pub fn rpc_address(&self) -> String {
         self.advertise.clone().unwrap_or_else(|| self.rpc.clone())
     }
 
-    /// What others dial for the admin API. An address that stands for all of this machine's can't be dialed: then it is
-    /// the host that others dial for RPC.
+    /// Returns the advertised admin API address. A wildcard listen address is not routable, so its
+    /// host is replaced with the advertised RPC host.
     pub fn http_address(&self) -> String {
-        let listens = self.http.parse::<SocketAddr>().ok();
+        let listen_address = self.http.parse::<SocketAddr>().ok();
         let rpc = self.rpc_address();
-        match (&self.advertise_http, listens, rpc.rsplit_once(':')) {
+        match (&self.advertise_http, listen_address, rpc.rsplit_once(':')) {
             (Some(address), _, _) => address.clone(),
-            (None, Some(all), Some((host, _))) if all.ip().is_unspecified() => {
-                format!("{host}:{}", all.port())
+            (None, Some(listen), Some((host, _))) if listen.ip().is_unspecified() => {
+                format!("{host}:{}", listen.port())
             }
             _ => self.http.clone(),
         }
     }
 }
 
-/// Checks that it is a host and a port; whether there is such a host is not asked, it may come later.
-fn shaped(field: &'static str, value: &str) -> Result<(), Invalid> {
+/// Checks that `value` has the form `host:port`. The host is not resolved, because it may not exist
+/// yet.
+fn check_host_port(field: &'static str, value: &str) -> Result<(), ConfigError> {
     let port = value.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     let is_address = port.is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    is_address.then_some(()).ok_or_else(|| Invalid::Address {
-        field,
-        value: value.to_owned(),
-    })
+    is_address
+        .then_some(())
+        .ok_or_else(|| ConfigError::Address {
+            field,
+            value: value.to_owned(),
+        })
 }
 
-/// Whether an address can be reached from other machines.
-fn resolve(field: &'static str, value: &str) -> Result<bool, Invalid> {
-    let wrong = || Invalid::Address {
+/// Resolves an address and returns true if it is reachable from other machines.
+fn is_exposed(field: &'static str, value: &str) -> Result<bool, ConfigError> {
+    let invalid = || ConfigError::Address {
         field,
         value: value.to_owned(),
     };
-    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| wrong())?.collect();
+    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| invalid())?.collect();
     if addresses.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok(addresses.iter().any(|address| !address.ip().is_loopback()))
 }
@@ -326,18 +344,18 @@ mod tests {
         }
     }
 
-    fn refused(config: Config) -> String {
+    fn validation_error(config: Config) -> String {
         config.validate().unwrap_err().to_string()
     }
 
     #[test]
-    fn members_are_one_three_or_five_and_this_is_one_of_them() {
+    fn member_list_is_validated() {
         let peers = valid().validate().unwrap();
         assert_eq!(peers.address(MemberId(2)), Some("127.0.0.1:7451"));
         assert_eq!(
             peers.address(MemberId(102)),
             Some("127.0.0.1:7451"),
-            "a replacement is where its predecessor was"
+            "a replacement has the address of its predecessor"
         );
         assert_eq!(
             (peers.address(MemberId(4)), peers.address(MemberId(0))),
@@ -347,28 +365,28 @@ mod tests {
             members: valid().members[..2].to_vec(),
             ..valid()
         };
-        assert!(refused(two).contains("1, 3 or 5"));
+        assert!(validation_error(two).contains("1, 3 or 5"));
         assert!(
-            refused(Config {
+            validation_error(Config {
                 name: "d".into(),
                 ..valid()
             })
-            .contains("not one of them")
+            .contains("not in the list")
         );
         assert!(
-            refused(Config {
+            validation_error(Config {
                 rpc: "127.0.0.1:9".into(),
                 ..valid()
             })
-            .contains("and here at 127.0.0.1:9")
+            .contains("advertises 127.0.0.1:9")
         );
-        let twice = Config {
+        let duplicate = Config {
             members: vec!["a=127.0.0.1:7450".into(); 3],
             ..valid()
         };
-        assert!(refused(twice).contains("twice"));
+        assert!(validation_error(duplicate).contains("duplicate"));
         assert!(
-            refused(Config {
+            validation_error(Config {
                 members: vec!["a".into()],
                 ..valid()
             })
@@ -377,29 +395,32 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_taken_over_by_its_id() {
+    fn adopt_requires_a_valid_cluster_id() {
         let adopting = |id: &str| Config {
             adopt: Some(id.into()),
             ..valid()
         };
         let config = adopting("17293822569102704640");
         assert!(config.validate().is_ok());
-        assert_eq!(config.adopted(), Ok(Some(ClusterId(17_293_822_569_102_704_640))));
-        for nonsense in ["", "0", "c", "-1"] {
-            assert!(refused(adopting(nonsense)).contains("IDENTITY"));
+        assert_eq!(
+            config.adopt_cluster_id(),
+            Ok(Some(ClusterId(17_293_822_569_102_704_640)))
+        );
+        for invalid_id in ["", "0", "c", "-1"] {
+            assert!(validation_error(adopting(invalid_id)).contains("IDENTITY"));
         }
     }
 
     #[test]
-    fn plain_tcp_stays_on_loopback_unless_told_otherwise() {
-        let open = Config {
+    fn plaintext_requires_loopback_or_insecure() {
+        let exposed = Config {
             rpc: "0.0.0.0:7450".into(),
             advertise: Some("127.0.0.1:7450".into()),
             ..valid()
         };
         assert_eq!(
-            open.validate(),
-            Err(Invalid::Exposed {
+            exposed.validate(),
+            Err(ConfigError::Exposed {
                 field: "rpc",
                 value: "0.0.0.0:7450".into()
             })
@@ -407,7 +428,7 @@ mod tests {
         assert!(
             Config {
                 insecure: true,
-                ..open
+                ..exposed
             }
             .validate()
             .is_ok()
@@ -415,30 +436,30 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_can_dial_is_not_told() {
-        let all = Config {
+    fn wildcard_address_is_not_advertised() {
+        let wildcard = Config {
             http: "0.0.0.0:7410".into(),
             advertise: Some("placement-1:7450".into()),
             ..valid()
         };
-        assert_eq!(all.http_address(), "placement-1:7410");
-        let told = Config {
+        assert_eq!(wildcard.http_address(), "placement-1:7410");
+        let advertised = Config {
             advertise_http: Some("elsewhere:1".into()),
-            ..all
+            ..wildcard
         };
-        assert_eq!(told.http_address(), "elsewhere:1");
+        assert_eq!(advertised.http_address(), "elsewhere:1");
         assert_eq!(valid().http_address(), "127.0.0.1:7410");
     }
 
     #[test]
-    fn timings_must_fit_each_other_and_unknown_names_are_refused() {
+    fn bad_timings_and_unknown_settings_are_rejected() {
         assert!(matches!(
             Config {
                 raft_heartbeat_ms: 9_000,
                 ..valid()
             }
             .validate(),
-            Err(Invalid::Timings(_))
+            Err(ConfigError::Timings(_))
         ));
         assert!(serde_json::from_str::<Config>(r#"{"nmae": "a"}"#).is_err());
     }

@@ -1,9 +1,10 @@
-//! The stream of changes to the map, for routers and stores.
+//! Stream of range map changes for routers and stores.
 //!
-//! Every member keeps the last changes, by id, in a ring. A watcher holds a position; what it is sent is made from the
-//! state and the reports as they are when it is sent, so many changes to one range become one event, and a slow watcher
-//! costs no memory: when the ring has moved past its position it is cut off and begins anew. Positions count within one
-//! stream; a stream ends with the leadership of the member that serves it.
+//! Every member keeps the IDs of recently changed ranges and stores in a ring buffer, and a watcher
+//! holds only a position in it. Events are built from the current state and reports when they are
+//! sent, so repeated changes to a range coalesce and a slow watcher uses no memory. A watcher whose
+//! position has left the ring is disconnected and starts over. Positions are valid within one
+//! stream, which ends when the serving member loses leadership.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,83 +14,87 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::reports::Reports;
-use crate::fsm::command::Changes;
-use crate::fsm::state::State;
+use crate::cluster::reports::StoreReports;
+use crate::fsm::command::StateChanges;
+use crate::fsm::state::ClusterState;
 
-/// Most changes that are remembered.
+/// Capacity of the ring buffer.
 const MAX_CHANGES: usize = 16_384;
 
-/// Most ranges in one event: far less than a frame takes.
-const MAX_RANGES: usize = 1_024;
+/// Maximum number of ranges per event, well below the frame size limit.
+const MAX_RANGES_PER_EVENT: usize = 1_024;
 
-/// Something that changed.
+/// ID of a range or store that changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Change {
+enum MapChange {
     Range(RangeId),
     Store(StoreId),
 }
 
-/// The last changes.
-pub struct Hub {
-    ring: Mutex<Ring>,
+/// Buffers recent changes and notifies watchers.
+pub struct WatchHub {
+    ring: Mutex<ChangeRing>,
     position: watch::Sender<MapVersion>,
-    plans: watch::Sender<u64>,
+    scheduling: watch::Sender<u64>,
     access: watch::Sender<u64>,
 }
 
-struct Ring {
-    changes: VecDeque<Change>,
+struct ChangeRing {
+    changes: VecDeque<MapChange>,
     version: MapVersion,
 }
 
-impl Default for Hub {
+impl Default for WatchHub {
     fn default() -> Self {
-        let version = first();
-        let ring = Mutex::new(Ring {
+        let version = new_stream_version();
+        let ring = Mutex::new(ChangeRing {
             changes: VecDeque::new(),
             version,
         });
         Self {
             ring,
             position: watch::Sender::new(version),
-            plans: watch::Sender::new(0),
+            scheduling: watch::Sender::new(0),
             access: watch::Sender::new(0),
         }
     }
 }
 
-/// Where a stream begins. Number 0 is in no stream: it stands for a map that was told in part.
-fn first() -> MapVersion {
+/// Returns the first version of a new stream. Number 0 is reserved for a partially sent map.
+fn new_stream_version() -> MapVersion {
     MapVersion {
         stream: clock::random_id(),
         number: 1,
     }
 }
 
-/// The watcher has to begin anew: the stream is another, or has moved on too far.
+/// The watcher's position is from another stream or has left the ring, so it must start over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lost;
+pub struct PositionLost;
 
-impl Hub {
-    /// Tells what a command changed.
-    pub fn publish(&self, changes: Changes) {
-        if changes.plans {
-            self.plans.send_modify(|count| *count += 1);
+impl WatchHub {
+    /// Publishes the changes made by a command.
+    pub fn publish(&self, changes: StateChanges) {
+        if changes.scheduling {
+            self.scheduling.send_modify(|count| *count += 1);
         }
         if changes.access {
             self.access.send_modify(|count| *count += 1);
         }
-        let ranges = changes.ranges.into_iter().chain(changes.gone).map(Change::Range);
-        self.push(ranges.chain(changes.stores.into_iter().map(Change::Store)));
+        let ranges = changes
+            .ranges
+            .into_iter()
+            .chain(changes.removed_ranges)
+            .map(MapChange::Range);
+        self.push(ranges.chain(changes.stores.into_iter().map(MapChange::Store)));
     }
 
-    /// Tells that ranges have other leaders.
+    /// Publishes leader changes of these ranges.
     pub fn publish_leaders(&self, ranges: Vec<RangeId>) {
-        self.push(ranges.into_iter().map(Change::Range));
+        self.push(ranges.into_iter().map(MapChange::Range));
     }
 
-    fn push(&self, changes: impl Iterator<Item = Change>) {
+    fn push(&self, changes: impl Iterator<Item = MapChange>) {
         let mut changes = changes.peekable();
         if changes.peek().is_none() {
             return;
@@ -105,89 +110,108 @@ impl Hub {
         self.position.send_replace(ring.version);
     }
 
-    /// Begins another stream: what was told before says nothing about what comes.
+    /// Starts a new stream, which invalidates all earlier positions.
     pub fn restart(&self) {
         let mut ring = self.ring.lock();
-        *ring = Ring {
+        *ring = ChangeRing {
             changes: VecDeque::new(),
-            version: first(),
+            version: new_stream_version(),
         };
         self.position.send_replace(ring.version);
         self.access.send_modify(|count| *count += 1);
     }
 
-    /// The present position, and word of every later one.
-    pub fn position(&self) -> watch::Receiver<MapVersion> {
+    /// Subscribes to the latest position of the stream.
+    pub fn subscribe_map(&self) -> watch::Receiver<MapVersion> {
         self.position.subscribe()
     }
 
-    /// Word of every change of operators or settings.
-    pub fn plans(&self) -> watch::Receiver<u64> {
-        self.plans.subscribe()
+    /// Subscribes to changes of operators or settings.
+    pub fn subscribe_scheduling(&self) -> watch::Receiver<u64> {
+        self.scheduling.subscribe()
     }
 
-    /// Word of every change of who may do what.
-    pub fn access(&self) -> watch::Receiver<u64> {
+    /// Subscribes to changes of the access rules.
+    pub fn subscribe_access(&self) -> watch::Receiver<u64> {
         self.access.subscribe()
     }
 
-    /// What changed after `from`, and the position that this leads to.
-    fn since(&self, from: MapVersion) -> Result<(BTreeSet<Change>, MapVersion), Lost> {
+    /// Returns the changes after `from`, and the latest position.
+    fn changes_since(
+        &self,
+        from: MapVersion,
+    ) -> Result<(BTreeSet<MapChange>, MapVersion), PositionLost> {
         let ring = self.ring.lock();
         if from.stream != ring.version.stream || from.number == 0 {
-            return Err(Lost);
+            return Err(PositionLost);
         }
-        let behind = ring.version.number.checked_sub(from.number).ok_or(Lost)?;
-        let kept = ring.changes.len();
-        let behind = usize::try_from(behind)
+        let lag = ring
+            .version
+            .number
+            .checked_sub(from.number)
+            .ok_or(PositionLost)?;
+        let retained = ring.changes.len();
+        let lag = usize::try_from(lag)
             .ok()
-            .filter(|behind| *behind <= kept)
-            .ok_or(Lost)?;
+            .filter(|lag| *lag <= retained)
+            .ok_or(PositionLost)?;
         Ok((
-            ring.changes.iter().skip(kept - behind).copied().collect(),
+            ring.changes.iter().skip(retained - lag).copied().collect(),
             ring.version,
         ))
     }
 
-    /// The events that lead from `from` to the present, as state and reports are now.
+    /// Returns the events that bring a watcher from `from` to the current state and reports.
     ///
     /// # Errors
-    /// There is no way from there: begin with [`Hub::everything`].
-    pub fn events(&self, from: MapVersion, state: &State, reports: &Reports) -> Result<Vec<MapEvent>, Lost> {
-        let (changes, version) = self.since(from)?;
+    /// Fails if `from` is no longer valid. Start over with [`WatchHub::full_map`].
+    pub fn events(
+        &self,
+        from: MapVersion,
+        state: &ClusterState,
+        reports: &StoreReports,
+    ) -> Result<Vec<MapEvent>, PositionLost> {
+        let (changes, version) = self.changes_since(from)?;
         let (mut ranges, mut stores) = (Vec::new(), Vec::new());
         for change in changes {
             match change {
-                Change::Range(id) => ranges.push(id),
-                Change::Store(id) => stores.push(id),
+                MapChange::Range(id) => ranges.push(id),
+                MapChange::Store(id) => stores.push(id),
             }
         }
-        Ok(pages(false, from, version, &ranges, &stores, state, reports))
+        Ok(build_events(
+            false, from, version, &ranges, &stores, state, reports,
+        ))
     }
 
-    /// The whole map, as it is now. `state` must be locked before: what changes meanwhile is told again.
+    /// Returns the whole current map. `state` must be locked before the call, so that concurrent
+    /// changes are sent again instead of missed.
     ///
-    /// While it is not known who holds some keys, it does not say that there is nothing else: what a watcher knows of them may be right, and
-    /// if this driver has lost its state, all of it is.
-    pub fn everything(&self, state: &State, reports: &Reports) -> Vec<MapEvent> {
+    /// While the map has holes, the events are not marked `full`. The watcher's cached routes for
+    /// those keys may be correct, and all of them are if the placement driver has lost its state.
+    pub fn full_map(&self, state: &ClusterState, reports: &StoreReports) -> Vec<MapEvent> {
         let version = self.ring.lock().version;
         let ranges: Vec<RangeId> = state.map.iter().map(|range| range.id).collect();
         let stores: Vec<StoreId> = state.present_stores().map(|store| store.id).collect();
-        let told_in_part = MapVersion { number: 0, ..version };
+        let partial = MapVersion {
+            number: 0,
+            ..version
+        };
         let full = state.map.holes().is_empty();
-        pages(full, told_in_part, version, &ranges, &stores, state, reports)
+        build_events(full, partial, version, &ranges, &stores, state, reports)
     }
 }
 
-/// One event, or several where they are many. A watcher that has not had the last of them stands where it stood before.
-fn pages(
+/// Builds one event, or several if there are many ranges. Only the last event advances the
+/// watcher's position.
+fn build_events(
     full: bool,
     before: MapVersion,
     after: MapVersion,
     ranges: &[RangeId],
     stores: &[StoreId],
-    state: &State,
-    reports: &Reports,
+    state: &ClusterState,
+    reports: &StoreReports,
 ) -> Vec<MapEvent> {
     let stores = stores.iter().filter_map(|id| state.stores.get(id));
     let stores = stores
@@ -200,15 +224,17 @@ fn pages(
         version: before,
         full,
         ranges: Vec::new(),
-        gone: Vec::new(),
+        removed_ranges: Vec::new(),
         stores,
     };
     let mut events = vec![event(full, stores)];
-    for (i, page) in ranges.chunks(MAX_RANGES).enumerate() {
+    for (i, page) in ranges.chunks(MAX_RANGES_PER_EVENT).enumerate() {
         if i > 0 {
             events.push(event(false, Vec::new()));
         }
-        let Some(event) = events.last_mut() else { continue };
+        let Some(event) = events.last_mut() else {
+            continue;
+        };
         for id in page {
             match state.map.get(*id) {
                 Some(descriptor) => {
@@ -218,7 +244,7 @@ fn pages(
                         leader,
                     });
                 }
-                None => event.gone.push(*id),
+                None => event.removed_ranges.push(*id),
             }
         }
     }
@@ -235,19 +261,19 @@ mod tests {
     use holdfast_common::types::range::{Descriptor, Epoch};
 
     use super::*;
-    use crate::tests::mock_cluster::World;
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn changed(ranges: &[u64]) -> Changes {
-        Changes {
+    fn changed(ranges: &[u64]) -> StateChanges {
+        StateChanges {
             ranges: ranges.iter().map(|id| RangeId(*id)).collect(),
-            ..Changes::default()
+            ..StateChanges::default()
         }
     }
 
     #[test]
-    fn a_watcher_is_told_what_changed_since_it_was_told_last() {
-        let (world, hub) = (World::new(&["a"]), Hub::default());
-        let events = hub.everything(&world.state, &world.reports);
+    fn watcher_receives_changes_since_its_position() {
+        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let events = hub.full_map(&cluster.state, &cluster.reports);
         assert_eq!(
             (
                 events.len(),
@@ -260,96 +286,109 @@ mod tests {
         assert_eq!(events[0].ranges[0].leader, Some(StoreId(1)));
         let from = events[0].version;
         hub.publish(changed(&[1, 9]));
-        hub.publish(Changes {
+        hub.publish(StateChanges {
             stores: vec![StoreId(1)],
             ..changed(&[1])
         });
-        let events = hub.events(from, &world.state, &world.reports).unwrap();
+        let events = hub.events(from, &cluster.state, &cluster.reports).unwrap();
         assert_eq!(
             (events.len(), events[0].full, events[0].ranges.len()),
             (1, false, 1)
         );
         assert_eq!(
-            (&events[0].gone[..], events[0].stores.len()),
+            (&events[0].removed_ranges[..], events[0].stores.len()),
             (&[RangeId(9)][..], 1)
         );
         assert_eq!(events[0].version.number, from.number + 4);
         let nothing = hub
-            .events(events[0].version, &world.state, &world.reports)
+            .events(events[0].version, &cluster.state, &cluster.reports)
             .unwrap();
         assert!(nothing[0].ranges.is_empty() && nothing[0].stores.is_empty());
     }
 
     #[test]
-    fn a_map_with_holes_does_not_pass_for_all_there_is() {
-        let (mut world, hub) = (World::new(&["a"]), Hub::default());
-        let is_full = |state: &State| hub.everything(state, &Reports::default())[0].full;
-        assert!(!is_full(&State::default()), "nothing is known");
-        assert!(is_full(&world.state));
-        let whole = world.state.map.get(RangeId(1)).unwrap().clone();
+    fn map_with_holes_is_not_marked_full() {
+        let (mut cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let is_full = |state: &ClusterState| hub.full_map(state, &StoreReports::default())[0].full;
+        assert!(!is_full(&ClusterState::default()), "the map is empty");
+        assert!(is_full(&cluster.state));
+        let whole = cluster.state.map.get(RangeId(1)).unwrap().clone();
         let (left, _) = whole.span.split_at(&Key::new("m").unwrap()).unwrap();
         let epoch = Epoch {
             bounds: 2,
             ..whole.epoch
         };
-        world.state.map.observe(&Descriptor {
+        cluster.state.map.update(&Descriptor {
             span: left,
             epoch,
             ..whole
         });
-        assert!(!is_full(&world.state), "its right part was not heard of yet");
+        assert!(
+            !is_full(&cluster.state),
+            "the right half has not been reported yet"
+        );
     }
 
     #[test]
-    fn a_watcher_of_another_stream_or_too_far_behind_is_lost() {
-        let (world, hub) = (World::new(&["a"]), Hub::default());
-        let from = hub.everything(&world.state, &world.reports)[0].version;
+    fn foreign_or_evicted_position_is_lost() {
+        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let from = hub.full_map(&cluster.state, &cluster.reports)[0].version;
         for _ in 0..=MAX_CHANGES {
             hub.publish(changed(&[1]));
         }
-        assert_eq!(hub.events(from, &world.state, &world.reports), Err(Lost));
+        assert_eq!(
+            hub.events(from, &cluster.state, &cluster.reports),
+            Err(PositionLost)
+        );
         let near = MapVersion {
             number: from.number + 1,
             ..from
         };
-        assert!(hub.events(near, &world.state, &world.reports).is_ok());
+        assert!(hub.events(near, &cluster.state, &cluster.reports).is_ok());
         assert_eq!(
-            hub.events(MapVersion { number: 0, ..from }, &world.state, &world.reports),
-            Err(Lost)
+            hub.events(
+                MapVersion { number: 0, ..from },
+                &cluster.state,
+                &cluster.reports
+            ),
+            Err(PositionLost)
         );
         hub.restart();
-        assert_eq!(hub.events(near, &world.state, &world.reports), Err(Lost));
+        assert_eq!(
+            hub.events(near, &cluster.state, &cluster.reports),
+            Err(PositionLost)
+        );
     }
 
     #[test]
-    fn a_large_map_comes_in_pages_and_only_the_last_has_a_position() {
-        let (mut world, hub) = (World::new(&["a"]), Hub::default());
-        let whole = world.state.map.get(RangeId(1)).unwrap().clone();
+    fn large_map_is_paged_and_only_the_last_page_advances() {
+        let (mut cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let whole = cluster.state.map.get(RangeId(1)).unwrap().clone();
         let bound = |i: u64| {
-            if i == 0 || i > MAX_RANGES as u64 {
+            if i == 0 || i > MAX_RANGES_PER_EVENT as u64 {
                 Bytes::new()
             } else {
                 i.to_be_bytes().to_vec().into()
             }
         };
-        for i in 0..=MAX_RANGES as u64 {
+        for i in 0..=MAX_RANGES_PER_EVENT as u64 {
             let (id, span) = (RangeId(i + 1), Span::new(bound(i), bound(i + 1)).unwrap());
             let epoch = Epoch {
                 bounds: 2,
                 ..whole.epoch
             };
-            world.state.map.observe(&Descriptor {
+            cluster.state.map.update(&Descriptor {
                 id,
                 span,
                 epoch,
                 ..whole.clone()
             });
         }
-        let events = hub.everything(&world.state, &world.reports);
+        let events = hub.full_map(&cluster.state, &cluster.reports);
         let shape: Vec<_> = events
             .iter()
             .map(|event| (event.full, event.ranges.len(), event.version.number))
             .collect();
-        assert_eq!(shape, [(true, MAX_RANGES, 0), (false, 1, 1)]);
+        assert_eq!(shape, [(true, MAX_RANGES_PER_EVENT, 0), (false, 1, 1)]);
     }
 }

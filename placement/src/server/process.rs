@@ -1,4 +1,4 @@
-//! One placement member from its start to its end, top to bottom.
+//! Startup, main task and shutdown of a placement member process.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -9,118 +9,126 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
-use holdfast_common::proto::permitted;
+use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
-use holdfast_common::raft::log::{LogEngine, OpenError, Options};
-use holdfast_common::raft::network::{Inbound, Outbound, SnapshotLimits, Staging};
+use holdfast_common::raft::log::{LogEngine, LogOptions, OpenError};
+use holdfast_common::raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
 use holdfast_common::raft::types::{Node, Raft};
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
+use holdfast_common::rpc::{
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig,
+};
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::config::{Config, Invalid, Peers};
-use super::service::Rpc;
-use crate::api::{Admin, Upstreams};
+use super::config::{Config, ConfigError, ConfiguredMembers};
+use super::service::PlacementService;
+use crate::api::{AdminState, Upstreams};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
 use crate::fsm::command::Command;
-use crate::fsm::snapshot::Snapshots;
-use crate::fsm::state_machine::Machine;
+use crate::fsm::snapshot::SnapshotStore;
+use crate::fsm::state_machine::PlacementStateMachine;
 use crate::fsm::{snapshot, state};
-use crate::membership::bootstrap::{Newcomer, Status, announce};
-use crate::membership::identity::{DataDir, Phase};
-use crate::membership::member_slot::Seat;
-use crate::membership::raft_group::{Addresses, Door, GROUP, Group, foretell};
-use crate::membership::reconcile::replica;
+use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
+use crate::membership::identity::{DataDir, JoinPhase};
+use crate::membership::member_slot::MemberSlot;
+use crate::membership::raft_group::{
+    GroupSlot, MemberResolver, PLACEMENT_GROUP_ID, PlacementGroup, load_addresses_from_log,
+};
+use crate::membership::reconcile::replica_id;
 use crate::membership::{bootstrap, identity};
 use crate::stats::scrape;
 use crate::{api, metrics};
 
-/// Renders the metrics of the process in Prometheus' text format.
-pub type Render = Arc<dyn Fn() -> Bytes + Send + Sync>;
+/// Renders the process's metrics in the Prometheus text format.
+pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
-/// How long a leading member that stops waits for another to take over.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(2);
+/// Time that a stopping leader waits for its leadership transfer to complete.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long requests in flight have when the member stops.
-const GRACE: Duration = Duration::from_secs(2);
+/// Time allowed for in-flight requests at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// Time between two looks at the log's files.
-const OBSERVE_EVERY: Duration = Duration::from_secs(2);
+/// Interval between updates of the Raft log's metrics.
+const LOG_METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Pause before another try to write the cluster's first command.
-const FOUND_PAUSE: Duration = Duration::from_millis(20);
+/// Delay before retrying the bootstrap command.
+const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Why a member ends other than by being told to.
+/// A fatal error of a placement member.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its configuration.
+    /// The configuration is invalid.
     #[error(transparent)]
-    Config(#[from] Invalid),
-    /// Its certificate.
+    Config(#[from] ConfigError),
+    /// The TLS files cannot be used.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// Its directory.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] identity::Error),
-    /// Its cluster.
+    /// The member cannot bootstrap or join its cluster.
     #[error(transparent)]
-    Admission(#[from] bootstrap::Error),
-    /// Its Raft log.
+    Bootstrap(#[from] bootstrap::Error),
+    /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// Its snapshot.
+    /// The snapshot cannot be loaded.
     #[error(transparent)]
     Snapshot(#[from] snapshot::Error),
-    /// An address that can't be served.
-    #[error("can't listen on {address}: {source}")]
+    /// A listen address cannot be bound.
+    #[error("cannot listen on {address}: {source}")]
     Listen {
         /// The address.
         address: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A directory that can't be used.
+    /// An I/O operation on a directory failed.
     #[error("{path}: {source}", path = path.display())]
     Io {
         /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The group or its log failed while it ran.
+    /// The Raft group or its log failed at run time.
     #[error("the placement group failed: {0}")]
     Group(String),
 }
 
-/// Runs a placement member until `shutdown`, or until it can't go on.
+/// Runs a placement member until `shutdown` or a fatal error.
 ///
 /// # Errors
-/// Why it can't.
+/// Returns the error that stopped the member.
 pub fn run(
     config: Config,
-    render: Render,
+    render: RenderMetrics,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
-    // Boxed here, all that this does is compiled once, with this crate, and not again with each that awaits it.
+    // Boxing compiles the future once, in this crate, instead of in every crate that awaits it.
     Box::pin(serve(config, render, shutdown))
 }
 
-async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
+async fn serve(
+    config: Config,
+    render: RenderMetrics,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
     let peers = Arc::new(config.validate()?);
     metrics::describe();
-    let tls = Tls::of_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
+    let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
-    let known = dir.phase().known();
-    let cluster = known.map_or_else(ClusterIdCell::default, |(cluster, _)| {
+    let ids = dir.phase().ids();
+    let cluster = ids.map_or_else(ClusterIdCell::default, |(cluster, _)| {
         ClusterIdCell::known(cluster)
     });
     let identity = PeerInfo::new(
         Role::Placement,
-        known.map_or(0, |(_, number)| number.0),
+        ids.map_or(0, |(_, member_id)| member_id.0),
         config.name.clone(),
     );
     let client_config = ClientConfig {
@@ -129,242 +137,262 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     };
     let client = Client::new(client_config, cluster.clone(), identity.clone());
     let staging_dir = dir.join("staging");
-    let staging = Staging::open(&staging_dir, SnapshotLimits::default());
+    let staging = SnapshotStaging::open(&staging_dir, SnapshotLimits::default());
     let staging = staging.map_err(|source| Error::Io {
         path: staging_dir,
         source,
     })?;
 
-    let (door, member) = (Door::default(), Arc::new(OnceLock::new()));
+    let (group_slot, member) = (GroupSlot::default(), Arc::new(OnceLock::new()));
     let status = MemberStatus {
         name: config.name.clone(),
-        cluster: known.map(|(cluster, _)| cluster),
+        cluster: ids.map(|(cluster, _)| cluster),
         bootstrapping: false,
     };
-    let status: Status = Arc::new(parking_lot::RwLock::new(status));
-    let inbound = Inbound::new(Arc::new(door.clone()), staging.clone());
-    let service = Arc::new(Rpc::new(status.clone(), inbound, member.clone()));
-    let ended = CancellationToken::new();
-    let stop_serving = ended.clone().drop_guard();
+    let status: SharedStatus = Arc::new(parking_lot::RwLock::new(status));
+    let inbound = Inbound::new(Arc::new(group_slot.clone()), staging.clone());
+    let service = Arc::new(PlacementService::new(
+        status.clone(),
+        inbound,
+        member.clone(),
+    ));
+    let stop_servers = CancellationToken::new();
+    let stop_serving = stop_servers.clone().drop_guard();
     let server_config = ServerConfig {
         accept_unknown_cluster: true,
-        grace: GRACE,
+        shutdown_grace: SHUTDOWN_GRACE,
         tls: tls.clone(),
-        permits: |caller, method| permitted(Role::Placement, caller, method),
+        is_method_allowed: |caller, method| is_permitted(Role::Placement, caller, method),
         ..ServerConfig::new(identity, cluster.clone())
     };
-    // Who this is has to be right from the first answer on: a member that is to bootstrap says so before it listens.
-    let newcomer = Newcomer {
+    // The first probe response must already be correct, so record `--bootstrap` before listening.
+    let bootstrapper = Bootstrapper {
         config: &config,
         peers: &peers,
         client: &client,
         status: &status,
         cluster: &cluster,
-        certified: tls.as_ref().map(Tls::cluster),
+        cert_cluster: tls.as_ref().map(Tls::cluster),
     };
-    newcomer.prepare(&mut dir)?;
-    let listen = |address: &str, source| Error::Listen {
+    bootstrapper.prepare(&mut dir)?;
+    let listen_error = |address: &str, source| Error::Listen {
         address: address.to_owned(),
         source,
     };
     let server = Server::bind(&config.rpc, server_config, service)
         .await
-        .map_err(|source| listen(&config.rpc, source))?;
-    let serving = tokio::spawn(server.serve(ended.child_token()));
+        .map_err(|source| listen_error(&config.rpc, source))?;
+    let serving = tokio::spawn(server.serve(stop_servers.child_token()));
     let upstreams = Upstreams::new(config.routers.clone(), config.control.clone(), tls.clone());
-    let admin = Admin::new(
+    let admin = AdminState::new(
         member.clone(),
         upstreams,
         render,
-        api::Posture {
-            demands_credentials: config.demands_credentials(),
+        api::AuthOptions {
+            require_auth: config.requires_auth(),
             insecure: config.insecure,
         },
         shutdown.clone(),
     );
-    let http = api::serve(&config, tls.clone(), admin, ended.child_token()).await;
-    let http = http.map_err(|source| listen(&config.http, source))?;
+    let http = api::serve(&config, tls.clone(), admin, stop_servers.child_token()).await;
+    let http = http.map_err(|source| listen_error(&config.http, source))?;
 
-    let entered = tokio::select! {
-        entered = newcomer.enter(&mut dir) => Some(entered?),
+    let joined = tokio::select! {
+        joined = bootstrapper.bootstrap_or_join(&mut dir) => Some(joined?),
         () = shutdown.cancelled() => None,
     };
-    let outcome = match entered {
-        Some((cluster, number)) => {
-            let parts = Parts {
+    let result = match joined {
+        Some((cluster, member_id)) => {
+            let parts = MemberParts {
                 config: &config,
                 peers,
                 client,
                 staging,
-                door,
+                group_slot,
                 member: &member,
                 tls,
             };
-            parts.live(&mut dir, cluster, number, shutdown).await
+            parts
+                .run_member(&mut dir, cluster, member_id, shutdown)
+                .await
         }
         None => Ok(()),
     };
     drop(stop_serving);
-    // They end by themselves once nothing is in flight; a panic in one has been logged.
-    let quiet = async { tokio::join!(serving, http) };
-    if clock::timeout(GRACE, quiet).await.is_err() {
-        tracing::info!("ending although requests are in flight");
+    // The servers exit once no request is in flight. A panic in either has already been logged.
+    let drained = async { tokio::join!(serving, http) };
+    if clock::timeout(SHUTDOWN_GRACE, drained).await.is_err() {
+        tracing::info!("shutting down with requests still in flight");
     }
-    outcome
+    result
 }
 
-/// What a member is made of before it is one.
-struct Parts<'a> {
+/// The components from which a [`Member`] is built after it has joined.
+struct MemberParts<'a> {
     config: &'a Config,
-    peers: Arc<Peers>,
+    peers: Arc<ConfiguredMembers>,
     client: Client,
-    staging: Arc<Staging>,
-    door: Door,
+    staging: Arc<SnapshotStaging>,
+    group_slot: GroupSlot,
     member: &'a OnceLock<Arc<Member>>,
     tls: Option<Tls>,
 }
 
-impl Parts<'_> {
-    /// Takes part in the group until `shutdown`.
-    async fn live(
+impl MemberParts<'_> {
+    /// Starts Raft and runs the member until `shutdown`.
+    async fn run_member(
         self,
         dir: &mut DataDir,
         cluster: ClusterId,
-        number: MemberId,
+        member_id: MemberId,
         shutdown: CancellationToken,
     ) -> Result<(), Error> {
-        let log = open_log(dir.raft()).await?;
-        let machine = Machine::open(Snapshots::open(&dir.join("state"))?)?;
+        let log = open_log(dir.raft_dir()).await?;
+        let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join("state"))?)?;
         let shared = machine.shared();
-        let me = replica(&number);
+        let me = replica_id(&member_id);
         let timings = self.config.timings();
         let raft_config = timings
             .config()
             .map_err(|error| Error::Group(error.to_string()))?;
-        foretell(&log, me, &shared).await;
-        let added = shared.addresses().behind(self.peers.names().len());
+        load_addresses_from_log(&log, me, &shared).await;
+        let added = shared.addresses().addresses_after(self.peers.names().len());
         if !added.is_empty() {
-            tracing::info!(members = ?added, "there are more members than --members names: they were added later, and are members all the same");
+            tracing::info!(members = ?added, "found members that were added later and are not \
+                listed in --members; they remain members");
         }
-        let addresses = Addresses {
-            given: self.peers.clone(),
+        let resolver = MemberResolver {
+            configured: self.peers.clone(),
             shared: shared.clone(),
         };
-        let resolve = Arc::new(addresses.clone());
+        let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
-        let entries = log.group(GROUP, me, None);
+        let entries = log.group(PLACEMENT_GROUP_ID, me, None);
         if let Some(applied) = shared.applied() {
-            let agreed = entries.give_way(applied).await;
-            agreed.map_err(|error| Error::Group(error.to_string()))?;
+            let result = entries.reset_if_conflicting(applied).await;
+            result.map_err(|error| Error::Group(error.to_string()))?;
         }
-        // Every command may be one that somebody waits for at another member.
-        let network = outbound.group(GROUP, me, |_| false, entries.disk_reads());
+        // Never delay commit notifications: a request on another member may be waiting for any
+        // command.
+        let network = outbound.group(PLACEMENT_GROUP_ID, me, |_| false, entries.disk_reads());
         let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine).await;
         let raft = raft.map_err(|error| Error::Group(error.to_string()))?;
-        let group = Group::new(raft.clone(), addresses);
-        self.door.open(me, raft.clone());
+        let group = PlacementGroup::new(raft.clone(), resolver);
+        self.group_slot.set(me, raft.clone());
 
-        let lived = async {
-            if let Phase::Founding { .. } = dir.phase() {
-                self.found(&group, me, number, cluster, dir.nonce()).await?;
-                dir.enter(Phase::Admitted {
+        let running = async {
+            if let JoinPhase::Founding { .. } = dir.phase() {
+                self.bootstrap(&group, me, member_id, cluster, dir.nonce())
+                    .await?;
+                dir.set_phase(JoinPhase::Admitted {
                     cluster,
-                    member: number,
+                    member: member_id,
                 })?;
             }
             let member = Arc::new(Member::new(
-                number,
+                member_id,
                 self.config.name.clone(),
                 cluster,
                 group.clone(),
                 self.client.clone(),
             ));
-            // Set once: there is one member in a process.
+            // Set only once: a process has one member.
             let _ = self.member.set(member.clone());
-            let stop_duties = shutdown.child_token();
-            let _stop_when_dropped = stop_duties.clone().drop_guard();
+            let stop_tasks = shutdown.child_token();
+            let _stop_when_dropped = stop_tasks.clone().drop_guard();
             let routers = self.config.routers.clone();
-            let survey = scrape::scraper::run(member.clone(), routers, self.tls.clone(), stop_duties.clone());
-            let survey = tokio::spawn(survey);
-            let duties = tokio::spawn(event_loop::run(member, stop_duties.clone()));
+            let scraper = scrape::scraper::run(
+                member.clone(),
+                routers,
+                self.tls.clone(),
+                stop_tasks.clone(),
+            );
+            let scraper = tokio::spawn(scraper);
+            let coordinator = tokio::spawn(event_loop::run(member, stop_tasks.clone()));
             let nonce = dir.nonce();
-            let ended = tokio::select! {
-                error = self.stay_known(nonce, (cluster, number)) => Err(error),
-                error = failure(&log, &raft) => Err(error),
-                never = observe(&log) => match never {},
+            let exit = tokio::select! {
+                error = self.announce_self(nonce, (cluster, member_id)) => Err(error),
+                error = wait_for_failure(&log, &raft) => Err(error),
+                never = update_log_metrics(&log) => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
-            if ended.is_ok()
+            if exit.is_ok()
                 && let Some(member) = self.member.get()
             {
-                hand_over(member).await;
+                transfer_leadership(member).await;
             }
-            stop_duties.cancel();
-            // A panic in them has been logged.
-            let _ = tokio::join!(duties, survey);
-            ended
+            stop_tasks.cancel();
+            // A panic in either task has already been logged.
+            let _ = tokio::join!(coordinator, scraper);
+            exit
         };
-        let outcome = tokio::select! {
-            outcome = lived => outcome,
-            error = failure(&log, &raft) => Err(error),
+        let result = tokio::select! {
+            result = running => result,
+            error = wait_for_failure(&log, &raft) => Err(error),
         };
-        // Openraft only says that its core is gone, which is what is asked for.
+        // The only possible error is that the core has already stopped.
         let _ = raft.shutdown().await;
         log.close().await;
-        outcome
+        result
     }
 
-    /// Begins the group, with this member alone, and writes the cluster's first command. Whatever of that was done before a
-    /// crash is not done again.
-    async fn found(
+    /// Initializes a single-member Raft group and commits the cluster's first command. Steps
+    /// completed before a crash are skipped.
+    async fn bootstrap(
         &self,
-        group: &Group,
+        group: &PlacementGroup,
         me: ReplicaId,
-        number: MemberId,
+        member_id: MemberId,
         cluster: ClusterId,
         nonce: u64,
     ) -> Result<(), Error> {
         let raft = group.raft();
-        let failed = |error: &dyn std::fmt::Display| Error::Group(error.to_string());
-        if !raft.is_initialized().await.map_err(|error| failed(&error))? {
+        let group_error = |error: &dyn std::fmt::Display| Error::Group(error.to_string());
+        if !raft
+            .is_initialized()
+            .await
+            .map_err(|error| group_error(&error))?
+        {
             let members = std::collections::BTreeMap::from([(
                 me,
                 Node {
-                    store: holdfast_common::types::ids::StoreId(number.0),
+                    store: holdfast_common::types::ids::StoreId(member_id.0),
                 },
             )]);
-            raft.initialize(members).await.map_err(|error| failed(&error))?;
+            raft.initialize(members)
+                .await
+                .map_err(|error| group_error(&error))?;
         }
-        let founder = state::Member {
+        let bootstrap_member = state::MemberRecord {
             name: self.config.name.clone(),
-            directory: nonce,
+            dir_nonce: nonce,
             rpc_address: self.config.rpc_address(),
             http_address: self.config.http_address(),
             is_running: true,
         };
-        let command = match Seat::generation(number) {
-            0 => Command::Found {
+        let command = match MemberSlot::generation(member_id) {
+            0 => Command::Bootstrap {
                 cluster,
-                number,
-                founder,
+                member_id,
+                member: bootstrap_member,
             },
-            // Only who takes a cluster over begins with such a number.
-            _ => Command::Adopt(cluster, number, founder),
+            // Only an adopting member starts with a nonzero generation.
+            _ => Command::Adopt(cluster, member_id, bootstrap_member),
         };
         while group.shared().state().cluster.is_none() {
             if let Err(error) = group.propose(&command).await {
-                tracing::debug!(%error, "the cluster's first command was not taken yet");
-                clock::sleep(clock::jittered(FOUND_PAUSE)).await;
+                tracing::debug!(%error, "bootstrap command not committed yet");
+                clock::sleep(clock::jittered(BOOTSTRAP_RETRY_DELAY)).await;
             }
         }
-        tracing::info!(%cluster, "founded");
+        tracing::info!(%cluster, "cluster bootstrapped");
         Ok(())
     }
 
-    /// Announces this member, so that all know where it is; ends only when the cluster does not want it.
-    async fn stay_known(&self, nonce: u64, known: (ClusterId, MemberId)) -> Error {
+    /// Announces this member's addresses. Returns only if the cluster rejects the member.
+    async fn announce_self(&self, nonce: u64, ids: (ClusterId, MemberId)) -> Error {
         let names = self.peers.names();
-        let everyone = names
+        let endpoints = names
             .iter()
             .filter_map(|name| self.peers.address_of(name))
             .map(str::to_owned)
@@ -373,16 +401,16 @@ impl Parts<'_> {
             self.config,
             &self.peers,
             &self.client,
-            everyone,
+            endpoints,
             nonce,
-            Some(known),
+            Some(ids),
         )
         .await
         {
-            Ok(joined) if (joined.cluster, joined.member) == known => std::future::pending().await,
-            Ok(joined) => bootstrap::Error::Contradiction {
-                ours: known,
-                theirs: (joined.cluster, joined.member),
+            Ok(joined) if (joined.cluster, joined.member) == ids => std::future::pending().await,
+            Ok(joined) => bootstrap::Error::IdentityMismatch {
+                local: ids,
+                actual: (joined.cluster, joined.member),
             }
             .into(),
             Err(error) => error.into(),
@@ -391,31 +419,33 @@ impl Parts<'_> {
 }
 
 async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
-    let options = Options {
+    let options = LogOptions {
         block_cache_bytes: 4 << 20,
         group_cache_bytes: 8 << 20,
         total_cache_bytes: 16 << 20,
-        ..Options::default()
+        ..LogOptions::default()
     };
     let runtime = tokio::runtime::Handle::current();
     let opened = blocking::run(move || {
         let _in_runtime = runtime.enter();
         LogEngine::open(&dir, options)
     });
-    Ok(opened.await.map_err(|error| Error::Group(error.to_string()))??)
+    Ok(opened
+        .await
+        .map_err(|error| Error::Group(error.to_string()))??)
 }
 
-/// Measures the log, now and then.
-async fn observe(log: &LogEngine) -> Infallible {
-    let mut ticks = clock::every(OBSERVE_EVERY);
+/// Periodically updates the Raft log's metrics.
+async fn update_log_metrics(log: &LogEngine) -> Infallible {
+    let mut ticks = clock::every(LOG_METRICS_INTERVAL);
     loop {
         ticks.tick().await;
-        log.observe();
+        log.update_metrics();
     }
 }
 
-/// Returns when the log or the group has failed.
-async fn failure(log: &LogEngine, raft: &Raft<Machine>) -> Error {
+/// Waits until the Raft log or the group fails.
+async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -> Error {
     let mut failed = log.failure();
     let mut metrics = raft.metrics();
     loop {
@@ -426,15 +456,16 @@ async fn failure(log: &LogEngine, raft: &Raft<Machine>) -> Error {
             return Error::Group(error.to_string());
         }
         tokio::select! {
-            changed = failed.changed() => if changed.is_err() { return Error::Group("the log is closed".to_owned()) },
-            changed = metrics.changed() => if changed.is_err() { return Error::Group("the group has stopped".to_owned()) },
+            changed = failed.changed() => if changed.is_err() { return Error::Group("Raft log closed".to_owned()) },
+            changed = metrics.changed() => if changed.is_err() { return Error::Group("Raft group stopped".to_owned()) },
         }
     }
 }
 
-/// Gives the leadership to another member, if this one has it, so that nobody has to notice first that it is gone.
-async fn hand_over(member: &Member) {
-    let (raft, me) = (member.group.raft(), replica(&member.number));
+/// Transfers leadership, if this member has it, so that the others need not wait for an election
+/// timeout.
+async fn transfer_leadership(member: &Member) {
+    let (raft, me) = (member.group.raft(), replica_id(&member.id));
     let metrics = raft.metrics().borrow_watched().clone();
     if metrics.current_leader != Some(me) {
         return;
@@ -450,23 +481,25 @@ async fn hand_over(member: &Member) {
         .collect();
     others.sort_unstable();
     let successor = loop {
-        let Some((_, next)) = others.pop() else { return };
-        // One that was killed may lack as little as the others.
-        if member.hears(MemberId(next.0)).await {
+        let Some((_, next)) = others.pop() else {
+            return;
+        };
+        // A member that was just killed may be as up to date as the others, so probe it first.
+        if member.is_reachable(MemberId(next.0)).await {
             break next;
         }
     };
     if raft.trigger().transfer_leader(successor).await.is_err() {
         return;
     }
-    let wait = raft.wait(Some(HAND_OVER_WITHIN));
-    let moved = wait
+    let wait = raft.wait(Some(LEADER_TRANSFER_TIMEOUT));
+    let transferred = wait
         .metrics(
-            |now| now.current_leader.is_some_and(|leader| leader != me),
-            "a successor",
+            |current| current.current_leader.is_some_and(|leader| leader != me),
+            "leadership transfer",
         )
         .await;
-    if moved.is_err() {
-        tracing::info!("no other placement member took over in time");
+    if transferred.is_err() {
+        tracing::info!("placement leadership transfer timed out");
     }
 }

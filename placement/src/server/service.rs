@@ -1,19 +1,20 @@
-//! The RPC side: registration, heartbeats, ids, the map as a stream, and the group's own messages.
+//! RPC service of the placement driver: store registration, heartbeats, ID allocation, the range
+//! map and access streams, and the group's own Raft messages.
 //!
-//! Requests come on the task that reads a connection. A heartbeat is answered there; what waits for the group is a task, of
-//! which there are at most [`MAX_TASKS`].
+//! Requests arrive on the connection's reader task, where heartbeats are handled inline. A request
+//! that waits for Raft runs in its own task, up to [`MAX_TASKS`].
 
 use std::sync::{Arc, OnceLock};
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::{Told, WatchAccess};
-use holdfast_common::proto::consistency_check::Findings;
-use holdfast_common::proto::disk::DiskPace;
+use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
+use holdfast_common::proto::consistency_check::DivergenceReport;
+use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    AllocateIds, Error, Heartbeat, HeartbeatAnswer, IdBlock, Join, Joined, MapEvent, MapVersion, Register,
-    Registered, WatchMap,
+    AllocateIdsRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent, MapVersion,
+    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreHeartbeatResponse, WatchMapRequest,
 };
-use holdfast_common::proto::recovery::Lose;
+use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
@@ -24,39 +25,43 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access_watch;
-use crate::cluster::view::Health;
-use crate::coordinator::leader_state::Lead;
+use crate::cluster::view::StoreHealth;
+use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
-use crate::fsm::command::{Command, Outcome};
-use crate::fsm::state::State;
-use crate::fsm::state_machine::Machine;
-use crate::membership::bootstrap::Status;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::state::ClusterState;
+use crate::fsm::state_machine::PlacementStateMachine;
+use crate::membership::bootstrap::SharedStatus;
 use crate::recovery::store_failure;
 
-/// Most requests that wait for the group at a time.
+/// Maximum number of concurrent requests waiting for Raft.
 const MAX_TASKS: usize = 1_024;
 
-/// Most watchers at a time.
+/// Maximum number of concurrent watch streams.
 const MAX_WATCHERS: usize = 4_096;
 
-/// Longest name or address, in bytes.
+/// Maximum length of a name, address or label, in bytes.
 const MAX_TEXT_BYTES: usize = 255;
 
-/// Most labels of a store.
+/// Maximum number of labels per store.
 const MAX_LABELS: usize = 32;
 
-/// What a member serves. Before it is admitted, only who it is.
-pub struct Rpc {
-    status: Status,
-    inbound: Inbound<Machine>,
+/// The RPC service of a member. Until the member has joined, it serves only status probes.
+pub struct PlacementService {
+    status: SharedStatus,
+    inbound: Inbound<PlacementStateMachine>,
     member: Arc<OnceLock<Arc<Member>>>,
     tasks: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
 }
 
-impl Rpc {
-    /// A service of the member that `member` will hold once it is admitted.
-    pub fn new(status: Status, inbound: Inbound<Machine>, member: Arc<OnceLock<Arc<Member>>>) -> Self {
+impl PlacementService {
+    /// Creates the service. `member` is set once the member has joined.
+    pub fn new(
+        status: SharedStatus,
+        inbound: Inbound<PlacementStateMachine>,
+        member: Arc<OnceLock<Arc<Member>>>,
+    ) -> Self {
         let (tasks, watchers) = (
             Arc::new(Semaphore::new(MAX_TASKS)),
             Arc::new(Semaphore::new(MAX_WATCHERS)),
@@ -70,151 +75,189 @@ impl Rpc {
         }
     }
 
-    fn heartbeat(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((heartbeat, reply)) = read::<Heartbeat>(request, reply) else {
+    fn handle_heartbeat(&self, member: Arc<Member>, request: &Request, reply: Reply) {
+        let Some((heartbeat, reply)) = decode_request::<StoreHeartbeat>(request, reply) else {
             return;
         };
-        let lead = match member.lead() {
-            Ok(lead) => lead,
-            Err(error) => return respond::<HeartbeatAnswer>(reply, &Err(error)),
+        let leader = match member.leader_state() {
+            Ok(leader) => leader,
+            Err(error) => return respond::<StoreHeartbeatResponse>(reply, &Err(error)),
         };
-        let its_own = speaks_for(&request.peer, heartbeat.store, &member.group.shared().state());
-        match its_own {
-            Some(true) if request.method == method::PLACEMENT_HEARTBEAT_PART => {
-                respond(reply, &lead.heartbeat_part(heartbeat));
+        let is_own = is_peer_store(
+            &request.peer,
+            heartbeat.store,
+            &member.group.shared().state(),
+        );
+        match is_own {
+            Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
+                respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
             }
-            Some(true) => respond(reply, &Ok(lead.heartbeat(&member, heartbeat))),
-            Some(false) => reply.fail(ErrorCode::Forbidden, "this is another store's heartbeat"),
+            Some(true) => respond(reply, &Ok(leader.handle_heartbeat(&member, heartbeat))),
+            Some(false) => reply.fail(
+                ErrorCode::Forbidden,
+                "heartbeat is for a different store than the sender",
+            ),
             None => {
                 let name = request.peer.name.clone();
-                self.task(reply, |reply| async move {
-                    let why = unknown(&member, &lead, heartbeat.store, &name).await;
-                    respond::<HeartbeatAnswer>(reply, &Err(why));
+                self.spawn_request(reply, |reply| async move {
+                    let reason =
+                        unknown_store_error(&member, &leader, heartbeat.store, &name).await;
+                    respond::<StoreHeartbeatResponse>(reply, &Err(reason));
                 });
             }
         }
     }
 
-    fn watch(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((watch, reply)) = read::<WatchMap>(request, reply) else {
+    fn watch_map(&self, member: Arc<Member>, request: &Request, reply: Reply) {
+        let Some((watch, reply)) = decode_request::<WatchMapRequest>(request, reply) else {
             return;
         };
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            return reply.fail(ErrorCode::Overloaded, "too many watch the map");
+            return reply.fail(ErrorCode::Overloaded, "too many range map watchers");
         };
         tokio::spawn(async move {
             let _permit = permit;
             let mut stream = reply.into_stream();
-            let ended = match member.lead() {
-                Ok(lead) => tell_changes(&member, &lead, watch.from, &mut stream).await,
+            let end_error = match member.leader_state() {
+                Ok(leader) => stream_map_changes(&member, &leader, watch.from, &mut stream).await,
                 Err(error) => Some(error),
             };
-            if let Some(error) = ended {
-                // The reader may be gone, and then needs no word of the end.
-                let _ = stream.send(proto::encode(&Err::<MapEvent, Error>(error))).await;
+            if let Some(error) = end_error {
+                // Sending fails only if the watcher has disconnected.
+                let _ = stream
+                    .send(proto::encode(&Err::<MapEvent, Error>(error)))
+                    .await;
             }
             stream.finish();
         });
     }
 
     fn watch_access(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((WatchAccess, reply)) = read(request, reply) else {
+        let Some((WatchAccessRequest, reply)) = decode_request(request, reply) else {
             return;
         };
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            return reply.fail(ErrorCode::Overloaded, "too many watch");
+            return reply.fail(ErrorCode::Overloaded, "too many watchers");
         };
         tokio::spawn(async move {
             let _permit = permit;
             let mut stream = reply.into_stream();
-            let ended = match member.lead() {
-                Ok(lead) => access_watch::tell(&member, &lead, &mut stream).await,
+            let end_error = match member.leader_state() {
+                Ok(leader) => access_watch::stream_rules(&member, &leader, &mut stream).await,
                 Err(error) => Some(error),
             };
-            if let Some(error) = ended {
-                // The reader may be gone, and then needs no word of the end.
-                let _ = stream.send(proto::encode(&Err::<Told, Error>(error))).await;
+            if let Some(error) = end_error {
+                // Sending fails only if the watcher has disconnected.
+                let _ = stream
+                    .send(proto::encode(&Err::<AccessUpdate, Error>(error)))
+                    .await;
             }
             stream.finish();
         });
     }
 
-    /// Answers by a task, unless there are too many.
-    fn task<F: Future<Output = ()> + Send + 'static>(&self, reply: Reply, body: impl FnOnce(Reply) -> F) {
+    /// Handles a request in a new task, or rejects it as overloaded.
+    fn spawn_request<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        reply: Reply,
+        body: impl FnOnce(Reply) -> F,
+    ) {
         let Ok(permit) = self.tasks.clone().try_acquire_owned() else {
-            return reply.fail(ErrorCode::Overloaded, "too much waits for the placement group");
+            return reply.fail(
+                ErrorCode::Overloaded,
+                "too many requests waiting for the placement group",
+            );
         };
         tokio::spawn(with_permit(permit, body(reply)));
     }
 
-    fn serve(&self, member: Arc<Member>, request: &Request, reply: Reply) {
+    fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) {
         match request.method {
-            method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_PART => {
-                self.heartbeat(member, request, reply);
+            method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
+                self.handle_heartbeat(member, request, reply);
             }
-            method::PLACEMENT_WATCH_MAP => self.watch(member, request, reply),
+            method::PLACEMENT_WATCH_MAP => self.watch_map(member, request, reply),
             method::PLACEMENT_WATCH_ACCESS => self.watch_access(member, request, reply),
-            method::PLACEMENT_FINDINGS => {
-                if let Some((findings, reply)) =
-                    of_itself(&member, request, reply, |told: &Findings| told.store)
-                {
-                    respond(reply, &member.lead().map(|lead| lead.find(&member, findings)));
-                }
-            }
-            method::PLACEMENT_DISK_PACE => {
-                if let Some((pace, reply)) = of_itself(&member, request, reply, |told: &DiskPace| told.store)
+            method::PLACEMENT_REPORT_DIVERGENCE => {
+                if let Some((report, reply)) =
+                    decode_store_report(&member, request, reply, |report: &DivergenceReport| {
+                        report.store
+                    })
                 {
                     respond(
                         reply,
-                        &member.lead().map(|lead| lead.note_disk_pace(&member, pace)),
+                        &member
+                            .leader_state()
+                            .map(|leader| leader.handle_consistency_report(&member, report)),
+                    );
+                }
+            }
+            method::PLACEMENT_REPORT_SLOW_DISK => {
+                if let Some((status, reply)) =
+                    decode_store_report(&member, request, reply, |report: &SlowDiskReport| {
+                        report.store
+                    })
+                {
+                    respond(
+                        reply,
+                        &member
+                            .leader_state()
+                            .map(|leader| leader.handle_disk_status(&member, status)),
                     );
                 }
             }
             method::PLACEMENT_REGISTER => {
-                let Some((register, reply)) = read::<Register>(request, reply) else {
+                let Some((register, reply)) = decode_request::<RegisterRequest>(request, reply)
+                else {
                     return;
                 };
-                self.task(reply, |reply| async move {
-                    respond(reply, &registered(&member, register).await)
+                self.spawn_request(reply, |reply| async move {
+                    respond(reply, &register_store(&member, register).await)
                 });
             }
             method::PLACEMENT_ALLOCATE_IDS => {
-                let Some((allocate, reply)) = read::<AllocateIds>(request, reply) else {
+                let Some((allocate, reply)) = decode_request::<AllocateIdsRequest>(request, reply)
+                else {
                     return;
                 };
-                self.task(reply, |reply| async move {
-                    respond(reply, &allocated(&member, allocate).await)
+                self.spawn_request(reply, |reply| async move {
+                    respond(reply, &allocate_ids(&member, allocate).await)
                 });
             }
-            method::PLACEMENT_LOSE => {
-                let Some((lose, reply)) = read::<Lose>(request, reply) else {
+            method::PLACEMENT_REPORT_CORRUPTION => {
+                let Some((lost, reply)) = decode_request::<CorruptionReport>(request, reply) else {
                     return;
                 };
-                self.task(reply, |reply| async move {
-                    respond(reply, &store_failure::lost(&member, &lose).await)
+                self.spawn_request(reply, |reply| async move {
+                    respond(
+                        reply,
+                        &store_failure::handle_store_lost(&member, &lost).await,
+                    )
                 });
             }
-            method::PLACEMENT_MEMBERS => respond(reply, &Ok(member.group.places().addresses())),
+            method::PLACEMENT_MEMBERS => {
+                respond(reply, &Ok(member.group.member_list().addresses()))
+            }
             method::PLACEMENT_JOIN => {
-                let Some((join, reply)) = read::<Join>(request, reply) else {
+                let Some((join, reply)) = decode_request::<JoinRequest>(request, reply) else {
                     return;
                 };
-                self.task(reply, |reply| async move {
-                    respond(reply, &joined(&member, join).await)
+                self.spawn_request(reply, |reply| async move {
+                    respond(reply, &join_member(&member, join).await)
                 });
             }
-            _ => reply.fail(ErrorCode::UnknownMethod, "not a method of the placement driver"),
+            _ => reply.fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
         }
     }
 }
 
-impl Service for Rpc {
+impl Service for PlacementService {
     fn call(&self, request: Request, reply: Reply) {
         match (request.method, self.member.get()) {
             (method, _) if is_raft(method) => self.inbound.handle(request, reply),
             (method::PLACEMENT_PROBE, _) => reply.send(proto::encode(&*self.status.read())),
-            (_, Some(member)) => self.serve(member.clone(), &request, reply),
-            // Whatever was asked for reads an error the same.
+            (_, Some(member)) => self.dispatch(member.clone(), &request, reply),
+            // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
                 reply.fail(ErrorCode::Unavailable, &Error::NotBootstrapped.to_string())
             }
@@ -228,7 +271,7 @@ async fn with_permit(permit: OwnedSemaphorePermit, body: impl Future<Output = ()
     body.await;
 }
 
-fn read<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
+fn decode_request<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
     match proto::decode(&request.body) {
         Ok(message) => Some((message, reply)),
         Err(error) => {
@@ -238,203 +281,245 @@ fn read<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Repl
     }
 }
 
-/// Reads what a store says of itself, and refuses what it says of another.
-fn of_itself<T: DeserializeOwned>(
+/// Decodes a store's report, and rejects it if it is about a different store.
+fn decode_store_report<T: DeserializeOwned>(
     member: &Member,
     request: &Request,
     reply: Reply,
-    subject: impl Fn(&T) -> StoreId,
+    store_of: impl Fn(&T) -> StoreId,
 ) -> Option<(T, Reply)> {
-    let (told, reply) = read(request, reply)?;
-    if speaks_for(&request.peer, subject(&told), &member.group.shared().state()) == Some(false) {
-        reply.fail(ErrorCode::Forbidden, "this is for another store to say");
+    let (report, reply) = decode_request(request, reply)?;
+    if is_peer_store(
+        &request.peer,
+        store_of(&report),
+        &member.group.shared().state(),
+    ) == Some(false)
+    {
+        reply.fail(
+            ErrorCode::Forbidden,
+            "report is for a different store than the sender",
+        );
         return None;
     }
-    Some((told, reply))
+    Some((report, reply))
 }
 
-fn respond<T: Serialize>(reply: Reply, answer: &Result<T, Error>) {
-    reply.send(proto::encode(answer));
+fn respond<T: Serialize>(reply: Reply, response: &Result<T, Error>) {
+    reply.send(proto::encode(response));
 }
 
-/// Whether a peer is the living store with this id, if there is one. What a certificate proves of a store is its name; its id is what it
-/// says, and it knows none until it has registered.
-fn speaks_for(peer: &PeerInfo, id: StoreId, state: &State) -> Option<bool> {
+/// Returns whether `peer` is the store `id`, or `None` if that store is unknown, removed or lost.
+///
+/// Compares names, because a certificate proves only a store's name. The ID in the handshake is
+/// self-reported, and a store has none until it registers.
+fn is_peer_store(peer: &PeerInfo, id: StoreId, state: &ClusterState) -> Option<bool> {
     let store = state.stores.get(&id).filter(|store| store.is_alive())?;
     Some(peer.role == Role::Store && peer.name == store.name)
 }
 
-/// What to answer to a store that this member does not know: it may have registered with a later leader, so that has to be
-/// ruled out before the store is told to give up.
-async fn unknown(member: &Member, lead: &Lead, id: StoreId, name: &str) -> Error {
-    if let Err(error) = member.group.catch_up().await {
+/// Returns the error for a heartbeat from a store that this member does not know. The store may
+/// have registered with a newer leader, so a ReadIndex rules that out before the store is rejected.
+async fn unknown_store_error(
+    member: &Member,
+    leader: &LeaderState,
+    id: StoreId,
+    name: &str,
+) -> Error {
+    if let Err(error) = member.group.read_barrier().await {
         return error;
     }
-    let why = {
+    let reason = {
         let state = member.group.shared().state();
-        if state.living_stores().any(|store| store.id == id) {
-            return Error::Unavailable("the store has only just registered".to_owned());
+        if state.live_stores().any(|store| store.id == id) {
+            return Error::Unavailable("the store has just registered; retry".to_owned());
         }
-        state.disown(id, |store| store.name == name)
+        state.unregistered_store_error(id, |store| store.name == name)
     };
-    if let Error::Stranger(_) = why {
-        lead.meet(id, name, member.now());
+    if let Error::StateLost(_) = reason {
+        leader.record_unknown_store(id, name, member.now());
     }
-    why
+    reason
 }
 
-async fn registered(member: &Member, mut store: Register) -> Result<Registered, Error> {
-    let lead = member.lead()?;
+async fn register_store(
+    member: &Member,
+    mut store: RegisterRequest,
+) -> Result<RegisterResponse, Error> {
+    let leader = member.leader_state()?;
     check_text("name", &store.name)?;
     check_text("rpc_address", &store.rpc_address)?;
     check_text("http_address", &store.http_address)?;
     if store.labels.len() > MAX_LABELS {
-        return Err(Error::Invalid(format!("a store has at most {MAX_LABELS} labels")));
+        return Err(Error::Invalid(format!(
+            "a store can have at most {MAX_LABELS} labels"
+        )));
     }
     for (name, value) in &store.labels {
         check_text("label", name)?;
         check_text("label", value)?;
     }
     if failpoint::fires("wiped-id-reused") {
-        take_for_the_old_one(member, &mut store);
+        reuse_old_store_id(member, &mut store);
     }
-    check_not_running(member, &lead, &store)?;
-    check_no_stranger(member, &lead, &store)?;
+    check_not_running(member, &leader, &store)?;
+    check_no_unknown_stores(member, &leader, &store)?;
     let name = store.name.clone();
     match member
         .group
-        .propose(&Command::Register {
+        .propose(&Command::RegisterStore {
             store,
             now_ms: clock::wall_ms(),
         })
         .await?
     {
-        Outcome::Registered(answer) => {
+        PlacementResult::Registered(response) => {
             failpoint::reached(failpoint::Step::StoreRegistered);
-            if let Err(Error::Stranger(id)) = &answer {
-                lead.meet(*id, &name, member.now());
+            if let Err(Error::StateLost(id)) = &response {
+                leader.record_unknown_store(*id, &name, member.now());
             }
-            lead.wake();
-            answer
+            leader.wake();
+            response
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_result(&other)),
     }
 }
 
-/// Takes a store with an empty directory for the one that had its name: a bug planted to see that it is found.
-fn take_for_the_old_one(member: &Member, store: &mut Register) {
+/// Planted bug, for testing the checkers: gives a store with a wiped directory the ID of the
+/// previous store with its name.
+fn reuse_old_store_id(member: &Member, store: &mut RegisterRequest) {
     let state = member.group.shared().state();
-    let old = state.stores.values().find(|known| known.name == store.name);
-    if let (None, Some(cluster), Some(old)) = (store.known, state.cluster, old) {
-        store.known = Some((cluster, old.id));
-        store.directory = old.directory;
+    let old = state
+        .stores
+        .values()
+        .find(|existing| existing.name == store.name);
+    if let (None, Some(cluster), Some(old)) = (store.identity, state.cluster, old) {
+        store.identity = Some((cluster, old.id));
+        store.directory_id = old.dir_nonce;
     }
 }
 
-/// A store that registers from elsewhere while it is still heard of where it was is perhaps a copy of its directory. It
-/// has to wait until the other has fallen silent.
-fn check_not_running(member: &Member, lead: &Lead, store: &Register) -> Result<(), Error> {
-    member.look(lead, |view| {
-        let known = store.known.and_then(|(_, id)| view.state.stores.get(&id));
-        let elsewhere = known.filter(|known| known.rpc_address != store.rpc_address);
-        match elsewhere.filter(|known| view.health(known.id) == Health::Up) {
-            Some(known) => Err(Error::Unavailable(format!(
-                "store {} is still heard of at {}: is this data directory a copy?",
-                known.id, known.rpc_address
+/// Rejects a store that registers from a new address while it still sends heartbeats from the old
+/// one. It may be a copy of the data directory, and must wait until those heartbeats stop.
+fn check_not_running(
+    member: &Member,
+    leader: &LeaderState,
+    store: &RegisterRequest,
+) -> Result<(), Error> {
+    member.with_view(leader, |view| {
+        let existing = store
+            .identity
+            .and_then(|(_, id)| view.state.stores.get(&id));
+        let moved = existing.filter(|existing| existing.rpc_address != store.rpc_address);
+        match moved.filter(|existing| view.store_health(existing.id) == StoreHealth::Up) {
+            Some(existing) => Err(Error::Unavailable(format!(
+                "store {} is still sending heartbeats from {}: is this data directory a copy?",
+                existing.id, existing.rpc_address
             ))),
             None => Ok(()),
         }
     })
 }
 
-/// A new store has to wait while there are stores that this driver has forgotten: see [`strangers`](crate::recovery::unknown_stores).
-fn check_no_stranger(member: &Member, lead: &Lead, store: &Register) -> Result<(), Error> {
-    if store.known.is_some() {
+/// Rejects new stores while running stores are missing from the state: see
+/// [`crate::recovery::unknown_stores`].
+fn check_no_unknown_stores(
+    member: &Member,
+    leader: &LeaderState,
+    store: &RegisterRequest,
+) -> Result<(), Error> {
+    if store.identity.is_some() {
         return Ok(());
     }
-    member.look(lead, |view| match view.reports.strangers.there(view.now).next() {
+    member.with_view(leader, |view| match view.reports.unknown_stores.active(view.now).next() {
         Some((id, name)) => Err(Error::Unavailable(format!(
-            "it has lost its state: it does not know store {id} ({name}), which is there. No store can join before that is mended"
+            "placement state was lost: store {id} ({name}) is running but unknown; no new store \
+             can join until this is resolved"
         ))),
         None => Ok(()),
     })
 }
 
-pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Error> {
+pub(crate) fn check_text(field: &str, text: &str) -> Result<(), Error> {
     match text.len() {
         1..=MAX_TEXT_BYTES => Ok(()),
         n => Err(Error::Invalid(format!(
-            "{what} has {n} bytes; 1 to {MAX_TEXT_BYTES} are allowed"
+            "{field} must be 1 to {MAX_TEXT_BYTES} bytes, got {n}"
         ))),
     }
 }
 
-async fn allocated(member: &Member, request: AllocateIds) -> Result<IdBlock, Error> {
-    member.lead()?;
+async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
+    member.leader_state()?;
     match member
         .group
-        .propose(&Command::AllocateIds { count: request.count })
+        .propose(&Command::AllocateIds {
+            count: request.count,
+        })
         .await?
     {
-        Outcome::Ids(answer) => answer,
-        other => Err(unexpected(&other)),
+        PlacementResult::Ids(response) => response,
+        other => Err(unexpected_result(&other)),
     }
 }
 
-async fn joined(member: &Member, join: Join) -> Result<Joined, Error> {
-    let lead = member.lead()?;
+async fn join_member(member: &Member, join: JoinRequest) -> Result<JoinResponse, Error> {
+    let leader = member.leader_state()?;
     check_text("name", &join.name)?;
     check_text("rpc_address", &join.rpc_address)?;
     check_text("http_address", &join.http_address)?;
-    member.group.places().check(&join)?;
+    member.group.member_list().check_join(&join)?;
     match member.group.propose(&Command::AdmitMember(join)).await? {
-        Outcome::Joined(answer) => {
-            lead.wake();
-            answer
+        PlacementResult::Joined(response) => {
+            leader.wake();
+            response
         }
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_result(&other)),
     }
 }
 
-pub(crate) fn unexpected(outcome: &Outcome) -> Error {
-    Error::Unavailable(format!("an unexpected answer: {outcome:?}"))
+pub(crate) fn unexpected_result(result: &PlacementResult) -> Error {
+    Error::Unavailable(format!("unexpected command result: {result:?}"))
 }
 
-/// Tells a watcher everything, or what changed since `from`, and then every change. Returns why it ended, unless the watcher
-/// left.
-async fn tell_changes(
+/// Streams the whole range map, or the changes since `from`, followed by every later change.
+/// Returns the error that ended the stream, or `None` if the watcher disconnected.
+async fn stream_map_changes(
     member: &Member,
-    lead: &Lead,
+    leader: &LeaderState,
     from: Option<MapVersion>,
     stream: &mut StreamReply,
 ) -> Option<Error> {
     let shared = member.group.shared();
-    let mut position = shared.hub().position();
-    let mut at = from;
+    let mut position = shared.hub().subscribe_map();
+    let mut sent_version = from;
     loop {
         position.mark_unchanged();
         let events = {
-            let (state, reports) = (shared.state(), lead.reports());
-            let since = at.map(|at| shared.hub().events(at, &state, &reports));
-            match (since, from == at) {
+            let (state, reports) = (shared.state(), leader.reports());
+            let since = sent_version
+                .map(|sent_version| shared.hub().events(sent_version, &state, &reports));
+            match (since, from == sent_version) {
                 (Some(Ok(events)), _) => events,
-                // What it had before it came here may be too old; what it has lost here it has to begin with anew.
-                (None | Some(Err(_)), true) => shared.hub().everything(&state, &reports),
-                (_, false) => return Some(Error::Unavailable("the watcher has fallen behind".to_owned())),
+                // If the initial position is too old, send the whole map. A watcher that falls
+                // behind in mid-stream must reconnect.
+                (None | Some(Err(_)), true) => shared.hub().full_map(&state, &reports),
+                (_, false) => {
+                    return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
+                }
             }
         };
         for event in events {
             let version = event.version;
             tokio::select! {
                 sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => if sent.is_err() { return None },
-                () = lead.ended() => return Some(member.group.not_leader()),
+                () = leader.ended() => return Some(member.group.not_leader()),
             }
-            at = Some(version);
+            sent_version = Some(version);
         }
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },
             () = stream.closed() => return None,
-            () = lead.ended() => return Some(member.group.not_leader()),
+            () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
 }

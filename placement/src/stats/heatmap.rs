@@ -1,54 +1,63 @@
-//! What was asked of which part of the key space, and when: pure, and bounded in memory.
+//! Key-space heatmap: a history of load by key range and time. Uses bounded memory and performs no
+//! I/O.
 //!
-//! Time is cut into columns: of a minute each for the last two hours, of ten minutes each before that, for a day in all. A
-//! column has rows, one for each range that there was, from its first key to the next row's; where there are more ranges
-//! than [`MAX_ROWS`], neighbours with the least to do share a row. So the bounds of ranges may differ from column to column.
-//! An answer has the same buckets for all its columns: every bound that any of them has, thinned out in the same way. What
-//! a row had is then divided evenly among the buckets that lie in it.
+//! Time is divided into columns: one minute each for the last two hours and ten minutes each before
+//! that, one day in total. A column has one row per range, from the range's start key to the start
+//! of the next row. With more than [`MAX_ROWS`] ranges, the least loaded neighbours share a row.
+//! Row boundaries can therefore differ between columns.
 //!
-//! The leading member keeps it, from what leaders report, for as long as it leads.
+//! A query uses the same buckets for all columns: the union of their boundaries, coalesced in the
+//! same way. A row's load is divided evenly among the buckets that it covers.
+//!
+//! The placement leader builds the heatmap from the reports of range leaders, and keeps it until it
+//! loses leadership.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use holdfast_common::types::load::Load;
 
-/// Most rows of a column, and most buckets of an answer.
+/// Maximum number of rows in a column, and of buckets in a query result.
 pub const MAX_ROWS: usize = 256;
 
-/// Seconds of a young column.
-const MINUTE: u64 = 60;
+/// Width of a recent column, in seconds.
+const FINE_SECS: u64 = 60;
 
-/// Young columns that are kept.
-const YOUNG: usize = 120;
+/// Number of recent columns retained.
+const MAX_FINE_COLUMNS: usize = 120;
 
-/// Seconds of an old column.
-const COARSE: u64 = 600;
+/// Width of an old column, in seconds.
+const COARSE_SECS: u64 = 600;
 
-/// Old columns that are kept.
-const OLD: usize = 132;
+/// Number of old columns retained.
+const MAX_COARSE_COLUMNS: usize = 132;
 
-/// Most bytes of bounds that all columns hold; the oldest columns go first.
+/// Maximum total size of the boundary keys of all columns. The oldest columns are evicted first.
 const MAX_KEY_BYTES: usize = 16 << 20;
 
-/// What a cell can show.
+/// The quantity shown in the cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Metric {
-    /// Reads a second.
+pub enum HeatmapMetric {
+    /// Reads per second.
     Reads,
-    /// Writes a second.
+    /// Writes per second.
     Writes,
-    /// Bytes read a second.
+    /// Bytes read per second.
     ReadBytes,
-    /// Bytes written a second.
+    /// Bytes written per second.
     WrittenBytes,
 }
 
-impl Metric {
-    /// All of them.
-    pub const ALL: [Self; 4] = [Self::Reads, Self::Writes, Self::ReadBytes, Self::WrittenBytes];
+impl HeatmapMetric {
+    /// All metrics.
+    pub const ALL: [Self; 4] = [
+        Self::Reads,
+        Self::Writes,
+        Self::ReadBytes,
+        Self::WrittenBytes,
+    ];
 
-    /// Its name in the admin API.
+    /// Returns the name used in the admin API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Reads => "reads",
@@ -58,7 +67,7 @@ impl Metric {
         }
     }
 
-    /// What it counts, a second.
+    /// Returns the unit used in the admin API.
     pub fn unit(self) -> &'static str {
         match self {
             Self::Reads | Self::Writes => "operations_per_second",
@@ -66,7 +75,7 @@ impl Metric {
         }
     }
 
-    fn of(self, load: &Load) -> f64 {
+    fn value(self, load: &Load) -> f64 {
         match self {
             Self::Reads => load.reads,
             Self::Writes => load.writes,
@@ -76,97 +85,107 @@ impl Metric {
     }
 }
 
-/// One row: from `start` to where the next begins.
+/// Load of the keys from `start` to the start of the next row.
 #[derive(Clone, Debug, PartialEq)]
-struct Row {
+struct HeatmapRow {
     start: Bytes,
-    /// The sum over the time observed, each moment by its seconds.
+    /// Load integrated over the observed time (rate times seconds).
     sum: Load,
 }
 
-/// A stretch of time.
+/// The rows of one time interval.
 #[derive(Clone, Debug)]
-struct Column {
-    /// When it begins, seconds since the Unix epoch.
+struct HeatmapColumn {
+    /// Start of the interval, in seconds since the Unix epoch.
     start: u64,
-    /// Its length, seconds.
+    /// Length of the interval, in seconds.
     length: u64,
-    /// How much of it was observed, seconds.
+    /// Seconds of the interval that were observed.
     observed: f64,
-    rows: Vec<Row>,
+    rows: Vec<HeatmapRow>,
 }
 
-/// The history that the leading member has.
+/// Load history kept by the placement leader.
 #[derive(Debug, Default)]
 pub struct Heatmap {
-    /// Oldest first; the last one is not over yet.
-    columns: VecDeque<Column>,
+    /// Oldest first. The last column is still being filled.
+    columns: VecDeque<HeatmapColumn>,
 }
 
-/// Part of the history, made for drawing.
+/// Result of a heatmap query, ready for rendering.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Picture {
-    /// Where each bucket begins, in key order; each ends where the next begins, the last at the end of the key space.
+pub struct HeatmapGrid {
+    /// Start key of each bucket, in key order. A bucket ends where the next starts; the last one
+    /// ends at the end of the key space.
     pub buckets: Vec<Bytes>,
-    /// When each column begins and how long it is, seconds.
+    /// Start time and length of each column, in seconds.
     pub times: Vec<(u64, u64)>,
-    /// For each column, the mean of each bucket while it was observed.
+    /// Mean rate over the observed time, indexed by column and then by bucket.
     pub values: Vec<Vec<f64>>,
 }
 
 impl Heatmap {
-    /// Notes that for `seconds` up to `now`, in seconds since the Unix epoch, the ranges had these loads. `ranges` has where
-    /// each begins, in key order.
+    /// Records the load of each range for the `seconds` before `now` (seconds since the Unix
+    /// epoch). `ranges` yields start keys and loads in key order.
     pub fn observe(&mut self, now: u64, seconds: f64, ranges: impl Iterator<Item = (Bytes, Load)>) {
-        let rows = ranges.map(|(start, load)| Row {
+        let rows = ranges.map(|(start, load)| HeatmapRow {
             start,
-            sum: times(&load, seconds),
+            sum: scale(&load, seconds),
         });
-        let rows = thinned(rows.collect());
-        let start = now - now % MINUTE;
-        // What was seen while the clock was ahead has no place in time once that is set back.
+        let rows = coalesce(rows.collect());
+        let start = now - now % FINE_SECS;
+        // If the clock was set back, drop the columns that are now in the future.
         while self.columns.back().is_some_and(|last| last.start > start) {
             self.columns.pop_back();
         }
         match self.columns.back_mut() {
             Some(last) if start < last.start + last.length => last.add(rows, seconds),
             _ => {
-                self.columns.push_back(Column {
+                self.columns.push_back(HeatmapColumn {
                     start,
-                    length: MINUTE,
+                    length: FINE_SECS,
                     observed: seconds,
                     rows,
                 });
-                self.age();
+                self.downsample();
             }
         }
     }
 
-    /// Puts minutes that are no longer young together, and drops what is too old or too much.
-    fn age(&mut self) {
-        let young = self
+    /// Folds the oldest one-minute column into a ten-minute column when there are too many, and
+    /// evicts columns beyond the age and memory limits.
+    fn downsample(&mut self) {
+        let fine_columns = self
             .columns
             .iter()
-            .filter(|column| column.length == MINUTE)
+            .filter(|column| column.length == FINE_SECS)
             .count();
-        if young > YOUNG
-            && let Some(at) = self.columns.iter().position(|column| column.length == MINUTE)
-            && let Some(minute) = self.columns.remove(at)
+        if fine_columns > MAX_FINE_COLUMNS
+            && let Some(index) = self
+                .columns
+                .iter()
+                .position(|column| column.length == FINE_SECS)
+            && let Some(minute) = self.columns.remove(index)
         {
-            let start = minute.start - minute.start % COARSE;
-            match at.checked_sub(1).and_then(|before| self.columns.get_mut(before)) {
-                Some(old) if old.start == start => old.add(minute.rows, minute.observed),
+            let start = minute.start - minute.start % COARSE_SECS;
+            match index
+                .checked_sub(1)
+                .and_then(|previous| self.columns.get_mut(previous))
+            {
+                Some(coarse) if coarse.start == start => coarse.add(minute.rows, minute.observed),
                 _ => self.columns.insert(
-                    at,
-                    Column {
+                    index,
+                    HeatmapColumn {
                         start,
-                        length: COARSE,
+                        length: COARSE_SECS,
                         ..minute
                     },
                 ),
             }
         }
-        while self.columns.len() > YOUNG + OLD || self.key_bytes() > MAX_KEY_BYTES {
+        while self.columns.len() > MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS
+            || self.key_bytes() > MAX_KEY_BYTES
+        {
             if self.columns.pop_front().is_none() {
                 return;
             }
@@ -178,22 +197,23 @@ impl Heatmap {
         rows.map(|row| row.start.len()).sum()
     }
 
-    /// What is known of the time from `from` until `to`, in seconds since the Unix epoch.
-    pub fn picture(&self, metric: Metric, from: u64, to: u64) -> Picture {
-        let within = |column: &&Column| column.start < to && column.start + column.length > from;
-        let columns: Vec<&Column> = self.columns.iter().filter(within).collect();
+    /// Returns the heatmap for the time from `from` to `to`, in seconds since the Unix epoch.
+    pub fn query(&self, metric: HeatmapMetric, from: u64, to: u64) -> HeatmapGrid {
+        let overlaps =
+            |column: &&HeatmapColumn| column.start < to && column.start + column.length > from;
+        let columns: Vec<&HeatmapColumn> = self.columns.iter().filter(overlaps).collect();
         let mut rows = Vec::new();
         for column in &columns {
-            rows = laid_over(&rows, &column.rows);
+            rows = overlay(&rows, &column.rows);
         }
-        let buckets: Vec<Bytes> = thinned(rows).into_iter().map(|row| row.start).collect();
+        let buckets: Vec<Bytes> = coalesce(rows).into_iter().map(|row| row.start).collect();
         let values = columns.iter().map(|column| {
-            let sums = spread(&column.rows, &buckets, metric);
+            let sums = distribute_metric(&column.rows, &buckets, metric);
             sums.into_iter()
                 .map(|sum| sum / column.observed.max(f64::MIN_POSITIVE))
                 .collect()
         });
-        Picture {
+        HeatmapGrid {
             values: values.collect(),
             times: columns
                 .iter()
@@ -204,71 +224,78 @@ impl Heatmap {
     }
 }
 
-impl Column {
-    fn add(&mut self, rows: Vec<Row>, seconds: f64) {
+impl HeatmapColumn {
+    fn add(&mut self, rows: Vec<HeatmapRow>, seconds: f64) {
         self.observed += seconds;
-        self.rows = thinned(laid_over(&self.rows, &rows));
+        self.rows = coalesce(overlay(&self.rows, &rows));
     }
 }
 
-/// Two sets of rows as one, with the bounds of both. What a row had is divided evenly among its parts.
-fn laid_over(one: &[Row], other: &[Row]) -> Vec<Row> {
-    let bounds = |rows: &[Row]| rows.iter().map(|row| row.start.clone()).collect::<Vec<_>>();
+/// Adds two sets of rows, using the union of their boundaries. A row's load is divided evenly among
+/// its parts.
+fn overlay(one: &[HeatmapRow], other: &[HeatmapRow]) -> Vec<HeatmapRow> {
+    let bounds = |rows: &[HeatmapRow]| rows.iter().map(|row| row.start.clone()).collect::<Vec<_>>();
     if one.is_empty() {
         return other.to_vec();
     }
     let mut all = bounds(one);
-    // The bounds that are known already keep their memory: most are the same at every look.
+    // Deduplication keeps the existing keys and their allocations. Most boundaries are the same in
+    // every sample.
     all.extend(bounds(other));
     all.sort();
     all.dedup();
-    let mut sums = parts(one, &all);
-    for (sum, more) in sums.iter_mut().zip(parts(other, &all)) {
-        *sum = plus(sum, &more);
+    let mut sums = distribute(one, &all);
+    for (sum, addend) in sums.iter_mut().zip(distribute(other, &all)) {
+        *sum = add_loads(sum, &addend);
     }
     let rows = all.into_iter().zip(sums);
-    rows.map(|(start, sum)| Row { start, sum }).collect()
+    rows.map(|(start, sum)| HeatmapRow { start, sum }).collect()
 }
 
-/// What each of the buckets gets of the rows; every row's bound is one of the buckets'. What lies before the first row has nothing.
-fn parts(rows: &[Row], buckets: &[Bytes]) -> Vec<Load> {
+/// Distributes the load of `rows` over `buckets`. Every row must start at a bucket boundary.
+/// Buckets before the first row get no load.
+fn distribute(rows: &[HeatmapRow], buckets: &[Bytes]) -> Vec<Load> {
     let mut loads = Vec::with_capacity(buckets.len());
     let mut next = 0;
     for (i, row) in rows.iter().enumerate() {
         next += buckets[next..].partition_point(|bucket| *bucket < row.start);
         loads.resize(next, Load::default());
-        let end = rows.get(i + 1).map_or(buckets.len(), |after| {
-            buckets.partition_point(|bucket| *bucket < after.start)
+        let end = rows.get(i + 1).map_or(buckets.len(), |next_row| {
+            buckets.partition_point(|bucket| *bucket < next_row.start)
         });
         let count = end.saturating_sub(next).max(1);
-        loads.resize(end, times(&row.sum, 1.0 / count as f64));
+        loads.resize(end, scale(&row.sum, 1.0 / count as f64));
         next = end;
     }
     loads.resize(buckets.len(), Load::default());
     loads
 }
 
-/// What each of the buckets gets of one metric of the rows, whose bounds may lie within buckets: a row gives to those that
-/// begin in it, or to the one that holds it.
-fn spread(rows: &[Row], buckets: &[Bytes], metric: Metric) -> Vec<f64> {
+/// Distributes one metric of `rows` over `buckets`, where row boundaries may fall inside buckets. A
+/// row is divided among the buckets that it overlaps.
+fn distribute_metric(rows: &[HeatmapRow], buckets: &[Bytes], metric: HeatmapMetric) -> Vec<f64> {
     let mut values = vec![0.0; buckets.len()];
     for (i, row) in rows.iter().enumerate() {
-        let begin = buckets.partition_point(|bucket| *bucket <= row.start).max(1) - 1;
-        let end = rows.get(i + 1).map_or(buckets.len(), |after| {
-            buckets.partition_point(|bucket| *bucket < after.start)
+        let first = buckets
+            .partition_point(|bucket| *bucket <= row.start)
+            .max(1)
+            - 1;
+        let end = rows.get(i + 1).map_or(buckets.len(), |next_row| {
+            buckets.partition_point(|bucket| *bucket < next_row.start)
         });
-        let share = metric.of(&row.sum) / end.saturating_sub(begin).max(1) as f64;
-        for value in values.iter_mut().take(end.max(begin + 1)).skip(begin) {
+        let share = metric.value(&row.sum) / end.saturating_sub(first).max(1) as f64;
+        for value in values.iter_mut().take(end.max(first + 1)).skip(first) {
             *value += share;
         }
     }
     values
 }
 
-/// The same rows, at most [`MAX_ROWS`]: neighbours with the least to do are put together, again and again.
-fn thinned(mut rows: Vec<Row>) -> Vec<Row> {
+/// Reduces the rows to at most [`MAX_ROWS`] by repeatedly merging the least loaded neighbours.
+fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
     while rows.len() > MAX_ROWS {
-        // Pairs in one sweep, those below the median of what is too much: a few sweeps, however many rows there are.
+        // Each sweep merges pairs whose load is among the `excess` lowest, so a few sweeps suffice
+        // for any number of rows.
         let excess = rows.len() - MAX_ROWS;
         let mut pairs: Vec<f64> = rows
             .windows(2)
@@ -276,26 +303,30 @@ fn thinned(mut rows: Vec<Row>) -> Vec<Row> {
             .collect();
         let (_, limit, _) = pairs.select_nth_unstable_by(excess - 1, f64::total_cmp);
         let limit = *limit;
-        let mut kept: Vec<Row> = Vec::with_capacity(rows.len());
-        let (mut merged, mut is_pair) = (0, false);
+        let mut output: Vec<HeatmapRow> = Vec::with_capacity(rows.len());
+        let (mut merged, mut just_merged) = (0, false);
         for row in rows {
-            match kept.last_mut() {
-                Some(last) if !is_pair && merged < excess && last.sum.units() + row.sum.units() <= limit => {
-                    last.sum = plus(&last.sum, &row.sum);
-                    (merged, is_pair) = (merged + 1, true);
+            match output.last_mut() {
+                Some(last)
+                    if !just_merged
+                        && merged < excess
+                        && last.sum.units() + row.sum.units() <= limit =>
+                {
+                    last.sum = add_loads(&last.sum, &row.sum);
+                    (merged, just_merged) = (merged + 1, true);
                 }
                 _ => {
-                    kept.push(row);
-                    is_pair = false;
+                    output.push(row);
+                    just_merged = false;
                 }
             }
         }
-        rows = kept;
+        rows = output;
     }
     rows
 }
 
-fn times(load: &Load, factor: f64) -> Load {
+fn scale(load: &Load, factor: f64) -> Load {
     Load {
         reads: load.reads * factor,
         writes: load.writes * factor,
@@ -304,7 +335,7 @@ fn times(load: &Load, factor: f64) -> Load {
     }
 }
 
-fn plus(one: &Load, other: &Load) -> Load {
+fn add_loads(one: &Load, other: &Load) -> Load {
     Load {
         reads: one.reads + other.reads,
         writes: one.writes + other.writes,
@@ -332,36 +363,45 @@ mod tests {
             .map(|(start, load)| (Bytes::from_static(start.as_bytes()), reads(*load)))
     }
 
-    fn everything(map: &Heatmap) -> Picture {
-        map.picture(Metric::Reads, 0, u64::MAX)
+    fn query_all(heatmap: &Heatmap) -> HeatmapGrid {
+        heatmap.query(HeatmapMetric::Reads, 0, u64::MAX)
     }
 
     #[test]
-    fn a_minute_is_the_mean_of_what_was_seen_in_it() {
-        let mut map = Heatmap::default();
-        map.observe(600, 1.0, ranges(&[("", 10.0), ("m", 0.0)]));
-        map.observe(603, 3.0, ranges(&[("", 30.0), ("m", 4.0)]));
-        map.observe(661, 1.0, ranges(&[("", 7.0), ("m", 0.0)]));
-        let picture = everything(&map);
-        assert_eq!(picture.buckets, ["", "m"]);
-        assert_eq!(picture.times, [(600, 60), (660, 60)]);
-        assert_eq!(picture.values, [[25.0, 3.0], [7.0, 0.0]]);
-        assert_eq!(map.picture(Metric::Reads, 0, 660).times, [(600, 60)]);
-        assert_eq!(map.picture(Metric::Reads, 660, 661).times, [(660, 60)]);
-        assert_eq!(map.picture(Metric::Writes, 0, 660).values, [[0.0, 0.0]]);
+    fn column_holds_the_time_weighted_mean() {
+        let mut heatmap = Heatmap::default();
+        heatmap.observe(600, 1.0, ranges(&[("", 10.0), ("m", 0.0)]));
+        heatmap.observe(603, 3.0, ranges(&[("", 30.0), ("m", 4.0)]));
+        heatmap.observe(661, 1.0, ranges(&[("", 7.0), ("m", 0.0)]));
+        let grid = query_all(&heatmap);
+        assert_eq!(grid.buckets, ["", "m"]);
+        assert_eq!(grid.times, [(600, 60), (660, 60)]);
+        assert_eq!(grid.values, [[25.0, 3.0], [7.0, 0.0]]);
+        assert_eq!(
+            heatmap.query(HeatmapMetric::Reads, 0, 660).times,
+            [(600, 60)]
+        );
+        assert_eq!(
+            heatmap.query(HeatmapMetric::Reads, 660, 661).times,
+            [(660, 60)]
+        );
+        assert_eq!(
+            heatmap.query(HeatmapMetric::Writes, 0, 660).values,
+            [[0.0, 0.0]]
+        );
     }
 
     #[test]
-    fn a_split_gives_every_column_the_same_buckets_and_changes_no_sum() {
-        let mut map = Heatmap::default();
-        map.observe(60, 1.0, ranges(&[("", 8.0), ("t", 1.0)]));
-        map.observe(120, 1.0, ranges(&[("", 2.0), ("g", 6.0), ("t", 1.0)]));
-        let picture = everything(&map);
-        assert_eq!(picture.buckets, ["", "g", "t"]);
-        assert_eq!(picture.values, [[4.0, 4.0, 1.0], [2.0, 6.0, 1.0]]);
-        // Within one minute too.
-        map.observe(121, 1.0, ranges(&[("", 9.0)]));
-        let sums: Vec<f64> = everything(&map)
+    fn split_aligns_buckets_and_preserves_sums() {
+        let mut heatmap = Heatmap::default();
+        heatmap.observe(60, 1.0, ranges(&[("", 8.0), ("t", 1.0)]));
+        heatmap.observe(120, 1.0, ranges(&[("", 2.0), ("g", 6.0), ("t", 1.0)]));
+        let grid = query_all(&heatmap);
+        assert_eq!(grid.buckets, ["", "g", "t"]);
+        assert_eq!(grid.values, [[4.0, 4.0, 1.0], [2.0, 6.0, 1.0]]);
+        // The same holds within one column.
+        heatmap.observe(121, 1.0, ranges(&[("", 9.0)]));
+        let sums: Vec<f64> = query_all(&heatmap)
             .values
             .iter()
             .map(|column| column.iter().sum())
@@ -370,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_in_the_map_has_nothing() {
-        let mut map = Heatmap::default();
-        map.observe(60, 1.0, ranges(&[("b", 3.0)]));
-        map.observe(61, 1.0, ranges(&[("", 1.0), ("b", 5.0)]));
-        assert_eq!(everything(&map).values, [[0.5, 4.0]]);
+    fn hole_in_range_map_has_no_load() {
+        let mut heatmap = Heatmap::default();
+        heatmap.observe(60, 1.0, ranges(&[("b", 3.0)]));
+        heatmap.observe(61, 1.0, ranges(&[("", 1.0), ("b", 5.0)]));
+        assert_eq!(query_all(&heatmap).values, [[0.5, 4.0]]);
     }
 
-    fn many(count: usize, hot: usize) -> impl Iterator<Item = (Bytes, Load)> {
+    fn many_ranges(count: usize, hot: usize) -> impl Iterator<Item = (Bytes, Load)> {
         (0..count).map(move |i| {
             let load = if i == hot { 1_000.0 } else { 1.0 };
             (Bytes::from(format!("{i:06}")), reads(load))
@@ -385,69 +425,88 @@ mod tests {
     }
 
     #[test]
-    fn of_many_ranges_the_busy_ones_keep_a_row_of_their_own() {
-        let mut map = Heatmap::default();
-        map.observe(60, 1.0, many(5_000, 3_210));
-        let picture = everything(&map);
-        assert_eq!(picture.buckets.len(), MAX_ROWS);
-        let hottest = picture.values[0].iter().copied().fold(0.0, f64::max);
+    fn hot_ranges_keep_their_own_row() {
+        let mut heatmap = Heatmap::default();
+        heatmap.observe(60, 1.0, many_ranges(5_000, 3_210));
+        let grid = query_all(&heatmap);
+        assert_eq!(grid.buckets.len(), MAX_ROWS);
+        let hottest = grid.values[0].iter().copied().fold(0.0, f64::max);
         assert_eq!(hottest, 1_000.0);
-        assert_eq!(picture.values[0].iter().sum::<f64>(), 5_999.0);
+        assert_eq!(grid.values[0].iter().sum::<f64>(), 5_999.0);
     }
 
     #[test]
-    fn a_day_is_kept_the_older_part_in_coarser_columns() {
-        let mut map = Heatmap::default();
-        let begun = 1_000 * HOUR;
+    fn one_day_is_retained_with_old_columns_downsampled() {
+        let mut heatmap = Heatmap::default();
+        let start = 1_000 * HOUR;
         for minute in 0..48 * 60 {
-            map.observe(begun + minute * 60, 60.0, ranges(&[("", 6.0)]));
+            heatmap.observe(start + minute * 60, 60.0, ranges(&[("", 6.0)]));
         }
-        let picture = everything(&map);
-        assert_eq!(picture.times.len(), YOUNG + OLD);
-        let (first, last) = (picture.times[0].0, picture.times[YOUNG + OLD - 1].0);
-        let kept = last - first;
-        assert!((23 * HOUR..=25 * HOUR).contains(&kept), "{} hours", kept / HOUR);
-        assert!(
-            picture
-                .times
-                .windows(2)
-                .all(|two| two[0].0 + two[0].1 == two[1].0)
+        let grid = query_all(&heatmap);
+        assert_eq!(grid.times.len(), MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS);
+        let (first, last) = (
+            grid.times[0].0,
+            grid.times[MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS - 1].0,
         );
-        assert!(picture.values.iter().all(|column| (column[0] - 6.0).abs() < 1e-6));
+        let retained = last - first;
+        assert!(
+            (23 * HOUR..=25 * HOUR).contains(&retained),
+            "{} hours",
+            retained / HOUR
+        );
+        assert!(
+            grid.times
+                .windows(2)
+                .all(|pair| pair[0].0 + pair[0].1 == pair[1].0)
+        );
+        assert!(
+            grid.values
+                .iter()
+                .all(|column| (column[0] - 6.0).abs() < 1e-6)
+        );
     }
 
     #[test]
-    fn long_keys_shorten_the_history_and_not_the_memory() {
-        let mut map = Heatmap::default();
+    fn long_keys_shorten_history_to_bound_memory() {
+        let mut heatmap = Heatmap::default();
         for minute in 0..60 {
             let keys = (0..200).map(|i| {
                 let mut key = vec![b'k'; 4_000];
                 key.extend_from_slice(format!("{i:03}").as_bytes());
                 (Bytes::from(key), reads(1.0))
             });
-            map.observe(minute * 60, 60.0, keys);
+            heatmap.observe(minute * 60, 60.0, keys);
         }
-        assert!(map.key_bytes() <= MAX_KEY_BYTES);
-        assert!(map.columns.len() >= 10);
+        assert!(heatmap.key_bytes() <= MAX_KEY_BYTES);
+        assert!(heatmap.columns.len() >= 10);
     }
 
     #[test]
-    fn a_clock_that_was_ahead_and_is_set_back_costs_what_was_seen_meanwhile_alone() {
-        let mut map = Heatmap::default();
-        for (now, reads) in [(60, 1.0), (90_000, 7.0), (90_060, 7.0), (61, 3.0), (120, 5.0)] {
-            map.observe(now, 1.0, ranges(&[("", reads)]));
+    fn clock_rollback_drops_only_future_columns() {
+        let mut heatmap = Heatmap::default();
+        for (now, reads) in [
+            (60, 1.0),
+            (90_000, 7.0),
+            (90_060, 7.0),
+            (61, 3.0),
+            (120, 5.0),
+        ] {
+            heatmap.observe(now, 1.0, ranges(&[("", reads)]));
         }
-        let picture = everything(&map);
-        assert_eq!(picture.times, [(60, 60), (120, 60)]);
-        assert_eq!(picture.values, [[2.0], [5.0]]);
+        let grid = query_all(&heatmap);
+        assert_eq!(grid.times, [(60, 60), (120, 60)]);
+        assert_eq!(grid.values, [[2.0], [5.0]]);
     }
 
     #[test]
-    fn a_clock_that_is_set_back_by_hours_goes_on_in_an_old_column() {
-        let mut map = Heatmap::default();
-        (0..180).for_each(|minute| map.observe(minute * MINUTE, 60.0, ranges(&[("", 1.0)])));
-        map.observe(15 * MINUTE, 60.0, ranges(&[("", 1.0)]));
-        map.observe(20 * MINUTE, 60.0, ranges(&[("", 1.0)]));
-        assert_eq!(everything(&map).times, [(0, 600), (600, 600), (1_200, 60)]);
+    fn clock_rollback_by_hours_continues_in_coarse_column() {
+        let mut heatmap = Heatmap::default();
+        (0..180).for_each(|minute| heatmap.observe(minute * FINE_SECS, 60.0, ranges(&[("", 1.0)])));
+        heatmap.observe(15 * FINE_SECS, 60.0, ranges(&[("", 1.0)]));
+        heatmap.observe(20 * FINE_SECS, 60.0, ranges(&[("", 1.0)]));
+        assert_eq!(
+            query_all(&heatmap).times,
+            [(0, 600), (600, 600), (1_200, 60)]
+        );
     }
 }

@@ -1,112 +1,145 @@
-//! Credentials, as the admin API gives and asks for them.
+//! Tests of credential management and authentication in the admin API.
 
 use futures::StreamExt;
-use holdfast_common::proto::access::{Proof, Told};
+use holdfast_common::proto::access::{AccessUpdate, Authenticator};
 use holdfast_common::security::acl::hash_token;
 use serde_json::json;
 
 use super::*;
 
-/// Asks a member with a token.
-pub(super) async fn ask(
-    driver: &Driver,
+/// Sends a request with a bearer token to member `i`.
+pub(super) async fn request_with_token(
+    placement: &TestPlacement,
     i: usize,
     token: &str,
     (method, path): (Method, &str),
     body: Value,
 ) -> (StatusCode, Value) {
-    let url = format!("http://{}{path}", driver.configs[i].http);
-    let mut request = driver.http.request(method, url).bearer_auth(token);
+    let url = format!("http://{}{path}", placement.configs[i].http);
+    let mut request = placement.http.request(method, url).bearer_auth(token);
     if !body.is_null() {
         request = request.json(&body);
     }
-    let answer = request.send().await.expect("an answer");
-    let status = answer.status();
-    (status, answer.json().await.unwrap_or(Value::Null))
+    let response = request.send().await.expect("send request");
+    let status = response.status();
+    (status, response.json().await.unwrap_or(Value::Null))
 }
 
-pub(super) async fn create(driver: &Driver, i: usize, by: &str, name: &str, role: &str) -> String {
+pub(super) async fn create_token(
+    placement: &TestPlacement,
+    i: usize,
+    admin_token: &str,
+    name: &str,
+    role: &str,
+) -> String {
     let body = json!({"name": name, "role": role});
-    let (status, made) = ask(driver, i, by, (Method::POST, "/v1/tokens"), body).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
-    made["token"].as_str().expect("a token").to_owned()
+    let (status, created) = request_with_token(
+        placement,
+        i,
+        admin_token,
+        (Method::POST, "/v1/tokens"),
+        body,
+    )
+    .await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
+    created["token"]
+        .as_str()
+        .expect("token in response")
+        .to_owned()
 }
 
-pub(super) async fn first_admin(driver: &Driver) -> String {
+pub(super) async fn create_first_admin(placement: &TestPlacement) -> String {
     let reader = json!({"name": "reader", "role": "read-only"});
-    let (status, problem) = driver.post(0, "/v1/tokens", reader).await;
+    let (status, problem) = placement.post(0, "/v1/tokens", reader).await;
     assert_eq!(
         status,
         StatusCode::CONFLICT,
-        "the first has to be an admin's: {problem}"
+        "the first credential must be an admin: {problem}"
     );
     let admin = json!({"name": "root", "role": "admin"});
-    let (status, made) = driver.post(0, "/v1/tokens", admin).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
-    made["token"].as_str().expect("a token").to_owned()
+    let (status, created) = placement.post(0, "/v1/tokens", admin).await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
+    created["token"]
+        .as_str()
+        .expect("token in response")
+        .to_owned()
 }
 
-/// Waits until a member has heard that credentials are required.
-async fn closed(driver: &Driver, i: usize) {
-    until("a member to ask for credentials", async || {
-        let answer = driver.request(i, Method::GET, "/v1/cluster", None).await;
-        answer.is_some_and(|(status, _)| status == StatusCode::UNAUTHORIZED)
+/// Waits until a member requires credentials.
+async fn wait_for_auth(placement: &TestPlacement, i: usize) {
+    wait_until("a member to require credentials", async || {
+        let response = placement.request(i, Method::GET, "/v1/cluster", None).await;
+        response.is_some_and(|(status, _)| status == StatusCode::UNAUTHORIZED)
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_first_token_closes_every_member_and_restarts_keep_it_closed() {
-    let mut driver = Driver::started(3).await;
-    let root = first_admin(&driver).await;
+async fn first_token_enables_auth_everywhere_across_restarts() {
+    let mut placement = TestPlacement::started(3).await;
+    let root = create_first_admin(&placement).await;
     for i in 0..3 {
-        closed(&driver, i).await;
-        let (status, _) = ask(&driver, i, &root, (Method::GET, "/v1/cluster"), Value::Null).await;
-        assert_eq!(status, StatusCode::OK, "whichever member is asked");
+        wait_for_auth(&placement, i).await;
+        let (status, _) = request_with_token(
+            &placement,
+            i,
+            &root,
+            (Method::GET, "/v1/cluster"),
+            Value::Null,
+        )
+        .await;
+        assert_eq!(status, StatusCode::OK, "every member accepts the token");
         for path in ["/health", "/metrics", "/openapi.json"] {
-            let answer = driver.request(i, Method::GET, path, None).await;
-            assert_eq!(answer.expect("an answer").0, StatusCode::OK, "{path}");
+            let response = placement.request(i, Method::GET, path, None).await;
+            assert_eq!(response.expect("send request").0, StatusCode::OK, "{path}");
         }
     }
     for i in 0..3 {
-        driver.kill(i).await;
+        placement.kill(i).await;
     }
     for i in 0..3 {
-        driver.start(i);
+        placement.start(i);
     }
     for i in 0..3 {
-        closed(&driver, i).await;
+        wait_for_auth(&placement, i).await;
     }
-    until("the token to be good again", async || {
-        let answer = ask(&driver, 1, &root, (Method::GET, "/v1/tokens"), Value::Null).await;
-        answer.0 == StatusCode::OK
+    wait_until("the token to be accepted again", async || {
+        let response = request_with_token(
+            &placement,
+            1,
+            &root,
+            (Method::GET, "/v1/tokens"),
+            Value::Null,
+        )
+        .await;
+        response.0 == StatusCode::OK
     })
     .await;
     for i in 0..3 {
-        driver.stop(i).await;
+        placement.stop(i).await;
     }
 }
 
 #[tokio::test]
-async fn without_tls_nothing_is_granted_to_a_certificate() {
-    let driver = Driver::started(1).await;
-    let wish = json!({"name": "ops", "role": "admin", "certificate": "ops"});
-    let (status, problem) = driver.post(0, "/v1/tokens", wish).await;
+async fn certificate_credential_requires_tls() {
+    let placement = TestPlacement::started(1).await;
+    let request = json!({"name": "ops", "role": "admin", "certificate": "ops"});
+    let (status, problem) = placement.post(0, "/v1/tokens", request).await;
     assert_eq!(status, StatusCode::CONFLICT, "{problem}");
-    let auth = driver.get(0, "/v1/auth").await;
+    let auth = placement.get(0, "/v1/auth").await;
     assert_eq!(
         auth,
         json!({"required": false, "credentials": 0}),
-        "it is as open as before"
+        "authentication stays disabled"
     );
 }
 
 #[tokio::test]
-async fn a_role_does_what_it_is_for_and_a_token_is_shown_once() {
-    let mut driver = Driver::started(1).await;
-    let root = first_admin(&driver).await;
-    let reader = create(&driver, 0, &root, "reader", "read-only").await;
-    let writer = create(&driver, 0, &root, "writer", "read-write").await;
+async fn roles_are_enforced_and_tokens_are_shown_once() {
+    let mut placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let reader = create_token(&placement, 0, &root, "reader", "read-only").await;
+    let writer = create_token(&placement, 0, &root, "writer", "read-write").await;
     let split = json!({"key": "m"});
     let cases = [
         (Method::GET, "/v1/cluster", Value::Null, true),
@@ -121,71 +154,131 @@ async fn a_role_does_what_it_is_for_and_a_token_is_shown_once() {
         ),
         (Method::DELETE, "/v1/tokens/1", Value::Null, false),
         (Method::PUT, "/v1/auth", json!({"required": false}), false),
-        (Method::PATCH, "/v1/config", json!({"split_bytes": 1}), false),
+        (
+            Method::PATCH,
+            "/v1/config",
+            json!({"split_bytes": 1}),
+            false,
+        ),
         (Method::POST, "/v1/ranges/split", split, false),
         (Method::POST, "/v1/stores/1/drain", Value::Null, false),
-        (Method::POST, "/api/control/stop/store-1", Value::Null, false),
+        (
+            Method::POST,
+            "/api/control/stop/store-1",
+            Value::Null,
+            false,
+        ),
     ];
     for (method, path, body, allowed) in cases {
         for token in [&reader, &writer] {
-            let (status, answer) = ask(&driver, 0, token, (method.clone(), path), body.clone()).await;
+            let (status, response) =
+                request_with_token(&placement, 0, token, (method.clone(), path), body.clone())
+                    .await;
             assert_eq!(
                 status != StatusCode::FORBIDDEN,
                 allowed,
-                "{method} {path}: {answer}"
+                "{method} {path}: {response}"
             );
         }
-        let (status, _) = ask(&driver, 0, "hf_nobodys", (method.clone(), path), body).await;
+        let (status, _) =
+            request_with_token(&placement, 0, "hf_nobodys", (method.clone(), path), body).await;
         assert_eq!(status, StatusCode::UNAUTHORIZED, "{method} {path}");
     }
     let scoped = json!({"name": "scoped", "role": "read-only", "prefixes": ["a/"]});
-    let (_, scoped) = ask(&driver, 0, &root, (Method::POST, "/v1/tokens"), scoped).await;
-    let scoped = scoped["token"].as_str().expect("a token");
-    let (status, _) = ask(&driver, 0, scoped, (Method::GET, "/v1/ranges"), Value::Null).await;
-    assert_eq!(status, StatusCode::FORBIDDEN, "bounds of ranges are keys");
+    let (_, scoped) =
+        request_with_token(&placement, 0, &root, (Method::POST, "/v1/tokens"), scoped).await;
+    let scoped = scoped["token"].as_str().expect("token in response");
+    let (status, _) = request_with_token(
+        &placement,
+        0,
+        scoped,
+        (Method::GET, "/v1/ranges"),
+        Value::Null,
+    )
+    .await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "range bounds are keys");
 
-    let (_, listed) = ask(&driver, 0, &root, (Method::GET, "/v1/tokens"), Value::Null).await;
+    let (_, listed) = request_with_token(
+        &placement,
+        0,
+        &root,
+        (Method::GET, "/v1/tokens"),
+        Value::Null,
+    )
+    .await;
     assert_eq!(listed["items"].as_array().map(Vec::len), Some(4));
     let listed = listed.to_string();
     for secret in [&root, &reader, &writer] {
         assert!(!listed.contains(secret.as_str()), "{listed}");
     }
-    let (status, _) = ask(&driver, 0, &root, (Method::DELETE, "/v1/tokens/1"), Value::Null).await;
+    let (status, _) = request_with_token(
+        &placement,
+        0,
+        &root,
+        (Method::DELETE, "/v1/tokens/1"),
+        Value::Null,
+    )
+    .await;
     assert_eq!(status, StatusCode::CONFLICT, "the last admin");
-    let (status, _) = ask(&driver, 0, &root, (Method::DELETE, "/v1/tokens/77"), Value::Null).await;
+    let (status, _) = request_with_token(
+        &placement,
+        0,
+        &root,
+        (Method::DELETE, "/v1/tokens/77"),
+        Value::Null,
+    )
+    .await;
     assert_eq!(status, StatusCode::NOT_FOUND);
-    driver.stop(0).await;
+    placement.stop(0).await;
 }
 
 #[tokio::test]
-async fn routers_hear_of_credentials_as_they_come_and_go() {
-    let mut driver = Driver::started(3).await;
-    let mut told = driver.client().watch_access();
-    let mut rules = async |what: &str| loop {
-        let next = clock::timeout(PATIENCE, told.next()).await.expect(what);
-        if let Told::Rules(rules) = next.expect("the stream never ends") {
-            return rules;
+async fn routers_receive_credential_changes() {
+    let mut placement = TestPlacement::started(3).await;
+    let mut updates = placement.client().watch_access();
+    let mut next_rules = async |description: &str| loop {
+        let next = clock::timeout(TIMEOUT, updates.next())
+            .await
+            .expect(description);
+        if let AccessUpdate::Rules(next_rules) = next.expect("the stream never ends") {
+            return next_rules;
         }
     };
-    let open = rules("the rules").await;
-    assert!(!open.required && open.credentials.is_empty());
-    let root = first_admin(&driver).await;
-    let first = rules("the first token").await;
-    assert!(first.required);
-    assert_eq!(first.credentials[0].proof, Proof::Token(hash_token(&root)));
-    create(&driver, 0, &root, "reader", "read-only").await;
-    assert_eq!(rules("the second token").await.credentials.len(), 2);
+    let open = next_rules("the rules").await;
+    assert!(!open.auth_required && open.credentials.is_empty());
+    let root = create_first_admin(&placement).await;
+    let first = next_rules("the first token").await;
+    assert!(first.auth_required);
+    assert_eq!(
+        first.credentials[0].authenticator,
+        Authenticator::Token(hash_token(&root))
+    );
+    create_token(&placement, 0, &root, "reader", "read-only").await;
+    assert_eq!(next_rules("the second token").await.credentials.len(), 2);
     let revoke = (Method::DELETE, "/v1/tokens/2");
-    let (status, _) = ask(&driver, 0, &root, revoke, Value::Null).await;
+    let (status, _) = request_with_token(&placement, 0, &root, revoke, Value::Null).await;
     assert_eq!(status, StatusCode::NO_CONTENT);
-    assert_eq!(rules("the revocation").await.credentials.len(), 1);
-    // The member that told it is gone; another goes on.
-    let (_, cluster) = ask(&driver, 0, &root, (Method::GET, "/v1/cluster"), Value::Null).await;
-    let leads = |config: &Config| cluster["leader"] == config.name.as_str();
-    let leader = driver.configs.iter().position(leads);
-    driver.kill(leader.expect("a leader")).await;
-    assert_eq!(rules("another member's word").await.credentials.len(), 1);
+    assert_eq!(next_rules("the revocation").await.credentials.len(), 1);
+    // Kill the member that serves the stream. Another member takes over.
+    let (_, cluster) = request_with_token(
+        &placement,
+        0,
+        &root,
+        (Method::GET, "/v1/cluster"),
+        Value::Null,
+    )
+    .await;
+    let is_leader = |config: &Config| cluster["leader"] == config.name.as_str();
+    let leader = placement.configs.iter().position(is_leader);
+    placement.kill(leader.expect("a leader")).await;
+    assert_eq!(
+        next_rules("the rules from the new leader")
+            .await
+            .credentials
+            .len(),
+        1
+    );
     for i in (0..3).filter(|i| Some(*i) != leader) {
-        driver.stop(i).await;
+        placement.stop(i).await;
     }
 }

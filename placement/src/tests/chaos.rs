@@ -1,7 +1,9 @@
-//! The whole driver against stores that fall silent and messages that are lost, late and repeated, by leaders that change.
+//! Property test of operators, schedulers and the replica checker under store failures, placement
+//! leader changes, and lost, delayed and duplicated messages.
 //!
-//! Whatever happens, no replica that is a member is destroyed, none that was destroyed becomes one again, and a range that
-//! had its voters never has fewer; and once everybody is back, every range ends with what it should have and nothing else.
+//! Safety: no voter is destroyed, no destroyed replica becomes a voter again, and a fully
+//! replicated range never loses a voter. Liveness: once all stores are back, every range converges
+//! to the replication factor and no orphan replica remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,323 +14,347 @@ use holdfast_common::types::range::Role;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::mock_cluster::World;
-use crate::cluster::reports::Reports;
-use crate::cluster::view::{Millis, View};
-use crate::coordinator::replica_checker::Corrections;
+use super::mock_cluster::MockCluster;
+use crate::cluster::reports::StoreReports;
+use crate::cluster::view::{ClusterView, Millis};
+use crate::coordinator::replica_checker::ReplicaChecker;
 use crate::fsm::command::Command;
-use crate::operator::progress::{Verdict, judge};
-use crate::operator::{Intent, Kind, Operator, Status};
-use crate::schedule::Driver;
+use crate::operator::progress::{OperatorProgress, check_progress};
+use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus};
+use crate::schedule::OperatorController;
 
 const STORES: u64 = 6;
 const VOTERS: usize = 3;
 
-/// A step that arrives later than this is not taken: whoever asked has given up.
-const STEP_LIVES_MS: Millis = 10_000;
+/// A step delayed for longer than this is dropped, because its request has timed out.
+const STEP_TTL_MS: Millis = 10_000;
 
-/// Rounds of a second until everything has to be as it should.
-const PATIENCE: usize = 2_000;
+/// Maximum number of one-second rounds until the cluster must have converged.
+const MAX_RECOVERY_ROUNDS: usize = 2_000;
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// Time passes; the leading member looks at everything.
-    Look(u8),
-    /// All stores report.
-    Beat,
-    /// A message arrives, and perhaps again later.
+    /// Advances time by this many seconds and runs a scheduling pass.
+    Schedule(u8),
+    /// Every running store sends a heartbeat.
+    Heartbeat,
+    /// Delivers a message. If the flag is set, a duplicate stays in flight.
     Deliver(Index, bool),
-    /// A message is lost.
-    Lose(Index),
-    Sleep(u64),
-    Wake(u64),
-    /// Another member leads, and knows nothing but the state.
-    Depose,
-    /// Changes of membership stop half-way from now on, or no longer do.
-    HalfWay(bool),
-    Ask(Index, Wish),
+    /// Drops a message.
+    DropMessage(Index),
+    StopStore(u64),
+    RestartStore(u64),
+    /// Elects a new placement leader, which has only the replicated state.
+    ChangeLeader,
+    /// Sets whether membership changes stall in the joint configuration.
+    StallInJoint(bool),
+    Request(Index, AdminRequest),
     Cancel(Index),
 }
 
 #[derive(Clone, Debug)]
-enum Wish {
+enum AdminRequest {
     Split(u8),
     Move(Index, u64),
-    Lead(Index),
+    TransferLeader(Index),
     Merge,
 }
 
 fn event() -> impl Strategy<Value = Event> {
     let store = 1..=STORES;
-    let wish = prop_oneof![
-        any::<u8>().prop_map(Wish::Split),
-        (any::<Index>(), store.clone()).prop_map(|(from, to)| Wish::Move(from, to)),
-        any::<Index>().prop_map(Wish::Lead),
-        Just(Wish::Merge),
+    let request = prop_oneof![
+        any::<u8>().prop_map(AdminRequest::Split),
+        (any::<Index>(), store.clone()).prop_map(|(from, to)| AdminRequest::Move(from, to)),
+        any::<Index>().prop_map(AdminRequest::TransferLeader),
+        Just(AdminRequest::Merge),
     ];
     prop_oneof![
-        8 => (0..20_u8).prop_map(Event::Look),
-        6 => Just(Event::Beat),
-        12 => (any::<Index>(), prop::bool::weighted(0.2)).prop_map(|(which, again)| Event::Deliver(which, again)),
-        2 => any::<Index>().prop_map(Event::Lose),
-        1 => store.clone().prop_map(Event::Sleep),
-        2 => store.prop_map(Event::Wake),
-        1 => Just(Event::Depose),
-        1 => any::<bool>().prop_map(Event::HalfWay),
-        3 => (any::<Index>(), wish).prop_map(|(range, wish)| Event::Ask(range, wish)),
+        8 => (0..20_u8).prop_map(Event::Schedule),
+        6 => Just(Event::Heartbeat),
+        12 => (any::<Index>(), prop::bool::weighted(0.2)).prop_map(|(index, duplicate)| Event::Deliver(index, duplicate)),
+        2 => any::<Index>().prop_map(Event::DropMessage),
+        1 => store.clone().prop_map(Event::StopStore),
+        2 => store.prop_map(Event::RestartStore),
+        1 => Just(Event::ChangeLeader),
+        1 => any::<bool>().prop_map(Event::StallInJoint),
+        3 => (any::<Index>(), request).prop_map(|(range, request)| Event::Request(range, request)),
         1 => any::<Index>().prop_map(Event::Cancel),
     ]
 }
 
-struct Chaos {
-    world: World,
-    driver: Driver,
-    corrections: Corrections,
-    since: BTreeMap<OperatorId, (usize, Millis)>,
-    led_since: Millis,
-    wire: Vec<(Millis, StoreId, Step)>,
-    /// The most voters that each range ever had.
-    most: BTreeMap<RangeId, usize>,
+struct ChaosTest {
+    cluster: MockCluster,
+    controller: OperatorController,
+    checker: ReplicaChecker,
+    step_started: BTreeMap<OperatorId, (usize, Millis)>,
+    leader_since: Millis,
+    in_flight: Vec<(Millis, StoreId, Step)>,
+    /// Highest number of voters that each range has had.
+    max_voters: BTreeMap<RangeId, usize>,
 }
 
-impl Chaos {
+impl ChaosTest {
     fn new() -> Self {
-        let mut world = World::new(&["a", "b", "c", "a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        world.state.settings.store_replace_after_ms = 60_000;
-        let (led_since, most) = (world.now, BTreeMap::new());
+        let mut cluster = MockCluster::new(&["a", "b", "c", "a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        cluster.state.settings.store_replace_after_ms = 60_000;
+        let (leader_since, max_voters) = (cluster.now, BTreeMap::new());
         Self {
-            world,
-            driver: Driver::default(),
-            corrections: Corrections::default(),
-            since: BTreeMap::new(),
-            led_since,
-            wire: Vec::new(),
-            most,
+            cluster,
+            controller: OperatorController::default(),
+            checker: ReplicaChecker::default(),
+            step_started: BTreeMap::new(),
+            leader_since,
+            in_flight: Vec::new(),
+            max_voters,
         }
     }
 
-    fn happen(&mut self, event: &Event) {
+    fn handle(&mut self, event: &Event) {
         match event {
-            Event::Look(seconds) => {
-                self.world.now += u64::from(*seconds) * 1_000;
-                self.look();
+            Event::Schedule(seconds) => {
+                self.cluster.now += u64::from(*seconds) * 1_000;
+                self.schedule();
             }
-            Event::Beat => self.world.heartbeats(),
-            Event::Deliver(which, again) => self.deliver(which, *again),
-            Event::Lose(which) => {
-                if !self.wire.is_empty() {
-                    self.wire.swap_remove(which.index(self.wire.len()));
+            Event::Heartbeat => self.cluster.heartbeats(),
+            Event::Deliver(index, duplicate) => self.deliver(index, *duplicate),
+            Event::DropMessage(index) => {
+                if !self.in_flight.is_empty() {
+                    self.in_flight
+                        .swap_remove(index.index(self.in_flight.len()));
                 }
             }
-            // A majority of stores stays, as in a cluster that can be repaired.
-            Event::Sleep(store) if self.world.stores.asleep.len() < 2 => {
-                self.world.stores.sleep(StoreId(*store))
+            // Keep a majority of the stores running, so that the cluster can be repaired.
+            Event::StopStore(store) if self.cluster.stores.stopped.len() < 2 => {
+                self.cluster.stores.stop(StoreId(*store))
             }
-            Event::Sleep(_) => {}
-            Event::Wake(store) => self.world.stores.wake(StoreId(*store)),
-            Event::Depose => {
-                (self.world.reports, self.since) = (Reports::default(), BTreeMap::new());
-                (self.driver, self.corrections) = (Driver::default(), Corrections::default());
-                self.led_since = self.world.now;
+            Event::StopStore(_) => {}
+            Event::RestartStore(store) => self.cluster.stores.restart(StoreId(*store)),
+            Event::ChangeLeader => {
+                (self.cluster.reports, self.step_started) =
+                    (StoreReports::default(), BTreeMap::new());
+                (self.controller, self.checker) =
+                    (OperatorController::default(), ReplicaChecker::default());
+                self.leader_since = self.cluster.now;
             }
-            Event::HalfWay(stop) => self.world.stores.stop_half_way = *stop,
-            Event::Ask(range, wish) => self.ask(range, wish),
-            Event::Cancel(which) => {
+            Event::StallInJoint(stall) => self.cluster.stores.stall_in_joint = *stall,
+            Event::Request(range, request) => self.submit(range, request),
+            Event::Cancel(index) => {
                 let running: Vec<OperatorId> = self
-                    .world
+                    .cluster
                     .state
                     .operators
                     .running()
                     .map(|operator| operator.id)
                     .collect();
                 if !running.is_empty() {
-                    let (id, now_ms) = (running[which.index(running.len())], self.world.now);
-                    self.world.apply(Command::End {
+                    let (id, now_ms) = (running[index.index(running.len())], self.cluster.now);
+                    self.cluster.apply(Command::EndOperator {
                         id,
-                        status: Status::Cancelled("chaos".into()),
+                        status: OperatorStatus::Cancelled("chaos".into()),
                         now_ms,
                     });
                 }
             }
         }
-        self.check();
+        self.check_invariants();
     }
 
-    fn ask(&mut self, range: &Index, wish: &Wish) {
-        let ranges: Vec<_> = self.world.state.map.iter().cloned().collect();
+    fn submit(&mut self, range: &Index, request: &AdminRequest) {
+        let ranges: Vec<_> = self.cluster.state.map.iter().cloned().collect();
         let range = &ranges[range.index(ranges.len())];
         let replicas = &range.replicas;
-        let kind = match wish {
-            // No more ranges than can be looked through quickly.
-            Wish::Split(_) if ranges.len() >= 4 => return,
-            Wish::Split(at) => Kind::Split {
+        let kind = match request {
+            // Limit the number of ranges to keep the test fast.
+            AdminRequest::Split(_) if ranges.len() >= 4 => return,
+            AdminRequest::Split(at) => OperatorKind::Split {
                 at: Some(Key::new(vec![*at]).unwrap()),
             },
-            Wish::Move(from, to) => Kind::MoveReplica {
+            AdminRequest::Move(from, to) => OperatorKind::MoveReplica {
                 from: replicas[from.index(replicas.len())].store,
                 to: StoreId(*to),
             },
-            Wish::Lead(to) => Kind::TransferLeader {
+            AdminRequest::TransferLeader(to) => OperatorKind::TransferLeader {
                 to: replicas[to.index(replicas.len())].store,
             },
-            Wish::Merge => {
-                let left = ranges.iter().find(|left| left.span.join(&range.span).is_some());
+            AdminRequest::Merge => {
+                let left = ranges
+                    .iter()
+                    .find(|left| left.span.join(&range.span).is_some());
                 let Some(left) = left else { return };
-                Kind::Merge { into: left.id }
+                OperatorKind::Merge { into: left.id }
             }
         };
-        // What makes no sense is refused.
-        let _ = self.world.start(range.id.0, kind);
+        // Invalid requests are rejected, which is fine here.
+        let _ = self.cluster.start(range.id.0, kind);
     }
 
-    /// One look of the leading member: operators, schedulers, corrections; what is due goes onto the wire.
-    fn look(&mut self) {
-        for (operator, verdict) in self.verdicts() {
-            let (id, now_ms) = (operator.id, self.world.now);
-            match verdict {
-                Verdict::Wait => {}
-                Verdict::Advance => drop(self.world.apply(Command::Advance {
+    /// Runs one pass of the placement leader (operators, schedulers, replica checker) and sends the
+    /// steps that are due.
+    fn schedule(&mut self) {
+        for (operator, progress) in self.check_operators() {
+            let (id, now_ms) = (operator.id, self.cluster.now);
+            match progress {
+                OperatorProgress::Wait => {}
+                OperatorProgress::Advance => drop(self.cluster.apply(Command::AdvanceOperator {
                     id,
                     step: operator.current,
                     now_ms,
                 })),
-                Verdict::End(status) => {
-                    self.driver.ended(&operator, &status, self.world.now);
-                    self.world.apply(Command::End { id, status, now_ms });
+                OperatorProgress::End(status) => {
+                    self.controller
+                        .on_operator_finished(&operator, &status, self.cluster.now);
+                    self.cluster
+                        .apply(Command::EndOperator { id, status, now_ms });
                 }
             }
         }
-        let view = View::new(
-            &self.world.state,
-            &self.world.reports,
-            self.world.now,
-            self.led_since,
+        let view = ClusterView::new(
+            &self.cluster.state,
+            &self.cluster.reports,
+            self.cluster.now,
+            self.leader_since,
         );
-        self.corrections.review(&view);
-        let intents: Vec<Intent> = self
-            .driver
-            .weigh(&view)
+        self.checker.check(&view);
+        let intents: Vec<OperatorIntent> = self
+            .controller
+            .run_schedulers(&view)
             .into_iter()
-            .filter_map(|weighed| weighed.verdict.ok())
+            .filter_map(|reviewed| reviewed.result.ok())
             .collect();
         for intent in intents {
-            self.world.apply(Command::Start {
+            self.cluster.apply(Command::StartOperator {
                 intent,
-                now_ms: self.world.now,
+                now_ms: self.cluster.now,
             });
         }
-        let view = View::new(
-            &self.world.state,
-            &self.world.reports,
-            self.world.now,
-            self.led_since,
+        let view = ClusterView::new(
+            &self.cluster.state,
+            &self.cluster.reports,
+            self.cluster.now,
+            self.leader_since,
         );
         let operators = view.state.operators.running();
-        let planned = operators.filter_map(|operator| operator.action()?.due(operator.range(), &view));
-        let corrected = (1..=STORES).flat_map(|store| {
-            self.corrections
-                .due(StoreId(store))
+        let planned = operators.filter_map(|operator| {
+            operator
+                .current_step()?
+                .next_command(operator.range(), &view)
+        });
+        let corrections = (1..=STORES).flat_map(|store| {
+            self.checker
+                .pending_steps(StoreId(store))
                 .iter()
                 .map(move |step| (StoreId(store), step.clone()))
         });
-        let due: Vec<_> = planned.chain(corrected).collect();
-        self.wire
-            .extend(due.into_iter().map(|(store, step)| (self.world.now, store, step)));
-        // What nobody takes in time is given up.
-        let now = self.world.now;
-        self.wire.retain(|(sent, _, _)| now - sent <= STEP_LIVES_MS);
+        let due: Vec<_> = planned.chain(corrections).collect();
+        self.in_flight.extend(
+            due.into_iter()
+                .map(|(store, step)| (self.cluster.now, store, step)),
+        );
+        // Drop the steps that have timed out.
+        let now = self.cluster.now;
+        self.in_flight
+            .retain(|(sent_at, _, _)| now - sent_at <= STEP_TTL_MS);
     }
 
-    fn verdicts(&mut self) -> Vec<(Operator, Verdict)> {
-        let view = View::new(
-            &self.world.state,
-            &self.world.reports,
-            self.world.now,
-            self.led_since,
+    fn check_operators(&mut self) -> Vec<(Operator, OperatorProgress)> {
+        let view = ClusterView::new(
+            &self.cluster.state,
+            &self.cluster.reports,
+            self.cluster.now,
+            self.leader_since,
         );
-        let mut verdicts = Vec::new();
+        let mut check_operators = Vec::new();
         for operator in view.state.operators.running() {
-            let since = self
-                .since
+            let step_started = self
+                .step_started
                 .entry(operator.id)
                 .or_insert((operator.current, view.now));
-            if since.0 != operator.current {
-                *since = (operator.current, view.now);
+            if step_started.0 != operator.current {
+                *step_started = (operator.current, view.now);
             }
-            verdicts.push((operator.clone(), judge(operator, since.1, &view)));
+            check_operators.push((
+                operator.clone(),
+                check_progress(operator, step_started.1, &view),
+            ));
         }
-        verdicts
+        check_operators
     }
 
-    fn deliver(&mut self, which: &Index, again: bool) {
-        if self.wire.is_empty() {
+    fn deliver(&mut self, index: &Index, duplicate: bool) {
+        if self.in_flight.is_empty() {
             return;
         }
-        let at = which.index(self.wire.len());
-        let (sent, store, step) = self.wire[at].clone();
-        if !again {
-            self.wire.swap_remove(at);
+        let position = index.index(self.in_flight.len());
+        let (sent_at, store, step) = self.in_flight[position].clone();
+        if !duplicate {
+            self.in_flight.swap_remove(position);
         }
-        if self.world.now - sent <= STEP_LIVES_MS {
-            self.world.stores.obey(store, step);
-            self.world.stores.elect();
+        if self.cluster.now - sent_at <= STEP_TTL_MS {
+            self.cluster.stores.execute(store, step);
+            self.cluster.stores.elect_leaders();
         }
     }
 
-    fn check(&mut self) {
-        let stores = &self.world.stores;
-        for (id, truth) in &stores.ranges {
-            for replica in &truth.descriptor.replicas {
+    fn check_invariants(&mut self) {
+        let stores = &self.cluster.stores;
+        for (id, mock_range) in &stores.ranges {
+            for replica in &mock_range.descriptor.replicas {
                 let is_learner = replica.role == Role::Learner;
                 assert!(
-                    is_learner || !stores.buried.contains(&replica.id),
+                    is_learner || !stores.tombstones.contains(&replica.id),
                     "voter {replica:?} of range {id} was destroyed"
                 );
             }
-            let voters = truth.descriptor.voters().count();
-            let most = self.most.entry(*id).or_insert(voters);
-            *most = voters.max(*most);
+            let voters = mock_range.descriptor.voters().count();
+            let max_voters = self.max_voters.entry(*id).or_insert(voters);
+            *max_voters = voters.max(*max_voters);
             assert!(
-                voters >= VOTERS.min(*most),
-                "range {id} is down to {voters} voters"
+                voters >= VOTERS.min(*max_voters),
+                "range {id} has only {voters} voters left"
             );
         }
     }
 
-    /// Everybody is back and every message arrives at once.
+    /// Restarts all stores and lets membership changes complete.
     fn heal(&mut self) {
-        (1..=STORES).for_each(|store| self.world.stores.wake(StoreId(store)));
-        self.world.stores.stop_half_way = false;
+        (1..=STORES).for_each(|store| self.cluster.stores.restart(StoreId(store)));
+        self.cluster.stores.stall_in_joint = false;
     }
 
-    /// What is still not as it should be.
-    fn wrong(&self) -> Option<String> {
-        let stores = &self.world.stores;
-        if let Some(operator) = self.world.state.operators.running().next() {
+    /// Describes a reason why the cluster has not converged yet, if there is one.
+    fn find_problem(&self) -> Option<String> {
+        let stores = &self.cluster.stores;
+        if let Some(operator) = self.cluster.state.operators.running().next() {
             return Some(format!("operator {operator:?}"));
         }
-        for (id, truth) in &stores.ranges {
-            let fine = truth
+        for (id, mock_range) in &stores.ranges {
+            let is_healthy = mock_range
                 .descriptor
                 .replicas
                 .iter()
-                .all(|replica| replica.role == Role::Voter && stores.has(replica));
-            if !fine || truth.descriptor.replicas.len() != VOTERS {
-                return Some(format!("range {id}: {truth:?}, stores {:?}", stores.holds));
+                .all(|replica| replica.role == Role::Voter && stores.is_live(replica));
+            if !is_healthy || mock_range.descriptor.replicas.len() != VOTERS {
+                return Some(format!(
+                    "range {id}: {mock_range:?}, stores {:?}",
+                    stores.running
+                ));
             }
         }
-        let members = stores
-            .ranges
-            .values()
-            .flat_map(|truth| truth.descriptor.replicas.iter().map(|replica| replica.id));
+        let members = stores.ranges.values().flat_map(|mock_range| {
+            mock_range
+                .descriptor
+                .replicas
+                .iter()
+                .map(|replica| replica.id)
+        });
         let members: BTreeSet<_> = members.collect();
         let orphan = stores
-            .holds
+            .running
             .values()
             .flat_map(BTreeMap::keys)
             .find(|id| !members.contains(*id));
-        orphan.map(|orphan| format!("replica {orphan} belongs nowhere"))
+        orphan.map(|orphan| format!("replica {orphan} is an orphan"))
     }
 }
 
@@ -336,26 +362,26 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn nothing_is_lost_and_everything_ends_as_it_should(events in prop::collection::vec(event(), 1..300)) {
-        let mut chaos = Chaos::new();
-        events.iter().for_each(|event| chaos.happen(event));
+    fn cluster_stays_safe_and_converges_under_faults(events in prop::collection::vec(event(), 1..300)) {
+        let mut chaos = ChaosTest::new();
+        events.iter().for_each(|event| chaos.handle(event));
         chaos.heal();
-        for _ in 0..PATIENCE {
-            for (_, store, step) in std::mem::take(&mut chaos.wire) {
-                chaos.world.stores.obey(store, step);
-                chaos.world.stores.elect();
-                chaos.check();
+        for _ in 0..MAX_RECOVERY_ROUNDS {
+            for (_, store, step) in std::mem::take(&mut chaos.in_flight) {
+                chaos.cluster.stores.execute(store, step);
+                chaos.cluster.stores.elect_leaders();
+                chaos.check_invariants();
             }
-            chaos.world.heartbeats();
-            chaos.look();
-            if chaos.wrong().is_none() && chaos.wire.is_empty() {
+            chaos.cluster.heartbeats();
+            chaos.schedule();
+            if chaos.find_problem().is_none() && chaos.in_flight.is_empty() {
                 break;
             }
         }
-        prop_assert_eq!(chaos.wrong(), None);
-        let now: BTreeMap<_, _> = chaos.world.stores.ranges.iter().map(|(id, truth)| (*id, truth.descriptor.clone())).collect();
-        let known: BTreeMap<_, _> = chaos.world.state.map.iter().map(|range| (range.id, range.clone())).collect();
-        prop_assert_eq!(known, now);
-        prop_assert_eq!(chaos.world.state.map.holes(), Vec::new());
+        prop_assert_eq!(chaos.find_problem(), None);
+        let now: BTreeMap<_, _> = chaos.cluster.stores.ranges.iter().map(|(id, mock_range)| (*id, mock_range.descriptor.clone())).collect();
+        let mapped: BTreeMap<_, _> = chaos.cluster.state.map.iter().map(|range| (range.id, range.clone())).collect();
+        prop_assert_eq!(mapped, now);
+        prop_assert_eq!(chaos.cluster.state.map.holes(), Vec::new());
     }
 }

@@ -1,62 +1,71 @@
-//! Stores that leave at the same time, of which each could be spared alone.
+//! Tests of concurrent store removals, each of which would be safe on its own.
 
 use futures::future::join_all;
 use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::method;
-use holdfast_common::proto::placement::Error as Refusal;
-use holdfast_common::proto::recovery::Lose;
+use holdfast_common::proto::placement::Error as PlacementError;
+use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 
 use super::fake_store::FakeStore;
-use super::ranges::cluster;
+use super::ranges::start_cluster;
 use super::*;
 
-/// So many stores, and a driver that has heard of all that they have.
-async fn settled(stores: u64) -> (Driver, Vec<FakeStore>) {
-    let (driver, _, stores) = cluster(1, stores).await;
-    until("every store to be heard of", async || {
-        driver.get(0, "/v1/cluster").await["settled"] == true
+/// Starts a cluster with `stores` stores and waits until all have reported.
+async fn settled_cluster(stores: u64) -> (TestPlacement, Vec<FakeStore>) {
+    let (placement, _, stores) = start_cluster(1, stores).await;
+    wait_until("every store to report", async || {
+        placement.get(0, "/v1/cluster").await["settled"] == true
     })
     .await;
-    (driver, stores)
+    (placement, stores)
 }
 
-async fn decommission(driver: &Driver, store: u64) -> StatusCode {
+async fn decommission(placement: &TestPlacement, store: u64) -> StatusCode {
     let path = format!("/v1/stores/{store}/decommission");
-    driver.post(0, &path, json!({})).await.0
+    placement.post(0, &path, json!({})).await.0
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_four_stores_one_is_decommissioned_while_ranges_need_three() {
-    let (driver, _stores) = settled(4).await;
-    let mut answers = join_all((1..=4).map(|store| decommission(&driver, store))).await;
-    answers.sort_unstable();
-    let (taken, refused) = (StatusCode::ACCEPTED, StatusCode::CONFLICT);
-    assert_eq!(answers, [taken, refused, refused, refused]);
+async fn only_one_of_four_stores_can_be_decommissioned() {
+    let (placement, _stores) = settled_cluster(4).await;
+    let mut statuses = join_all((1..=4).map(|store| decommission(&placement, store))).await;
+    statuses.sort_unstable();
+    let (accepted, rejected) = (StatusCode::ACCEPTED, StatusCode::CONFLICT);
+    assert_eq!(statuses, [accepted, rejected, rejected, rejected]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_three_damaged_stores_one_is_given_up_while_ranges_need_two() {
-    let (driver, _stores) = settled(3).await;
-    let id = driver.get(0, "/v1/cluster").await["id"].clone();
+async fn only_one_of_three_corrupt_stores_is_marked_lost() {
+    let (placement, _stores) = settled_cluster(3).await;
+    let id = placement.get(0, "/v1/cluster").await["id"].clone();
     let cluster = ClusterId(id.as_str().unwrap().parse().unwrap());
-    let client = driver.client();
-    let give_up = async |store: u64| {
-        let lose = Lose {
+    let client = placement.client();
+    let report_corrupt = async |store: u64| {
+        let report = CorruptionReport {
             cluster,
             store: StoreId(store),
-            directory: 1_000 + store,
-            reason: "a flipped bit".to_owned(),
+            directory_id: 1_000 + store,
+            reason: "bit flip".to_owned(),
         };
-        let told = client.call::<_, ()>(method::PLACEMENT_LOSE, &lose, clock::now() + PATIENCE);
-        match told.await {
-            // An answer that comes too late is asked for again, and then the store is gone.
-            Ok(()) | Err(CallError::Refused(Refusal::UnknownStore(_))) => true,
-            Err(CallError::Refused(Refusal::StillNeeded { .. })) => false,
+        let call = client.call::<_, ()>(
+            method::PLACEMENT_REPORT_CORRUPTION,
+            &report,
+            clock::now() + TIMEOUT,
+        );
+        match call.await {
+            // If the response is late, the client retries and finds the store already marked as
+            // lost.
+            Ok(()) | Err(CallError::Rejected(PlacementError::UnknownStore(_))) => true,
+            Err(CallError::Rejected(PlacementError::WouldLoseQuorum { .. })) => false,
             Err(other) => panic!("{other}"),
         }
     };
-    let given_up = tokio::join!(give_up(1), give_up(2), give_up(3));
-    let given_up = [given_up.0, given_up.1, given_up.2];
-    assert_eq!(given_up.into_iter().filter(|up| *up).count(), 1, "{given_up:?}");
+    let marked_lost = tokio::join!(report_corrupt(1), report_corrupt(2), report_corrupt(3));
+    let marked_lost = [marked_lost.0, marked_lost.1, marked_lost.2];
+    assert_eq!(
+        marked_lost.into_iter().filter(|lost| *lost).count(),
+        1,
+        "{marked_lost:?}"
+    );
 }

@@ -1,4 +1,4 @@
-//! Stores that register, send heartbeats and do as they are told, without keeping anything.
+//! Fake stores that register, send heartbeats and execute steps without storing any data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::proto::placement::{HeartbeatAnswer, Register, Registered, Step, StepError};
+use holdfast_common::proto::placement::{
+    RegisterRequest, RegisterResponse, Step, StepError, StoreHeartbeatResponse,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig,
+    Service,
 };
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::mock_cluster::Stores;
-use super::{Driver, PATIENCE};
+use super::mock_cluster::MockStores;
+use super::{TIMEOUT, TestPlacement};
 
-/// All stores of a cluster.
-pub(super) type Floor = Arc<Mutex<Stores>>;
+/// State shared by all fake stores of a cluster.
+pub(super) type SharedMockStores = Arc<Mutex<MockStores>>;
 
 /// A store that runs until it is dropped.
 pub(super) struct FakeStore {
@@ -27,30 +30,34 @@ pub(super) struct FakeStore {
     _stop: DropGuard,
 }
 
-struct Obedient {
-    floor: Floor,
+struct StepService {
+    mock_stores: SharedMockStores,
     id: Arc<Mutex<StoreId>>,
 }
 
-impl Service for Obedient {
+impl Service for StepService {
     fn call(&self, request: Request, reply: Reply) {
         assert_eq!(request.method, method::STORE_STEP);
         let step: Step = proto::decode(&request.body).unwrap();
-        let mut floor = self.floor.lock();
-        let answer: Result<(), StepError> = floor.answer(&step);
-        floor.obey(*self.id.lock(), step);
-        reply.send(proto::encode(&answer));
+        let mut mock_stores = self.mock_stores.lock();
+        let response: Result<(), StepError> = mock_stores.respond(&step);
+        mock_stores.execute(*self.id.lock(), step);
+        reply.send(proto::encode(&response));
     }
 }
 
 impl FakeStore {
-    /// Starts a store with this number, which is also the id that it must be given.
-    pub(super) async fn start(driver: &Driver, floor: &Floor, number: u64) -> Self {
+    /// Starts fake store `number` and asserts that it is assigned that ID.
+    pub(super) async fn start(
+        placement: &TestPlacement,
+        mock_stores: &SharedMockStores,
+        number: u64,
+    ) -> Self {
         let cluster = ClusterIdCell::default();
         let identity = PeerInfo::new(Role::Store, 0, format!("store-{number}"));
         let id = Arc::new(Mutex::new(StoreId::NONE));
-        let service = Arc::new(Obedient {
-            floor: floor.clone(),
+        let service = Arc::new(StepService {
+            mock_stores: mock_stores.clone(),
             id: id.clone(),
         });
         let config = ServerConfig::new(identity.clone(), cluster.clone());
@@ -60,13 +67,24 @@ impl FakeStore {
         tokio::spawn(server.serve(stop.clone()));
 
         let client = Client::new(ClientConfig::default(), cluster.clone(), identity);
-        let placement = PlacementClient::new(driver.rpc_addresses(), client);
-        let registered = register(&placement, number, &address, None).await.unwrap();
+        let placement_client = PlacementClient::new(placement.rpc_addresses(), client);
+        let registered = register(&placement_client, number, &address, None)
+            .await
+            .unwrap();
         assert_eq!(registered.store, StoreId(number));
         cluster.set(registered.cluster).unwrap();
         *id.lock() = registered.store;
-        floor.lock().holds.entry(registered.store).or_default();
-        tokio::spawn(beat(placement, floor.clone(), registered.store, stop.clone()));
+        mock_stores
+            .lock()
+            .running
+            .entry(registered.store)
+            .or_default();
+        tokio::spawn(heartbeat_loop(
+            placement_client,
+            mock_stores.clone(),
+            registered.store,
+            stop.clone(),
+        ));
         Self {
             id: registered.store,
             _stop: stop.drop_guard(),
@@ -80,33 +98,42 @@ pub(super) async fn register(
     number: u64,
     address: &str,
     known: Option<(ClusterId, StoreId)>,
-) -> Result<Registered, holdfast_common::placement_client::Error> {
-    let register = Register {
+) -> Result<RegisterResponse, holdfast_common::placement_client::Error> {
+    let register = RegisterRequest {
         name: format!("store-{number}"),
-        known,
-        directory: 1_000 + number,
+        identity: known,
+        directory_id: 1_000 + number,
         rpc_address: address.to_owned(),
         http_address: address.to_owned(),
         labels: BTreeMap::new(),
     };
     placement
-        .call(method::PLACEMENT_REGISTER, &register, clock::now() + PATIENCE)
+        .call(
+            method::PLACEMENT_REGISTER,
+            &register,
+            clock::now() + TIMEOUT,
+        )
         .await
 }
 
-async fn beat(placement: PlacementClient, floor: Floor, store: StoreId, stop: CancellationToken) {
+async fn heartbeat_loop(
+    placement: PlacementClient,
+    mock_stores: SharedMockStores,
+    store: StoreId,
+    stop: CancellationToken,
+) {
     let incarnation = clock::random_id();
     for sequence in 1.. {
-        let heartbeat = floor.lock().heartbeat(store, incarnation, sequence);
+        let heartbeat = mock_stores.lock().heartbeat(store, incarnation, sequence);
         let call = placement.call(
             method::PLACEMENT_HEARTBEAT,
             &heartbeat,
             clock::now() + Duration::from_secs(5),
         );
         tokio::select! {
-            answer = call => if let Ok(answer) = answer {
-                let answer: HeartbeatAnswer = answer;
-                answer.steps.into_iter().for_each(|step| floor.lock().obey(store, step));
+            response = call => if let Ok(response) = response {
+                let response: StoreHeartbeatResponse = response;
+                response.steps.into_iter().for_each(|step| mock_stores.lock().execute(store, step));
             },
             () = stop.cancelled() => return,
         }

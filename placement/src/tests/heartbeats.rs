@@ -1,8 +1,9 @@
-//! Whose heartbeats are taken.
+//! Tests of store heartbeat handling: sender checks, chunking, fencing and map updates.
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::{
-    AllocateIds, Capacity, Error as Refusal, Heartbeat, HeartbeatAnswer, IdBlock, ReplicaReport, Step,
+    AllocateIdsRequest, Capacity, Error as PlacementError, IdBlock, ReplicaReport, Step,
+    StoreHeartbeat, StoreHeartbeatResponse,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as CallError, ErrorCode, Lane};
@@ -14,72 +15,87 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica};
 use super::fake_store::register;
 use super::*;
 
-/// What `name` is answered when it sends a heartbeat, or part of one.
+/// Sends a heartbeat or heartbeat chunk as peer `name`, and returns the raw response.
 async fn send(
-    driver: &Driver,
+    placement: &TestPlacement,
     (role, name): (Role, &str),
     method: u16,
-    heartbeat: &Heartbeat,
+    heartbeat: &StoreHeartbeat,
 ) -> Result<Bytes, CallError> {
     let identity = PeerInfo::new(role, 0, name);
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let (body, until) = (proto::encode(heartbeat), clock::now() + PATIENCE);
-    let address = &driver.configs[0].rpc;
-    client.call(address, Lane::Fast, method, body, until).await
+    let (body, deadline) = (proto::encode(heartbeat), clock::now() + TIMEOUT);
+    let address = &placement.configs[0].rpc;
+    client
+        .call(address, Lane::Fast, method, body, deadline)
+        .await
 }
 
-/// A heartbeat as `name` sends it, in the name of a store without replicas.
-async fn beat(
-    driver: &Driver,
+/// Sends a heartbeat without replicas for `store`, as peer `name`.
+async fn send_empty_heartbeat(
+    placement: &TestPlacement,
     role: Role,
     name: &str,
     store: StoreId,
     sequence: u64,
 ) -> Result<(), CallError> {
-    let heartbeat = Heartbeat {
+    let heartbeat = StoreHeartbeat {
         store,
         incarnation: 1,
         sequence,
         full: true,
         capacity: Capacity::default(),
         replicas: Vec::new(),
-        gone: Vec::new(),
+        removed_replicas: Vec::new(),
     };
-    let answer = send(driver, (role, name), method::PLACEMENT_HEARTBEAT, &heartbeat).await?;
-    let answer: Result<HeartbeatAnswer, Refusal> = proto::decode(&answer).expect("an answer");
-    answer.expect("a heartbeat that is taken");
+    let response = send(
+        placement,
+        (role, name),
+        method::PLACEMENT_HEARTBEAT,
+        &heartbeat,
+    )
+    .await?;
+    let response: Result<StoreHeartbeatResponse, PlacementError> =
+        proto::decode(&response).expect("decode response");
+    response.expect("heartbeat is accepted");
     Ok(())
 }
 
-/// What a certificate proves is a name; ids are what a store says.
+/// A certificate proves only the store's name. The ID is self-reported.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_speaks_for_itself_alone() {
-    let driver = Driver::started(1).await;
-    let store = register(&driver.client(), 1, "127.0.0.1:9", None)
+async fn heartbeat_for_another_store_is_rejected() {
+    let placement = TestPlacement::started(1).await;
+    let store = register(&placement.client(), 1, "127.0.0.1:9", None)
         .await
         .unwrap()
         .store;
-    let forbidden = |answer: Result<(), CallError>| match answer {
+    let forbidden = |response: Result<(), CallError>| match response {
         Err(CallError::Remote { code, .. }) => code == ErrorCode::Forbidden,
         _ => false,
     };
-    assert!(forbidden(beat(&driver, Role::Store, "store-2", store, 1).await));
-    assert!(forbidden(beat(&driver, Role::Router, "store-1", store, 2).await));
+    assert!(forbidden(
+        send_empty_heartbeat(&placement, Role::Store, "store-2", store, 1).await
+    ));
+    assert!(forbidden(
+        send_empty_heartbeat(&placement, Role::Router, "store-1", store, 2).await
+    ));
     assert_eq!(
-        driver.get(0, "/v1/stores/1").await["last_heartbeat_age_ms"],
+        placement.get(0, "/v1/stores/1").await["last_heartbeat_age_ms"],
         Value::Null
     );
-    beat(&driver, Role::Store, "store-1", store, 3).await.unwrap();
-    assert!(driver.get(0, "/v1/stores/1").await["last_heartbeat_age_ms"].is_u64());
+    send_empty_heartbeat(&placement, Role::Store, "store-1", store, 3)
+        .await
+        .unwrap();
+    assert!(placement.get(0, "/v1/stores/1").await["last_heartbeat_age_ms"].is_u64());
 }
 
-/// As they come from a store with more replicas than fit in a message.
+/// Stores send chunks when their replicas do not fit in one message.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_heartbeat_may_come_in_parts() {
-    let driver = Driver::started(1).await;
-    let registered = register(&driver.client(), 1, "127.0.0.1:9", None).await;
+async fn full_heartbeat_can_be_chunked() {
+    let placement = TestPlacement::started(1).await;
+    let registered = register(&placement.client(), 1, "127.0.0.1:9", None).await;
     let store = registered.unwrap().store;
-    let part = |sequence| Heartbeat {
+    let chunk = |sequence| StoreHeartbeat {
         store,
         incarnation: 1,
         sequence,
@@ -89,36 +105,43 @@ async fn a_full_heartbeat_may_come_in_parts() {
             replica: ReplicaId(900 + sequence),
             descriptor: Descriptor::unknown(RangeId(900 + sequence)),
             term: 0,
-            leading: None,
+            leader_stats: None,
         }],
-        gone: Vec::new(),
+        removed_replicas: Vec::new(),
     };
     let sender = (Role::Store, "store-1");
     for sequence in [1, 2] {
-        let kept = send(&driver, sender, method::PLACEMENT_HEARTBEAT_PART, &part(sequence)).await;
-        let kept: Result<(), Refusal> = proto::decode(&kept.unwrap()).unwrap();
-        kept.unwrap();
+        let result = send(
+            &placement,
+            sender,
+            method::PLACEMENT_HEARTBEAT_CHUNK,
+            &chunk(sequence),
+        )
+        .await;
+        let result: Result<(), PlacementError> = proto::decode(&result.unwrap()).unwrap();
+        result.unwrap();
     }
-    let answer = send(&driver, sender, method::PLACEMENT_HEARTBEAT, &part(3)).await;
-    let answer: Result<HeartbeatAnswer, Refusal> = proto::decode(&answer.unwrap()).unwrap();
-    assert!(!answer.unwrap().want_full);
+    let response = send(&placement, sender, method::PLACEMENT_HEARTBEAT, &chunk(3)).await;
+    let response: Result<StoreHeartbeatResponse, PlacementError> =
+        proto::decode(&response.unwrap()).unwrap();
+    assert!(!response.unwrap().needs_full);
 }
 
-/// A driver of two stores, and the first of some ids that nobody has.
-async fn two_stores() -> (Driver, u64) {
-    let driver = Driver::started(1).await;
-    let client = driver.client();
+/// Returns a placement driver with two registered stores, and the first ID of an unused block.
+async fn two_stores() -> (TestPlacement, u64) {
+    let placement = TestPlacement::started(1).await;
+    let client = placement.client();
     for number in [1, 2] {
         let registered = register(&client, number, "127.0.0.1:9", None).await;
         assert_eq!(registered.unwrap().store.0, number);
     }
-    let (wanted, until) = (AllocateIds { count: 10 }, clock::now() + PATIENCE);
-    let ids = client.call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &wanted, until);
-    (driver, ids.await.unwrap().first)
+    let (request, deadline) = (AllocateIdsRequest { count: 10 }, clock::now() + TIMEOUT);
+    let ids = client.call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline);
+    (placement, ids.await.unwrap().first)
 }
 
-/// What the only voter of a range says of it, which has these bounds.
-fn alone(
+/// Returns the report of the only voter of a range with this span.
+fn sole_voter_report(
     (range, replica): (u64, u64),
     store: u64,
     (start, end): (&'static str, &'static str),
@@ -138,80 +161,116 @@ fn alone(
             replicas: vec![replica],
         },
         term: 1,
-        leading: None,
+        leader_stats: None,
     }
 }
 
-/// What a store is told that tells of these replicas: of all that it has, in its first heartbeat, and then of those that changed.
-async fn told(driver: &Driver, store: u64, sequence: u64, replicas: Vec<ReplicaReport>) -> Vec<Step> {
-    let heartbeat = Heartbeat {
+/// Sends a heartbeat with `replicas` and returns the steps in the response. Sequence 1 is a full
+/// heartbeat, and later ones are incremental.
+async fn report_replicas(
+    placement: &TestPlacement,
+    store: u64,
+    sequence: u64,
+    replicas: Vec<ReplicaReport>,
+) -> Vec<Step> {
+    let heartbeat = StoreHeartbeat {
         store: StoreId(store),
         incarnation: 1,
         sequence,
         full: sequence == 1,
         capacity: Capacity::default(),
         replicas,
-        gone: Vec::new(),
+        removed_replicas: Vec::new(),
     };
     let name = format!("store-{store}");
-    let answer = send(
-        driver,
+    let response = send(
+        placement,
         (Role::Store, name.as_str()),
         method::PLACEMENT_HEARTBEAT,
         &heartbeat,
     )
     .await;
-    let answer: Result<HeartbeatAnswer, Refusal> = proto::decode(&answer.unwrap()).unwrap();
-    answer.unwrap().steps
+    let response: Result<StoreHeartbeatResponse, PlacementError> =
+        proto::decode(&response.unwrap()).unwrap();
+    response.unwrap().steps
 }
 
-async fn known(driver: &Driver, range: u64) {
-    until("the range to be known", async || {
-        driver.get(0, &format!("/v1/ranges/{range}")).await["id"] == range
+async fn wait_for_range(placement: &TestPlacement, range: u64) {
+    wait_until("the range to be known", async || {
+        placement.get(0, &format!("/v1/ranges/{range}")).await["id"] == range
     })
     .await;
 }
 
-const YOUNG: Epoch = Epoch {
+const OLD_EPOCH: Epoch = Epoch {
     bounds: 1,
     membership: 5,
 };
 
-/// Others of its group may be back, too.
+/// Fencing must be immediate, because other replicas of the old group may have returned too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_was_given_up_is_fenced_by_the_answer_that_first_hears_of_it() {
-    let (driver, free) = two_stores().await;
+async fn abandoned_replica_is_fenced_in_the_first_response() {
+    let (placement, free_id) = two_stores().await;
     let everything = ("", "");
-    told(
-        &driver,
+    report_replicas(
+        &placement,
         1,
         1,
-        vec![alone((1, 2), 1, everything, YOUNG.after_loss())],
+        vec![sole_voter_report(
+            (1, 2),
+            1,
+            everything,
+            OLD_EPOCH.after_unsafe_recovery(),
+        )],
     )
     .await;
-    known(&driver, 1).await;
-    let steps = told(&driver, 2, 1, vec![alone((1, free), 2, everything, YOUNG)]).await;
-    let (range, replica) = (RangeId(1), ReplicaId(free));
+    wait_for_range(&placement, 1).await;
+    let steps = report_replicas(
+        &placement,
+        2,
+        1,
+        vec![sole_voter_report((1, free_id), 2, everything, OLD_EPOCH)],
+    )
+    .await;
+    let (range, replica) = (RangeId(1), ReplicaId(free_id));
     assert!(steps.contains(&Step::Fence { range, replica }), "{steps:?}");
 }
 
-/// Stores tell only once what does not change.
+/// Stores report an unchanged replica only once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_that_was_no_news_is_known_once_its_keys_are_nobody_elses() {
-    let (driver, free) = two_stores().await;
-    let merged = Epoch { bounds: 9, ..YOUNG };
-    told(&driver, 1, 1, vec![alone((1, 2), 1, ("", ""), merged)]).await;
-    known(&driver, 1).await;
-    // Here the left range has not taken the right one over yet. Then it is brought back from this replica, without it.
-    let right = alone((free, free + 1), 2, ("m", ""), YOUNG);
-    told(
-        &driver,
-        2,
+async fn superseded_range_is_learned_once_its_keys_are_free() {
+    let (placement, free_id) = two_stores().await;
+    let merged = Epoch {
+        bounds: 9,
+        ..OLD_EPOCH
+    };
+    report_replicas(
+        &placement,
         1,
-        vec![alone((1, free + 2), 2, ("", "m"), YOUNG), right],
+        1,
+        vec![sole_voter_report((1, 2), 1, ("", ""), merged)],
     )
     .await;
-    let back = alone((1, free + 3), 2, ("", "m"), merged.after_loss());
-    told(&driver, 2, 2, vec![back]).await;
-    known(&driver, free).await;
+    wait_for_range(&placement, 1).await;
+    // On store 2 the left range has not merged the right one yet. It is then recovered from that
+    // replica, without the right range's keys.
+    let right = sole_voter_report((free_id, free_id + 1), 2, ("m", ""), OLD_EPOCH);
+    report_replicas(
+        &placement,
+        2,
+        1,
+        vec![
+            sole_voter_report((1, free_id + 2), 2, ("", "m"), OLD_EPOCH),
+            right,
+        ],
+    )
+    .await;
+    let recovered = sole_voter_report(
+        (1, free_id + 3),
+        2,
+        ("", "m"),
+        merged.after_unsafe_recovery(),
+    );
+    report_replicas(&placement, 2, 2, vec![recovered]).await;
+    wait_for_range(&placement, free_id).await;
 }

@@ -1,7 +1,8 @@
-//! A driver whose state was lost, among the stores of its cluster.
+//! Tests of a placement driver that has lost its state while its stores keep running.
 
 use holdfast_common::proto::placement::{
-    Capacity, Error as Refusal, Heartbeat, HeartbeatAnswer, Register, Registered,
+    Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, StoreHeartbeat,
+    StoreHeartbeatResponse,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
@@ -12,103 +13,131 @@ use serde::de::DeserializeOwned;
 use super::mock_cluster::register;
 use super::*;
 
-/// What the driver answers to the store with this number.
-async fn ask<Answer: DeserializeOwned>(
-    driver: &Driver,
+/// Calls the placement driver as store `number`.
+async fn call_as_store<Resp: DeserializeOwned>(
+    placement: &TestPlacement,
     number: u64,
     method: u16,
     request: &impl Serialize,
-) -> Result<Answer, Refusal> {
+) -> Result<Resp, PlacementError> {
     let identity = PeerInfo::new(Role::Store, number, format!("store-{number}"));
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let (body, until) = (proto::encode(request), clock::now() + PATIENCE);
-    let address = &driver.configs[0].rpc;
-    let answer = client.call(address, Lane::Fast, method, body, until).await;
-    proto::decode(&answer.expect("an answer")).expect("one of its kind")
+    let (body, deadline) = (proto::encode(request), clock::now() + TIMEOUT);
+    let address = &placement.configs[0].rpc;
+    let response = client
+        .call(address, Lane::Fast, method, body, deadline)
+        .await;
+    proto::decode(&response.expect("send request")).expect("decode response")
 }
 
-async fn beat(driver: &Driver, number: u64) -> Result<HeartbeatAnswer, Refusal> {
-    let heartbeat = Heartbeat {
+async fn send_heartbeat(
+    placement: &TestPlacement,
+    number: u64,
+) -> Result<StoreHeartbeatResponse, PlacementError> {
+    let heartbeat = StoreHeartbeat {
         store: StoreId(number),
         incarnation: 1,
         sequence: 1,
         full: true,
         capacity: Capacity::default(),
         replicas: Vec::new(),
-        gone: Vec::new(),
+        removed_replicas: Vec::new(),
     };
-    ask(driver, number, method::PLACEMENT_HEARTBEAT, &heartbeat).await
+    call_as_store(placement, number, method::PLACEMENT_HEARTBEAT, &heartbeat).await
 }
 
-async fn join(driver: &Driver, number: u64, known: Option<ClusterId>) -> Result<Registered, Refusal> {
-    let store = Register {
-        known: known.map(|cluster| (cluster, StoreId(number))),
+async fn register_store(
+    placement: &TestPlacement,
+    number: u64,
+    known: Option<ClusterId>,
+) -> Result<RegisterResponse, PlacementError> {
+    let store = RegisterRequest {
+        identity: known.map(|cluster| (cluster, StoreId(number))),
         ..register(number, "a")
     };
-    ask(driver, number, method::PLACEMENT_REGISTER, &store).await
+    call_as_store(placement, number, method::PLACEMENT_REGISTER, &store).await
 }
 
-async fn cluster_of(driver: &Driver) -> ClusterId {
-    let id = driver.get(0, "/v1/cluster").await["id"].clone();
-    ClusterId(id.as_str().expect("an id").parse().expect("a number"))
+async fn cluster_id(placement: &TestPlacement) -> ClusterId {
+    let id = placement.get(0, "/v1/cluster").await["id"].clone();
+    ClusterId(
+        id.as_str()
+            .expect("cluster ID is a string")
+            .parse()
+            .expect("cluster ID is numeric"),
+    )
 }
 
-/// They were taken for removed, and served nothing any more.
+/// Treating these stores as removed would make them stop serving.
 #[tokio::test(flavor = "multi_thread")]
-async fn forgotten_stores_are_not_called_removed_and_no_new_one_joins_beside_them() {
-    let driver = Driver::started(1).await;
-    let cluster = cluster_of(&driver).await;
-    let stranger = |number| Refusal::Stranger(StoreId(number));
-    assert_eq!(beat(&driver, 3).await, Err(stranger(3)));
-    assert_eq!(join(&driver, 2, Some(cluster)).await, Err(stranger(2)));
-    let refused = join(&driver, 4, None).await;
-    assert!(matches!(refused, Err(Refusal::Unavailable(_))), "{refused:?}");
-    let now = driver.get(0, "/v1/cluster").await;
-    let reasons = now["reasons"].to_string();
+async fn unknown_stores_are_not_removed_and_block_new_stores() {
+    let placement = TestPlacement::started(1).await;
+    let cluster = cluster_id(&placement).await;
+    let state_lost = |number| PlacementError::StateLost(StoreId(number));
+    assert_eq!(send_heartbeat(&placement, 3).await, Err(state_lost(3)));
+    assert_eq!(
+        register_store(&placement, 2, Some(cluster)).await,
+        Err(state_lost(2))
+    );
+    let result = register_store(&placement, 4, None).await;
+    assert!(
+        matches!(result, Err(PlacementError::Unavailable(_))),
+        "{result:?}"
+    );
+    let status = placement.get(0, "/v1/cluster").await;
+    let reasons = status["reasons"].to_string();
     assert!(
         reasons.contains("store 2 (store-2), store 3 (store-3)"),
         "{reasons}"
     );
-    assert_eq!(now["counts"]["stores"], 0);
+    assert_eq!(status["counts"]["stores"], 0);
 }
 
-/// What there is to know of stores and ranges is with the stores.
+/// The stores hold all the information needed to rebuild the store list and the range map.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_that_is_founded_anew_goes_on_with_the_stores_and_ranges_that_there_are() {
-    let (mut driver, _floor, _stores) = super::ranges::cluster(1, 3).await;
-    let split = async |driver: &Driver, key: &str| {
-        let wish = json!({"key": key});
-        let (status, split) = driver.post(0, "/v1/ranges/split?wait=true", wish).await;
+async fn adoption_keeps_existing_stores_and_ranges() {
+    let (mut placement, _mock_stores, _stores) = super::ranges::start_cluster(1, 3).await;
+    let split = async |placement: &TestPlacement, key: &str| {
+        let request = json!({"key": key});
+        let (status, split) = placement
+            .post(0, "/v1/ranges/split?wait=true", request)
+            .await;
         assert_eq!(status, StatusCode::OK, "{split}");
     };
-    split(&driver, "m").await;
-    let cluster = cluster_of(&driver).await;
-    driver.kill(0).await;
-    driver.wipe(0);
-    (driver.configs[0].bootstrap, driver.configs[0].adopt) = (true, Some(cluster.to_string()));
-    driver.start(0);
-    driver.settled().await;
-    assert_eq!(cluster_of(&driver).await, cluster);
+    split(&placement, "m").await;
+    let cluster = cluster_id(&placement).await;
+    placement.kill(0).await;
+    placement.wipe(0);
+    (placement.configs[0].bootstrap, placement.configs[0].adopt) =
+        (true, Some(cluster.to_string()));
+    placement.start(0);
+    placement.wait_until_ready().await;
+    assert_eq!(cluster_id(&placement).await, cluster);
     for number in 1..=3 {
         let store = StoreId(number);
-        let taken = join(&driver, number, Some(cluster)).await;
-        assert_eq!(taken, Ok(Registered { cluster, store }));
+        let registered = register_store(&placement, number, Some(cluster)).await;
+        assert_eq!(registered, Ok(RegisterResponse { cluster, store }));
     }
-    until("every range to be known", async || {
-        let now = driver.get(0, "/v1/cluster").await;
-        now["health"] == "ok" && now["counts"]["ranges"] == 2
+    wait_until("every range to be known", async || {
+        let status = placement.get(0, "/v1/cluster").await;
+        status["health"] == "ok" && status["counts"]["ranges"] == 2
     })
     .await;
-    split(&driver, "t").await;
-    let ranges = driver.get(0, "/v1/ranges").await["items"].clone();
-    let is_beyond = |id: u64| id > 1 << 40;
-    assert!(ranges[2]["id"].as_u64().is_some_and(is_beyond), "{ranges}");
-    let newcomer = join(&driver, 4, None).await.expect("an id");
-    assert!(is_beyond(newcomer.store.0), "{newcomer:?}");
+    split(&placement, "t").await;
+    let ranges = placement.get(0, "/v1/ranges").await["items"].clone();
+    let is_post_adoption = |id: u64| id > 1 << 40;
+    assert!(
+        ranges[2]["id"].as_u64().is_some_and(is_post_adoption),
+        "{ranges}"
+    );
+    let new_store = register_store(&placement, 4, None)
+        .await
+        .expect("register new store");
+    assert!(is_post_adoption(new_store.store.0), "{new_store:?}");
 
-    (driver.configs[0].bootstrap, driver.configs[0].adopt) = (false, None);
-    driver.stop(0).await;
-    driver.start(0);
-    driver.settled().await;
-    assert_eq!(driver.get(0, "/v1/cluster").await["counts"]["ranges"], 3);
+    (placement.configs[0].bootstrap, placement.configs[0].adopt) = (false, None);
+    placement.stop(0).await;
+    placement.start(0);
+    placement.wait_until_ready().await;
+    assert_eq!(placement.get(0, "/v1/cluster").await["counts"]["ranges"], 3);
 }

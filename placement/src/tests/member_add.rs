@@ -1,20 +1,20 @@
-//! One member becomes three.
+//! Tests of growing the placement group from one member to three.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_added_comes_and_is_found_by_one_that_was_never_told() {
-    let mut driver = Driver::new(3);
-    let all = driver.configs[0].members.clone();
-    driver.configs[0].members.truncate(1);
-    driver.start(0);
-    driver.settled().await;
-    driver.configs[0].bootstrap = false;
-    driver.start(1);
-    let refused = driver.outcome(1).await.unwrap_err().to_string();
-    assert!(refused.contains("holdfast placement add"), "{refused}");
+async fn added_members_join_and_are_found_without_config_change() {
+    let mut placement = TestPlacement::new(3);
+    let all = placement.configs[0].members.clone();
+    placement.configs[0].members.truncate(1);
+    placement.start(0);
+    placement.wait_until_ready().await;
+    placement.configs[0].bootstrap = false;
+    placement.start(1);
+    let error = placement.wait_for_exit(1).await.unwrap_err().to_string();
+    assert!(error.contains("holdfast placement add"), "{error}");
 
-    let (status, body) = driver
+    let (status, body) = placement
         .post(0, "/v1/placement/add", json!({"members": all[1..]}))
         .await;
     assert_eq!(
@@ -22,22 +22,27 @@ async fn who_was_added_comes_and_is_found_by_one_that_was_never_told() {
         (StatusCode::OK, &json!(all)),
         "{body}"
     );
-    driver.start(1);
-    until("the second to learn", async || {
-        let cluster = driver.get(0, "/v1/cluster").await;
-        names_and_roles(&cluster) == json!([[1, "p1", "leader"], [2, "p2", "learner"], [3, "p3", "joining"]])
+    placement.start(1);
+    wait_until("the second member to become a learner", async || {
+        let cluster = placement.get(0, "/v1/cluster").await;
+        names_and_roles(&cluster)
+            == json!([
+                [1, "p1", "leader"],
+                [2, "p2", "learner"],
+                [3, "p3", "joining"]
+            ])
     })
     .await;
-    driver.start(2);
-    driver.settled().await;
+    placement.start(2);
+    placement.wait_until_ready().await;
 
-    // What p3 misses makes p1 the only one that can lead it, and all that p1 has of its address is in the log.
-    driver.kill(2).await;
-    driver.configure(json!({"max_operators": 7})).await;
-    driver.kill(1).await;
-    driver.kill(0).await;
-    driver.start(0);
-    driver.start(2);
-    driver.settled().await;
-    assert_eq!(driver.leader().await, 0);
+    // p3 misses a write, so only p1 can become leader. p1 has p3's address only in its log.
+    placement.kill(2).await;
+    placement.configure(json!({"max_operators": 7})).await;
+    placement.kill(1).await;
+    placement.kill(0).await;
+    placement.start(0);
+    placement.start(2);
+    placement.wait_until_ready().await;
+    assert_eq!(placement.leader().await, 0);
 }

@@ -1,4 +1,4 @@
-//! Whole placement drivers in one process, over TCP, with stores made of thin air.
+//! In-process cluster tests: complete placement members over TCP, with fake stores.
 
 mod access;
 mod chaos;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, KeptPort, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, ReservedPort, Role};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -32,33 +32,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Config, Error, run};
 
-/// Long enough for anything that is going to happen at all.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound for anything that is expected to happen.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Placement members and where they live.
-struct Driver {
+/// A group of placement members with their ports and data directories.
+struct TestPlacement {
     configs: Vec<Config>,
-    running: Vec<Option<Running>>,
+    running: Vec<Option<RunningMember>>,
     http: reqwest::Client,
-    _ports: Vec<KeptPort>,
-    /// Removed last.
+    _ports: Vec<ReservedPort>,
+    /// Declared last, so that it is dropped last.
     _dir: TempDir,
 }
 
-/// A member that runs, on a runtime of its own, so that it can be killed.
-struct Running {
+/// A running member. It has its own runtime so that it can be killed.
+struct RunningMember {
     runtime: Runtime,
     shutdown: CancellationToken,
-    ended: JoinHandle<Result<(), Error>>,
+    task: JoinHandle<Result<(), Error>>,
 }
 
-impl Driver {
-    /// `count` members, the first of them to bootstrap; none runs.
+impl TestPlacement {
+    /// Configures `count` members without starting them. The first one bootstraps.
     fn new(count: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ports: Vec<_> = (0..2 * count).map(|_| KeptPort::new().unwrap()).collect();
+        let ports: Vec<_> = (0..2 * count)
+            .map(|_| ReservedPort::new().unwrap())
+            .collect();
         let rpc = |i: usize| ports[i].address();
-        let members: Vec<String> = (0..count).map(|i| format!("p{}={}", i + 1, rpc(i))).collect();
+        let members: Vec<String> = (0..count)
+            .map(|i| format!("p{}={}", i + 1, rpc(i)))
+            .collect();
         let config = |i: usize| Config {
             name: format!("p{}", i + 1),
             data_dir: dir.path().join(format!("p{}", i + 1)),
@@ -71,7 +75,7 @@ impl Driver {
         let configs = (0..count).map(config).collect();
         let http = reqwest::Client::builder()
             .no_proxy()
-            .timeout(PATIENCE)
+            .timeout(TIMEOUT)
             .build()
             .unwrap();
         Self {
@@ -83,17 +87,17 @@ impl Driver {
         }
     }
 
-    /// `count` members that run, and one of them leads.
+    /// Starts `count` members and waits until they are ready.
     async fn started(count: usize) -> Self {
-        let mut driver = Self::new(count);
+        let mut placement = Self::new(count);
         for i in 0..count {
-            driver.start(i);
+            placement.start(i);
         }
-        driver.settled().await;
-        for config in &mut driver.configs {
+        placement.wait_until_ready().await;
+        for config in &mut placement.configs {
             config.bootstrap = false;
         }
-        driver
+        placement
     }
 
     fn start(&mut self, i: usize) {
@@ -104,39 +108,41 @@ impl Driver {
             .unwrap();
         let shutdown = CancellationToken::new();
         let render = Arc::new(|| Bytes::from_static(b"metrics"));
-        let ended = runtime.spawn(run(self.configs[i].clone(), render, shutdown.clone()));
-        self.running[i] = Some(Running {
+        let task = runtime.spawn(run(self.configs[i].clone(), render, shutdown.clone()));
+        self.running[i] = Some(RunningMember {
             runtime,
             shutdown,
-            ended,
+            task,
         });
     }
 
-    /// How a member ends that does not stay.
-    async fn outcome(&mut self, i: usize) -> Result<(), Error> {
+    /// Waits for a member to exit and returns its result.
+    async fn wait_for_exit(&mut self, i: usize) -> Result<(), Error> {
         let running = self.running[i].take().unwrap();
-        let outcome = clock::timeout(PATIENCE, running.ended)
+        let result = clock::timeout(TIMEOUT, running.task)
             .await
-            .expect("it ends")
-            .expect("it does not panic");
+            .expect("member exits in time")
+            .expect("member does not panic");
         spawn_blocking(move || drop(running.runtime)).await.unwrap();
-        outcome
+        result
     }
 
     async fn stop(&mut self, i: usize) {
         self.running[i].as_ref().unwrap().shutdown.cancel();
-        self.outcome(i).await.expect("it ends in order");
+        self.wait_for_exit(i)
+            .await
+            .expect("member shuts down cleanly");
     }
 
-    /// The member is gone in the middle of whatever it was doing.
+    /// Kills a member abruptly by shutting down its runtime.
     async fn kill(&mut self, i: usize) {
         let running = self.running[i].take().unwrap();
-        spawn_blocking(move || running.runtime.shutdown_timeout(PATIENCE))
+        spawn_blocking(move || running.runtime.shutdown_timeout(TIMEOUT))
             .await
             .unwrap();
     }
 
-    /// Loses the member's directory.
+    /// Deletes a member's data directory.
     fn wipe(&self, i: usize) {
         std::fs::remove_dir_all(self.path(i)).unwrap();
     }
@@ -149,30 +155,35 @@ impl Driver {
         self.running[i].is_some()
     }
 
-    /// Waits until every running member has a vote and knows the leader.
-    async fn settled(&self) {
-        let expected: Vec<_> = (0..self.configs.len()).filter(|i| self.is_running(*i)).collect();
+    /// Waits until every running member is a voter and knows the leader.
+    async fn wait_until_ready(&self) {
+        let expected: Vec<_> = (0..self.configs.len())
+            .filter(|i| self.is_running(*i))
+            .collect();
         for i in expected {
-            until("a member to vote and to be ready", async || {
+            wait_until("a member to be a ready voter", async || {
                 let ready = self
                     .request(i, Method::GET, "/ready", None)
                     .await
                     .is_some_and(|(status, _)| status == StatusCode::OK);
                 let cluster = self.get(i, "/v1/cluster").await;
                 let members = cluster["members"].as_array().cloned().unwrap_or_default();
-                let mine = members
+                let entry = members
                     .iter()
                     .find(|member| member["name"] == self.configs[i].name.as_str());
-                ready && mine.is_some_and(|mine| mine["role"] == "leader" || mine["role"] == "follower")
+                ready
+                    && entry.is_some_and(|entry| {
+                        entry["role"] == "leader" || entry["role"] == "follower"
+                    })
             })
             .await;
         }
     }
 
-    /// The position of the leading member, by the word of any that runs.
+    /// Returns the index of the leader, according to any running member.
     async fn leader(&self) -> usize {
         let mut leader = None;
-        until("a leader", async || {
+        wait_until("a leader", async || {
             for i in (0..self.configs.len()).filter(|i| self.is_running(*i)) {
                 let cluster = self.get(i, "/v1/cluster").await;
                 leader = self
@@ -189,7 +200,7 @@ impl Driver {
         leader.unwrap()
     }
 
-    /// An answer; none when nobody is there.
+    /// Sends a request to member `i`. Returns `None` if it does not respond.
     async fn request(
         &self,
         i: usize,
@@ -203,9 +214,9 @@ impl Driver {
         if let Some(body) = body {
             request = request.json(&body);
         }
-        let answer = request.send().await.ok()?;
-        let status = answer.status();
-        Some((status, answer.json().await.unwrap_or(Value::Null)))
+        let response = request.send().await.ok()?;
+        let status = response.status();
+        Some((status, response.json().await.unwrap_or(Value::Null)))
     }
 
     async fn get(&self, i: usize, path: &str) -> Value {
@@ -217,53 +228,62 @@ impl Driver {
     async fn post(&self, i: usize, path: &str, body: Value) -> (StatusCode, Value) {
         self.request(i, Method::POST, path, Some(body))
             .await
-            .expect("an answer")
+            .expect("send request")
     }
 
-    /// A client of the driver, as a store or a router has it.
+    /// Returns a placement client like the one that stores and routers use.
     fn client(&self) -> PlacementClient {
         let identity = PeerInfo::new(Role::Router, 0, "test");
         let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
         PlacementClient::new(
-            self.configs.iter().map(|config| config.rpc.clone()).collect(),
+            self.configs
+                .iter()
+                .map(|config| config.rpc.clone())
+                .collect(),
             client,
         )
     }
 
     fn rpc_addresses(&self) -> Vec<String> {
-        self.configs.iter().map(|config| config.rpc.clone()).collect()
+        self.configs
+            .iter()
+            .map(|config| config.rpc.clone())
+            .collect()
     }
 
     async fn configure(&self, patch: Value) {
         let (status, body) = self
             .request(0, Method::PATCH, "/v1/config", Some(patch))
             .await
-            .expect("an answer");
+            .expect("send request");
         assert_eq!(status, StatusCode::OK, "{body}");
     }
 }
 
-impl Drop for Driver {
+impl Drop for TestPlacement {
     fn drop(&mut self) {
         for running in self.running.drain(..).flatten() {
-            // Its directory is removed next: nothing may write there any more.
-            std::thread::spawn(move || running.runtime.shutdown_timeout(PATIENCE))
+            // Stop all writers before the directory is removed.
+            std::thread::spawn(move || running.runtime.shutdown_timeout(TIMEOUT))
                 .join()
                 .unwrap();
         }
     }
 }
 
-/// Waits until `holds`.
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = clock::now() + PATIENCE;
-    while !holds().await {
-        assert!(clock::now() < deadline, "waited in vain for {what}");
+/// Polls until `condition` holds, and panics after [`TIMEOUT`].
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = clock::now() + TIMEOUT;
+    while !condition().await {
+        assert!(
+            clock::now() < deadline,
+            "timed out waiting for {description}"
+        );
         clock::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn identity(dir: &Path) -> Value {
+fn read_identity(dir: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(dir.join("IDENTITY")).unwrap()).unwrap()
 }
 

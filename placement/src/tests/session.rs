@@ -1,15 +1,15 @@
-//! A browser's session: a cookie in the place of a token.
+//! Tests of browser sessions, which use a cookie instead of a token.
 
 use futures::StreamExt;
 use reqwest::Response;
 use reqwest::header::{COOKIE, SET_COOKIE};
 
-use super::access::{ask, create, first_admin};
+use super::access::{create_first_admin, create_token, request_with_token};
 use super::*;
 
-const CONSOLE: &str = "x-holdfast-console";
+const CONSOLE_HEADER: &str = "x-holdfast-console";
 
-/// A browser at one member: what it sends by itself, and what its page adds.
+/// A simulated browser connected to one member.
 struct Browser {
     http: reqwest::Client,
     base: String,
@@ -17,24 +17,24 @@ struct Browser {
 }
 
 impl Browser {
-    fn at(driver: &Driver, i: usize) -> Self {
+    fn at(placement: &TestPlacement, i: usize) -> Self {
         Self {
-            http: driver.http.clone(),
-            base: format!("http://{}", driver.configs[i].http),
+            http: placement.http.clone(),
+            base: format!("http://{}", placement.configs[i].http),
             cookie: None,
         }
     }
 
-    /// What the page sends.
-    fn page(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
-        let request = self.sends(method, path).header(CONSOLE, "1");
+    /// Builds a request as the console sends it.
+    fn console_request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
+        let request = self.bare_request(method, path).header(CONSOLE_HEADER, "1");
         request
             .header("origin", &self.base)
             .header("sec-fetch-site", "same-origin")
     }
 
-    /// What any page can have it send.
-    fn sends(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
+    /// Builds a request with only the cookie, as any page could trigger it.
+    fn bare_request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         let request = self.http.request(method, format!("{}{path}", self.base));
         match &self.cookie {
             Some(cookie) => request.header(COOKIE, format!("theme=dark; {cookie}")),
@@ -44,190 +44,240 @@ impl Browser {
 
     async fn log_in(&mut self, token: &str) -> (StatusCode, Value) {
         let request = self
-            .page(Method::POST, "/v1/session")
+            .console_request(Method::POST, "/v1/session")
             .json(&json!({"token": token}));
-        let answer = request.send().await.expect("an answer");
-        let status = answer.status();
-        if let Some(set) = answer.headers().get(SET_COOKIE) {
-            let set = set.to_str().expect("text").to_owned();
-            assert!(set.contains("; HttpOnly; SameSite=Strict"), "{set}");
-            assert!(!set.contains(token), "{set}");
-            self.cookie = set.split(';').next().map(str::to_owned);
+        let response = request.send().await.expect("send request");
+        let status = response.status();
+        if let Some(set_cookie) = response.headers().get(SET_COOKIE) {
+            let set_cookie = set_cookie.to_str().expect("cookie is text").to_owned();
+            assert!(
+                set_cookie.contains("; HttpOnly; SameSite=Strict"),
+                "{set_cookie}"
+            );
+            assert!(!set_cookie.contains(token), "{set_cookie}");
+            self.cookie = set_cookie.split(';').next().map(str::to_owned);
         }
-        (status, answer.json().await.expect("a document"))
+        (status, response.json().await.expect("parse JSON body"))
     }
 }
 
 async fn status(request: reqwest::RequestBuilder) -> StatusCode {
-    request.send().await.expect("an answer").status()
+    request.send().await.expect("send request").status()
 }
 
 #[tokio::test]
-async fn a_browser_logs_in_at_any_member_and_its_token_goes_no_further() {
-    let mut driver = Driver::started(3).await;
-    let root = first_admin(&driver).await;
-    let leader = (driver_leader(&driver, &root)).await;
+async fn login_works_on_any_member_and_is_local_to_it() {
+    let mut placement = TestPlacement::started(3).await;
+    let root = create_first_admin(&placement).await;
+    let leader = (find_leader(&placement, &root)).await;
     for i in [leader, (leader + 1) % 3] {
-        let mut browser = Browser::at(&driver, i);
-        let (refused, _) = browser.log_in("hf_made_up").await;
-        assert_eq!((refused, &browser.cookie), (StatusCode::UNAUTHORIZED, &None));
-        let (answer, who) = browser.log_in(&root).await;
-        assert_eq!(answer, StatusCode::OK, "{who}");
-        assert_eq!((&who["name"], &who["role"]), (&json!("root"), &json!("admin")));
+        let mut browser = Browser::at(&placement, i);
+        let (rejected, _) = browser.log_in("hf_made_up").await;
         assert_eq!(
-            who["may"],
+            (rejected, &browser.cookie),
+            (StatusCode::UNAUTHORIZED, &None)
+        );
+        let (login_status, principal) = browser.log_in(&root).await;
+        assert_eq!(login_status, StatusCode::OK, "{principal}");
+        assert_eq!(
+            (&principal["name"], &principal["role"]),
+            (&json!("root"), &json!("admin"))
+        );
+        assert_eq!(
+            principal["may"],
             json!({"read": true, "write": true, "administer": true})
         );
         assert_eq!(
-            status(browser.page(Method::GET, "/v1/cluster")).await,
+            status(browser.console_request(Method::GET, "/v1/cluster")).await,
             StatusCode::OK
         );
-        let patch = browser.page(Method::PATCH, "/v1/config");
+        let patch = browser.console_request(Method::PATCH, "/v1/config");
         let patch = patch.json(&json!({"max_operators": 7 + i}));
-        assert_eq!(status(patch).await, StatusCode::OK, "also where it is handed on");
-        // A session is its member's alone.
-        let mut other = Browser::at(&driver, (i + 1) % 3);
+        assert_eq!(
+            status(patch).await,
+            StatusCode::OK,
+            "also works when forwarded"
+        );
+        // A session is valid only on the member that created it.
+        let mut other = Browser::at(&placement, (i + 1) % 3);
         other.cookie = browser.cookie.clone();
         assert_eq!(
-            status(other.page(Method::GET, "/v1/cluster")).await,
+            status(other.console_request(Method::GET, "/v1/cluster")).await,
             StatusCode::UNAUTHORIZED
         );
     }
     for i in 0..3 {
-        driver.stop(i).await;
+        placement.stop(i).await;
     }
 }
 
-/// Who leads, of a cluster that asks for credentials.
-async fn driver_leader(driver: &Driver, token: &str) -> usize {
-    let (_, cluster) = ask(driver, 0, token, (Method::GET, "/v1/cluster"), Value::Null).await;
-    let leads = |config: &Config| cluster["leader"] == config.name.as_str();
-    driver.configs.iter().position(leads).expect("a leader")
+/// Returns the index of the leader in a cluster that requires credentials.
+async fn find_leader(placement: &TestPlacement, token: &str) -> usize {
+    let (_, cluster) = request_with_token(
+        placement,
+        0,
+        token,
+        (Method::GET, "/v1/cluster"),
+        Value::Null,
+    )
+    .await;
+    let is_leader = |config: &Config| cluster["leader"] == config.name.as_str();
+    placement
+        .configs
+        .iter()
+        .position(is_leader)
+        .expect("a leader")
 }
 
 #[tokio::test]
-async fn a_cookie_changes_nothing_at_the_word_of_another_page() {
-    let mut driver = Driver::started(1).await;
-    let root = first_admin(&driver).await;
-    let mut browser = Browser::at(&driver, 0);
+async fn cross_site_requests_cannot_use_the_cookie() {
+    let mut placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let mut browser = Browser::at(&placement, 0);
     browser.log_in(&root).await;
     let body = json!({"max_operators": 9});
     let before = browser
-        .page(Method::GET, "/v1/config")
+        .console_request(Method::GET, "/v1/config")
         .send()
         .await
-        .expect("an answer");
+        .expect("send request");
     let before: Value = before.json().await.expect("settings");
 
-    // A form has no header of its own, wherever it stands.
+    // A form cannot set custom headers, whatever its origin.
     let form = browser
-        .sends(Method::POST, "/v1/ranges/split")
+        .bare_request(Method::POST, "/v1/ranges/split")
         .json(&json!({"key": "m"}));
     assert_eq!(status(form).await, StatusCode::FORBIDDEN);
     let patch = |header: &'static str, value: &str| {
-        let patch = browser.sends(Method::PATCH, "/v1/config").json(&body);
+        let patch = browser
+            .bare_request(Method::PATCH, "/v1/config")
+            .json(&body);
         patch.header(header, value)
     };
     for attempt in [
         patch("origin", &browser.base),
-        patch("origin", "http://example.com").header(CONSOLE, "1"),
-        patch("sec-fetch-site", "cross-site").header(CONSOLE, "1"),
+        patch("origin", "http://example.com").header(CONSOLE_HEADER, "1"),
+        patch("sec-fetch-site", "cross-site").header(CONSOLE_HEADER, "1"),
     ] {
         assert_eq!(status(attempt).await, StatusCode::FORBIDDEN);
     }
-    // Of a page on another port the cookie comes along, and does not count.
-    let neighbour = patch("sec-fetch-site", "same-site").header(CONSOLE, "1");
-    assert_eq!(status(neighbour).await, StatusCode::UNAUTHORIZED);
+    // A page on another port sends the cookie too, but it is ignored.
+    let same_site = patch("sec-fetch-site", "same-site").header(CONSOLE_HEADER, "1");
+    assert_eq!(status(same_site).await, StatusCode::UNAUTHORIZED);
     let embedded = browser
-        .sends(Method::GET, "/v1/ranges")
+        .bare_request(Method::GET, "/v1/ranges")
         .header("sec-fetch-site", "same-site");
     assert_eq!(status(embedded).await, StatusCode::UNAUTHORIZED);
     let login = browser
-        .sends(Method::POST, "/v1/session")
+        .bare_request(Method::POST, "/v1/session")
         .json(&json!({"token": root}));
     assert_eq!(
         status(login).await,
         StatusCode::FORBIDDEN,
-        "nobody is logged in unasked"
+        "another page cannot log the user in"
     );
-    let logout = browser.sends(Method::DELETE, "/v1/session");
-    assert_eq!(status(logout).await, StatusCode::FORBIDDEN, "or out");
+    let logout = browser.bare_request(Method::DELETE, "/v1/session");
+    assert_eq!(
+        status(logout).await,
+        StatusCode::FORBIDDEN,
+        "another page cannot log the user out"
+    );
 
     let after = browser
-        .page(Method::GET, "/v1/config")
+        .console_request(Method::GET, "/v1/config")
         .send()
         .await
-        .expect("an answer");
+        .expect("send request");
     assert_eq!(
         before,
         after.json::<Value>().await.expect("settings"),
         "nothing changed"
     );
-    driver.stop(0).await;
+    placement.stop(0).await;
 }
 
-/// Its browser takes the member for the page's own server: only the name tells.
+/// With DNS rebinding the browser treats the member as same-origin, so only the `Host` header
+/// reveals the attack.
 #[tokio::test]
-async fn a_page_whose_name_is_made_to_point_here_reads_nothing_of_an_open_cluster() {
-    let mut driver = Driver::started(1).await;
-    let browser = Browser::at(&driver, 0);
-    let get = |host: &str, path| status(browser.page(Method::GET, path).header("host", host));
+async fn dns_rebinding_cannot_read_an_open_cluster() {
+    let mut placement = TestPlacement::started(1).await;
+    let browser = Browser::at(&placement, 0);
+    let get = |host: &str, path| {
+        status(
+            browser
+                .console_request(Method::GET, path)
+                .header("host", host),
+        )
+    };
     for path in ["/", "/v1/cluster", "/router/v1/kv/a"] {
-        assert_eq!(get("example.com", path).await, StatusCode::FORBIDDEN, "{path}");
+        assert_eq!(
+            get("example.com", path).await,
+            StatusCode::FORBIDDEN,
+            "{path}"
+        );
     }
     assert_eq!(get("localhost:7410", "/v1/cluster").await, StatusCode::OK);
-    first_admin(&driver).await;
-    let closed = get("example.com", "/v1/cluster").await;
-    assert_eq!(closed, StatusCode::UNAUTHORIZED, "the credential is what counts");
-    driver.stop(0).await;
+    create_first_admin(&placement).await;
+    let with_auth = get("example.com", "/v1/cluster").await;
+    assert_eq!(
+        with_auth,
+        StatusCode::UNAUTHORIZED,
+        "with authentication enabled, only the credential matters"
+    );
+    placement.stop(0).await;
 }
 
 #[tokio::test]
-async fn a_session_ends_with_its_token_and_by_logging_out() {
-    let mut driver = Driver::started(1).await;
-    let root = first_admin(&driver).await;
-    let reader = create(&driver, 0, &root, "reader", "read-only").await;
-    let (mut admin, mut browser) = (Browser::at(&driver, 0), Browser::at(&driver, 0));
+async fn session_ends_on_revocation_and_logout() {
+    let mut placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let reader = create_token(&placement, 0, &root, "reader", "read-only").await;
+    let (mut admin, mut browser) = (Browser::at(&placement, 0), Browser::at(&placement, 0));
     admin.log_in(&root).await;
-    let (_, who) = browser.log_in(&reader).await;
+    let (_, principal) = browser.log_in(&reader).await;
     assert_eq!(
-        who["may"],
+        principal["may"],
         json!({"read": true, "write": false, "administer": false})
     );
     let split = browser
-        .page(Method::POST, "/v1/ranges/split")
+        .console_request(Method::POST, "/v1/ranges/split")
         .json(&json!({"key": "m"}));
     assert_eq!(status(split).await, StatusCode::FORBIDDEN);
-    let follow = |browser: &Browser| browser.page(Method::GET, "/v1/live").send();
-    let watched = follow(&browser).await.expect("a stream");
-    assert_eq!(watched.status(), StatusCode::OK);
+    let open_stream = |browser: &Browser| browser.console_request(Method::GET, "/v1/live").send();
+    let stream = open_stream(&browser).await.expect("open event stream");
+    assert_eq!(stream.status(), StatusCode::OK);
 
     let revoke = (Method::DELETE, "/v1/tokens/2");
-    let (revoked, _) = ask(&driver, 0, &root, revoke, Value::Null).await;
+    let (revoked, _) = request_with_token(&placement, 0, &root, revoke, Value::Null).await;
     assert_eq!(revoked, StatusCode::NO_CONTENT);
-    let cluster = browser.page(Method::GET, "/v1/cluster");
+    let cluster = browser.console_request(Method::GET, "/v1/cluster");
     assert_eq!(status(cluster).await, StatusCode::UNAUTHORIZED);
-    ends(watched).await;
+    wait_for_end(stream).await;
 
-    let watched = follow(&admin).await.expect("a stream");
-    let logout = status(admin.page(Method::DELETE, "/v1/session")).await;
+    let stream = open_stream(&admin).await.expect("open event stream");
+    let logout = status(admin.console_request(Method::DELETE, "/v1/session")).await;
     assert_eq!(logout, StatusCode::NO_CONTENT);
-    ends(watched).await;
-    let cluster = admin.page(Method::GET, "/v1/cluster");
+    wait_for_end(stream).await;
+    let cluster = admin.console_request(Method::GET, "/v1/cluster");
     assert_eq!(status(cluster).await, StatusCode::UNAUTHORIZED);
-    let who = admin
-        .page(Method::GET, "/v1/session")
+    let principal = admin
+        .console_request(Method::GET, "/v1/session")
         .send()
         .await
-        .expect("an answer");
-    let who: Value = who.json().await.expect("a document");
-    assert_eq!((&who["required"], &who["name"]), (&json!(true), &Value::Null));
-    driver.stop(0).await;
+        .expect("send request");
+    let principal: Value = principal.json().await.expect("parse JSON body");
+    assert_eq!(
+        (&principal["required"], &principal["name"]),
+        (&json!(true), &Value::Null)
+    );
+    placement.stop(0).await;
 }
 
 /// Waits until a stream has ended.
-async fn ends(stream: Response) {
+async fn wait_for_end(stream: Response) {
     let mut stream = stream.bytes_stream();
-    let rest = async { while let Some(Ok(_)) = stream.next().await {} };
-    clock::timeout(PATIENCE, rest).await.expect("the stream ends");
+    let drain = async { while let Some(Ok(_)) = stream.next().await {} };
+    clock::timeout(TIMEOUT, drain)
+        .await
+        .expect("the stream ends");
 }

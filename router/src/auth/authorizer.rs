@@ -1,8 +1,10 @@
-//! Who may do what, at this router: the placement driver's rules, and the decision for each request.
+//! Authentication and authorization of requests against the access rules (ACL) cached from the
+//! placement driver.
 //!
-//! Until the driver has told the rules nothing is let in; afterwards the last ones count while it is silent, for a bounded
-//! time where credentials are demanded. So data goes on being served while every placement member is down, and a router
-//! that was cut off does not go by old rules for ever.
+//! All requests are rejected until the first rules arrive. If the placement driver then becomes
+//! unreachable, the cached rules stay in force, but only for `limits.access_stale_ms` if
+//! credentials are required. Data thus remains available while all placement members are down, and
+//! a partitioned router does not apply outdated rules indefinitely.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,192 +13,220 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::Told;
-use holdfast_common::security::acl::{Denied, Principal, Table};
-use holdfast_common::security::csrf::Names;
-use holdfast_common::security::tls::Identity;
+use holdfast_common::proto::access::AccessUpdate;
+use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
+use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::security::tls::CertIdentity;
 use http::{HeaderMap, Uri};
 use metrics::gauge;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use super::quota::{Exceeded, Quotas, Spending};
+use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
 use crate::metrics::ACCESS_VERSION;
 
-/// Why a request is not let in.
+/// Reason for rejecting a request at admission.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Closed {
-    /// By the rules.
+pub(crate) enum AuthError {
+    /// The access rules deny the request.
     #[error(transparent)]
-    Denied(#[from] Denied),
-    /// The rules are not known.
-    #[error("the placement driver has not told this router yet who may do what")]
-    Unknown,
-    /// They are too old.
-    #[error("the placement driver has not told this router for too long who may do what")]
-    Stale,
-    /// The principal has used up what it may use.
+    Denied(#[from] AccessDenied),
+    /// No access rules have been received yet.
+    #[error("access rules have not been received from the placement driver yet")]
+    RulesNotLoaded,
+    /// The cached access rules are too old.
+    #[error(
+        "access rules are stale: no update from the placement driver within limits.access_stale_ms"
+    )]
+    RulesStale,
+    /// The principal has exceeded its quota.
     #[error(transparent)]
-    Exceeded(#[from] Exceeded),
+    QuotaExceeded(#[from] QuotaExceeded),
 }
 
-/// Decides who is let in.
-pub(crate) struct Gate {
-    /// A request without a credential is let in: all that most requests of an open cluster look at.
-    open: AtomicBool,
-    table: RwLock<Option<Arc<Table>>>,
-    /// Whether the rules are known, for those who wait for them.
-    known: watch::Sender<bool>,
+/// Authenticates requests and enforces per-credential quotas.
+pub(crate) struct Authorizer {
+    /// True if requests need no credential. On an open cluster, most requests read only this flag.
+    allows_anonymous: AtomicBool,
+    table: RwLock<Option<Arc<AccessTable>>>,
+    /// Becomes true when the first rules arrive, waking the requests that wait for them.
+    loaded: watch::Sender<bool>,
     quotas: Quotas,
-    /// The version of the rules in `table`.
+    /// Version of the rules in `table`.
     version: AtomicU64,
-    /// Whoever speaks knows older rules than these: see [`Gate::is_forgetful`].
-    forgetful: AtomicBool,
-    /// When the driver was last heard, milliseconds after `began`.
-    heard_ms: AtomicU64,
-    began: Instant,
-    /// How long it may be silent; none for ever.
-    patience: Option<Duration>,
-    /// Credentials are asked for whatever the rules say.
-    demanded: bool,
-    /// By which requests may call this router that need no credential.
-    names: Names,
+    /// True if the placement driver last sent rules older than the cached ones. See
+    /// [`Authorizer::detect_state_loss`].
+    placement_lost_state: AtomicBool,
+    /// Time of the last accepted update, in milliseconds since `started_at`.
+    last_update_ms: AtomicU64,
+    started_at: Instant,
+    /// Maximum age of the last update. `None` means no limit.
+    stale_after: Option<Duration>,
+    /// Require credentials regardless of the rules.
+    always_require_auth: bool,
+    /// Host names accepted while no credential is required (DNS rebinding protection).
+    allowed_hosts: AllowedHosts,
 }
 
-impl Gate {
-    /// A gate that has heard nothing.
-    pub(crate) fn new(demanded: bool, patience: Option<Duration>) -> Self {
+impl Authorizer {
+    /// Creates an authorizer that has no rules yet.
+    pub(crate) fn new(always_require_auth: bool, stale_after: Option<Duration>) -> Self {
         Self {
-            open: AtomicBool::new(false),
+            allows_anonymous: AtomicBool::new(false),
             table: RwLock::default(),
-            known: watch::Sender::new(false),
+            loaded: watch::Sender::new(false),
             quotas: Quotas::default(),
             version: AtomicU64::new(0),
-            forgetful: AtomicBool::new(false),
-            heard_ms: AtomicU64::new(0),
-            began: clock::now(),
-            patience,
-            demanded,
-            names: Names::default(),
+            placement_lost_state: AtomicBool::new(false),
+            last_update_ms: AtomicU64::new(0),
+            started_at: clock::now(),
+            stale_after,
+            always_require_auth,
+            allowed_hosts: AllowedHosts::default(),
         }
     }
 
-    /// The same, of a router that goes by these names.
-    pub(crate) fn called(self, names: Names) -> Self {
-        Self { names, ..self }
-    }
-
-    /// Takes in what the driver tells until the stream ends.
-    pub(crate) async fn follow(self: Arc<Self>, mut told: BoxStream<'static, Told>) {
-        while let Some(told) = told.next().await {
-            self.learn(told);
+    /// Sets the host names under which this router may be addressed.
+    pub(crate) fn with_allowed_hosts(self, allowed_hosts: AllowedHosts) -> Self {
+        Self {
+            allowed_hosts,
+            ..self
         }
     }
 
-    /// Takes in what the driver tells.
-    pub(crate) fn learn(&self, told: Told) {
-        if self.is_forgetful(&told) {
+    /// Applies updates from the placement driver until the stream ends.
+    pub(crate) async fn follow_updates(
+        self: Arc<Self>,
+        mut update: BoxStream<'static, AccessUpdate>,
+    ) {
+        while let Some(update) = update.next().await {
+            self.apply_update(update);
+        }
+    }
+
+    /// Applies one update from the placement driver.
+    pub(crate) fn apply_update(&self, update: AccessUpdate) {
+        if self.detect_state_loss(&update) {
             return;
         }
-        let now = clock::now() - self.began;
-        self.heard_ms.store(
+        let now = clock::now() - self.started_at;
+        self.last_update_ms.store(
             u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             Ordering::Relaxed,
         );
-        if let Told::Rules(rules) = told {
+        if let AccessUpdate::Rules(rules) = update {
             let (version, credentials) = (rules.version, rules.credentials.len());
-            let table = Arc::new(Table::new(&rules, self.demanded));
+            let table = Arc::new(AccessTable::new(&rules, self.always_require_auth));
             tracing::info!(
                 version,
                 credentials,
                 required = table.is_required(),
-                "who may do what has changed"
+                "access rules updated"
             );
             gauge!(ACCESS_VERSION).set(version as f64);
-            self.quotas.keep(&rules);
+            self.quotas.retain_credentials(&rules);
             self.version.store(version, Ordering::Relaxed);
-            let open = !table.is_required();
+            let allows_anonymous = !table.is_required();
             *self.table.write() = Some(table);
-            self.open.store(open, Ordering::Release);
-            self.known.send_replace(true);
+            self.allows_anonymous
+                .store(allows_anonymous, Ordering::Release);
+            self.loaded.send_replace(true);
         }
     }
 
-    /// Whether the driver that tells this has lost its state: versions only grow. It would let in everybody, or nobody, and does not know what was
-    /// revoked. So it counts as silent.
-    fn is_forgetful(&self, told: &Told) -> bool {
-        let Told::Rules(rules) = told else {
-            return self.forgetful.load(Ordering::Relaxed);
+    /// Returns true if the placement driver has lost its state, which shows as a decrease of the
+    /// rules version. Its rules would admit every client or none and would lack past revocations,
+    /// so its updates are ignored as if it were unreachable.
+    fn detect_state_loss(&self, received: &AccessUpdate) -> bool {
+        let AccessUpdate::Rules(rules) = received else {
+            return self.placement_lost_state.load(Ordering::Relaxed);
         };
-        let known = self.version.load(Ordering::Relaxed);
-        let is_forgetful = rules.version < known;
-        if is_forgetful {
-            let told = rules.version;
+        let current_version = self.version.load(Ordering::Relaxed);
+        let lost_state = rules.version < current_version;
+        if lost_state {
+            let received = rules.version;
             tracing::error!(
-                known,
-                told,
-                "the placement driver has forgotten who may do what: what it said before counts. See HoldfastPlacementForgot in docs/operations/runbook.md"
+                current_version,
+                received,
+                "access rules version went backwards: the placement driver has lost its state; \
+                 keeping the cached rules, see HoldfastPlacementStateLost in \
+                 docs/operations/runbook.md"
             );
         }
-        self.forgetful.store(is_forgetful, Ordering::Relaxed);
-        is_forgetful
+        self.placement_lost_state
+            .store(lost_state, Ordering::Relaxed);
+        lost_state
     }
 
-    /// Whether the rules are known.
+    /// Returns true once access rules have been received.
     pub(crate) fn is_ready(&self) -> bool {
-        self.open.load(Ordering::Acquire) || self.table.read().is_some()
+        self.allows_anonymous.load(Ordering::Acquire) || self.table.read().is_some()
     }
 
-    /// Returns once the rules are known, or when that takes longer than `patience`.
-    pub(crate) async fn known(&self, patience: Duration) {
-        let mut known = self.known.subscribe();
-        // Those who go on without are told that the rules are not known.
-        let _ = clock::timeout(patience, known.wait_for(|known| *known)).await;
+    /// Waits until access rules have been received, at most for `timeout`.
+    pub(crate) async fn wait_until_ready(&self, timeout: Duration) {
+        let mut loaded = self.loaded.subscribe();
+        // After a timeout, `admit` rejects the request with `RulesNotLoaded`.
+        let _ = clock::timeout(timeout, loaded.wait_for(|loaded| *loaded)).await;
     }
 
-    /// Who makes a request, and what it takes of what its maker may use.
+    /// Authenticates a request and charges it to its principal's quota.
     ///
     /// # Errors
-    /// Why it is not let in.
+    /// The credential is missing or invalid, the quota is exceeded, or the rules are missing or
+    /// stale.
     pub(crate) fn admit(
         &self,
         authorization: Option<&str>,
-        identity: Option<&Identity>,
-    ) -> Result<(Principal, Option<Spending>), Closed> {
-        if authorization.is_none() && identity.is_none() && self.open.load(Ordering::Acquire) {
-            return Ok((Principal::Anyone, None));
+        identity: Option<&CertIdentity>,
+    ) -> Result<(Principal, Option<QuotaGuard>), AuthError> {
+        if authorization.is_none()
+            && identity.is_none()
+            && self.allows_anonymous.load(Ordering::Acquire)
+        {
+            return Ok((Principal::Anonymous, None));
         }
-        let table = self.table()?;
-        let principal = table.admit(authorization, identity, clock::wall_ms())?;
-        let spending = match principal.credential() {
+        let table = self.fresh_table()?;
+        let principal = table.authenticate(authorization, identity, clock::wall_ms())?;
+        let quota_guard = match principal.credential() {
             Some(credential) => self.quotas.begin(credential, clock::now())?,
             None => None,
         };
-        Ok((principal, spending))
+        Ok((principal, quota_guard))
     }
 
-    /// Whether a request needs no credential and is for somebody else, by the name that it calls this router.
-    pub(crate) fn is_misnamed(&self, headers: &HeaderMap, uri: &Uri) -> bool {
-        self.open.load(Ordering::Acquire) && !self.names.cover(headers, uri)
+    /// Returns true if no credential is required and the request is addressed to a host name that
+    /// is not this router's.
+    pub(crate) fn is_disallowed_host(&self, headers: &HeaderMap, uri: &Uri) -> bool {
+        self.allows_anonymous.load(Ordering::Acquire) && !self.allowed_hosts.allows(headers, uri)
     }
 
-    /// Whether a principal that was let in before would be now: asked by requests that take long.
+    /// Checks that a previously admitted principal would still be admitted. Used by long-running
+    /// requests.
     ///
     /// # Errors
-    /// Why not.
-    pub(crate) fn reconsider(&self, principal: &Principal) -> Result<(), Closed> {
-        if matches!(principal, Principal::Anyone) && self.open.load(Ordering::Acquire) {
+    /// The credential is no longer valid, or the rules are stale.
+    pub(crate) fn revalidate(&self, principal: &Principal) -> Result<(), AuthError> {
+        if matches!(principal, Principal::Anonymous)
+            && self.allows_anonymous.load(Ordering::Acquire)
+        {
             return Ok(());
         }
-        Ok(self.table()?.reconsider(principal, clock::wall_ms())?)
+        Ok(self
+            .fresh_table()?
+            .revalidate(principal, clock::wall_ms())?)
     }
 
-    fn table(&self) -> Result<Arc<Table>, Closed> {
-        let table = self.table.read().clone().ok_or(Closed::Unknown)?;
-        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
-        let silence = (clock::now() - self.began).saturating_sub(heard);
-        if table.is_required() && self.patience.is_some_and(|patience| silence > patience) {
-            return Err(Closed::Stale);
+    fn fresh_table(&self) -> Result<Arc<AccessTable>, AuthError> {
+        let table = self.table.read().clone().ok_or(AuthError::RulesNotLoaded)?;
+        let last_update = Duration::from_millis(self.last_update_ms.load(Ordering::Relaxed));
+        let age = (clock::now() - self.started_at).saturating_sub(last_update);
+        if table.is_required()
+            && self
+                .stale_after
+                .is_some_and(|stale_after| age > stale_after)
+        {
+            return Err(AuthError::RulesStale);
         }
         Ok(table)
     }
@@ -204,95 +234,102 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Credential, Limits, Proof, Right, Rules};
+    use holdfast_common::proto::access::{
+        AccessRules, Authenticator, Credential, Permission, RateLimits,
+    };
     use holdfast_common::security::acl::hash_token;
 
     use super::*;
 
-    fn rules(required: bool) -> Told {
+    fn rules(required: bool) -> AccessUpdate {
         let admin = Credential {
             id: 1,
             name: "admin".into(),
-            proof: Proof::Token(hash_token("t")),
-            right: Right::Admin,
+            authenticator: Authenticator::Token(hash_token("t")),
+            permission: Permission::Admin,
             prefixes: Vec::new(),
             expires_ms: None,
             created_ms: 0,
-            limits: Limits::default(),
+            limits: RateLimits::default(),
         };
-        Told::Rules(Rules {
+        AccessUpdate::Rules(AccessRules {
             version: 1,
-            required,
+            auth_required: required,
             credentials: if required { vec![admin] } else { Vec::new() },
         })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_let_in_before_the_rules_are_known_or_once_they_are_too_old() {
-        let gate = Gate::new(false, Some(Duration::from_secs(60)));
-        let verdict = |header| gate.admit(header, None).map(|_| ());
-        assert_eq!(verdict(None), Err(Closed::Unknown));
-        gate.learn(rules(false));
-        assert_eq!(verdict(None), Ok(()));
-        gate.learn(rules(true));
-        assert_eq!(verdict(None), Err(Denied::Missing.into()));
-        assert_eq!(verdict(Some("Bearer t")), Ok(()));
+    async fn requests_are_rejected_while_rules_are_missing_or_stale() {
+        let authorizer = Authorizer::new(false, Some(Duration::from_secs(60)));
+        let admit = |header| authorizer.admit(header, None).map(|_| ());
+        assert_eq!(admit(None), Err(AuthError::RulesNotLoaded));
+        authorizer.apply_update(rules(false));
+        assert_eq!(admit(None), Ok(()));
+        authorizer.apply_update(rules(true));
+        assert_eq!(admit(None), Err(AccessDenied::Missing.into()));
+        assert_eq!(admit(Some("Bearer t")), Ok(()));
         clock::sleep(Duration::from_secs(59)).await;
-        gate.learn(Told::Same);
+        authorizer.apply_update(AccessUpdate::Unchanged);
         clock::sleep(Duration::from_secs(59)).await;
-        assert_eq!(verdict(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer t")), Ok(()));
         clock::sleep(Duration::from_secs(2)).await;
-        assert_eq!(verdict(Some("Bearer t")), Err(Closed::Stale));
+        assert_eq!(admit(Some("Bearer t")), Err(AuthError::RulesStale));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rules_are_waited_for_no_longer_than_the_client_waits() {
-        let (gate, begun) = (Gate::new(false, None), clock::now());
-        let patience = Duration::from_millis(200);
-        gate.known(patience).await;
-        gate.learn(rules(false));
-        gate.known(patience).await;
-        let waited = begun.elapsed();
-        assert!(waited >= patience && waited < 2 * patience, "{waited:?}");
+    async fn waiting_for_rules_is_bounded_by_the_timeout() {
+        let (authorizer, start) = (Authorizer::new(false, None), clock::now());
+        let timeout = Duration::from_millis(200);
+        authorizer.wait_until_ready(timeout).await;
+        authorizer.apply_update(rules(false));
+        authorizer.wait_until_ready(timeout).await;
+        let waited = start.elapsed();
+        assert!(waited >= timeout && waited < 2 * timeout, "{waited:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_driver_that_has_lost_its_state_changes_nothing_and_counts_as_silent() {
-        let gate = Gate::new(false, Some(Duration::from_secs(60)));
-        let verdict = |header| gate.admit(header, None).map(|_| ());
-        gate.learn(rules(true));
-        gate.learn(Told::Rules(Rules::default()));
-        assert_eq!(verdict(None), Err(Denied::Missing.into()));
-        assert_eq!(verdict(Some("Bearer t")), Ok(()));
+    async fn updates_after_placement_state_loss_are_ignored() {
+        let authorizer = Authorizer::new(false, Some(Duration::from_secs(60)));
+        let admit = |header| authorizer.admit(header, None).map(|_| ());
+        authorizer.apply_update(rules(true));
+        authorizer.apply_update(AccessUpdate::Rules(AccessRules::default()));
+        assert_eq!(admit(None), Err(AccessDenied::Missing.into()));
+        assert_eq!(admit(Some("Bearer t")), Ok(()));
         clock::sleep(Duration::from_secs(59)).await;
-        gate.learn(Told::Same);
+        authorizer.apply_update(AccessUpdate::Unchanged);
         clock::sleep(Duration::from_secs(2)).await;
-        assert_eq!(verdict(Some("Bearer t")), Err(Closed::Stale));
-        gate.learn(rules(true));
-        gate.learn(Told::Same);
-        assert_eq!(verdict(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer t")), Err(AuthError::RulesStale));
+        authorizer.apply_update(rules(true));
+        authorizer.apply_update(AccessUpdate::Unchanged);
+        assert_eq!(admit(Some("Bearer t")), Ok(()));
     }
 
     #[tokio::test]
-    async fn names_count_while_no_credential_is_needed() {
-        let loopback = "127.0.0.1:7400".parse().expect("an address");
-        let gate = Gate::new(false, None).called(Names::new(loopback, false, ""));
-        let is_misnamed = |uri| gate.is_misnamed(&HeaderMap::new(), &Uri::from_static(uri));
-        gate.learn(rules(false));
-        assert!(is_misnamed("http://example.com/v1/kv/a"));
-        assert!(!is_misnamed("http://localhost:7400/v1/kv/a"));
-        gate.learn(rules(true));
-        assert!(!is_misnamed("http://example.com/v1/kv/a"));
+    async fn host_is_checked_only_while_no_credential_is_required() {
+        let loopback = "127.0.0.1:7400".parse().expect("valid address");
+        let authorizer =
+            Authorizer::new(false, None).with_allowed_hosts(AllowedHosts::new(loopback, false, ""));
+        let is_disallowed_host =
+            |uri| authorizer.is_disallowed_host(&HeaderMap::new(), &Uri::from_static(uri));
+        authorizer.apply_update(rules(false));
+        assert!(is_disallowed_host("http://example.com/v1/kv/a"));
+        assert!(!is_disallowed_host("http://localhost:7400/v1/kv/a"));
+        authorizer.apply_update(rules(true));
+        assert!(!is_disallowed_host("http://example.com/v1/kv/a"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_open_cluster_stays_open_while_the_driver_is_away() {
-        let gate = Gate::new(false, Some(Duration::from_secs(1)));
-        gate.learn(rules(false));
+    async fn open_cluster_stays_open_while_placement_is_down() {
+        let authorizer = Authorizer::new(false, Some(Duration::from_secs(1)));
+        authorizer.apply_update(rules(false));
         clock::sleep(Duration::from_secs(3600)).await;
-        assert!(gate.admit(None, None).is_ok());
-        let closed = Gate::new(true, None);
-        closed.learn(rules(false));
-        assert!(closed.admit(None, None).is_err(), "it was told to ask");
+        assert!(authorizer.admit(None, None).is_ok());
+        let strict = Authorizer::new(true, None);
+        strict.apply_update(rules(false));
+        assert!(
+            strict.admit(None, None).is_err(),
+            "credentials are required by configuration"
+        );
     }
 }

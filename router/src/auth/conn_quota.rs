@@ -1,7 +1,8 @@
-//! How many connections each principal has, so that none takes every place. Pure but for the lock.
+//! Per-principal connection limit, so that one principal cannot use up all connections. Performs no
+//! I/O.
 //!
-//! Who is at the other end of a connection is known with its first request, and may change with the next: a connection counts
-//! for whoever asked last over it.
+//! The principal of a connection is known only from its first request and may change with the next
+//! one. A connection is therefore charged to the principal of its latest request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,71 +10,81 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::quota::Exceeded;
+use super::quota::QuotaExceeded;
 
-/// The connections of all principals: at most as many entries as there are connections.
+/// Connection counts by credential ID. Has at most one entry per open connection.
 #[derive(Debug)]
-pub(crate) struct Places {
-    most: usize,
-    taken: Mutex<HashMap<u64, usize>>,
+pub(crate) struct ConnQuota {
+    max_per_principal: usize,
+    counts: Mutex<HashMap<u64, usize>>,
 }
 
-impl Places {
-    /// At most `most` for each principal.
-    pub(crate) fn new(most: usize) -> Arc<Self> {
+impl ConnQuota {
+    /// Creates a quota of `max_per_principal` connections for each principal.
+    pub(crate) fn new(max_per_principal: usize) -> Arc<Self> {
         Arc::new(Self {
-            most,
-            taken: Mutex::default(),
+            max_per_principal,
+            counts: Mutex::default(),
         })
     }
 
-    /// One more connection of the credential with this id.
-    fn take(self: &Arc<Self>, id: u64) -> Result<Place, Exceeded> {
-        let mut taken = self.taken.lock();
-        let count = taken.entry(id).or_default();
-        if *count >= self.most {
-            return Err(Exceeded {
-                what: "connections",
+    /// Charges one more connection to a credential.
+    fn acquire(self: &Arc<Self>, credential_id: u64) -> Result<ConnPermit, QuotaExceeded> {
+        let mut counts = self.counts.lock();
+        let count = counts.entry(credential_id).or_default();
+        if *count >= self.max_per_principal {
+            return Err(QuotaExceeded {
+                limit: "connections",
                 retry_after: Duration::from_secs(1),
             });
         }
         *count += 1;
-        Ok(Place { id, of: self.clone() })
+        Ok(ConnPermit {
+            credential_id,
+            quota: self.clone(),
+        })
     }
 }
 
-/// A connection's place, given back when it is dropped.
+/// One connection's share of the quota, released on drop.
 #[derive(Debug)]
-struct Place {
-    id: u64,
-    of: Arc<Places>,
+struct ConnPermit {
+    credential_id: u64,
+    quota: Arc<ConnQuota>,
 }
 
-impl Drop for Place {
+impl Drop for ConnPermit {
     fn drop(&mut self) {
-        let mut taken = self.of.taken.lock();
-        if let Some(count) = taken.get_mut(&self.id) {
+        let mut counts = self.quota.counts.lock();
+        if let Some(count) = counts.get_mut(&self.credential_id) {
             *count -= 1;
             if *count == 0 {
-                taken.remove(&self.id);
+                counts.remove(&self.credential_id);
             }
         }
     }
 }
 
-/// Whom a connection counts for.
+/// The credential to which a connection is charged, if any.
 #[derive(Debug, Default)]
-pub(crate) struct Seat(Mutex<Option<Place>>);
+pub(crate) struct ConnOwner(Mutex<Option<ConnPermit>>);
 
-impl Seat {
-    /// The credential with this id asks over the connection.
+impl ConnOwner {
+    /// Charges the connection to the credential that has just sent a request on it.
     ///
     /// # Errors
-    /// It has as many others as it may have. The connection then counts for whom it counted before.
-    pub(crate) fn sit(&self, places: &Arc<Places>, id: u64) -> Result<(), Exceeded> {
-        let mut place = self.0.lock();
-        if place.as_ref().is_none_or(|place| place.id != id) {
-            *place = Some(places.take(id)?);
+    /// The credential is at its limit. The connection stays charged to its previous owner.
+    pub(crate) fn assign(
+        &self,
+        quota: &Arc<ConnQuota>,
+        credential_id: u64,
+    ) -> Result<(), QuotaExceeded> {
+        let mut permit = self.0.lock();
+        if permit
+            .as_ref()
+            .is_none_or(|permit| permit.credential_id != credential_id)
+        {
+            *permit = Some(quota.acquire(credential_id)?);
         }
         Ok(())
     }
@@ -84,20 +95,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_counts_for_who_asked_last_and_frees_its_place_at_its_end() {
-        let places = Places::new(2);
-        let seats: [Seat; 3] = Default::default();
-        assert!(seats[0].sit(&places, 1).is_ok() && seats[0].sit(&places, 1).is_ok());
-        assert!(seats[1].sit(&places, 1).is_ok());
-        assert!(seats[2].sit(&places, 1).is_err(), "two are taken");
-        assert!(seats[2].sit(&places, 2).is_ok(), "somebody else has room");
-        assert!(seats[1].sit(&places, 2).is_ok());
-        assert!(seats[2].sit(&places, 1).is_ok(), "one was left");
-        let [first, second, third] = seats;
+    fn connection_is_charged_to_its_latest_principal_until_closed() {
+        let quota = ConnQuota::new(2);
+        let owners: [ConnOwner; 3] = Default::default();
+        assert!(owners[0].assign(&quota, 1).is_ok() && owners[0].assign(&quota, 1).is_ok());
+        assert!(owners[1].assign(&quota, 1).is_ok());
+        assert!(
+            owners[2].assign(&quota, 1).is_err(),
+            "the limit of two is reached"
+        );
+        assert!(
+            owners[2].assign(&quota, 2).is_ok(),
+            "another principal has its own limit"
+        );
+        assert!(owners[1].assign(&quota, 2).is_ok());
+        assert!(owners[2].assign(&quota, 1).is_ok(), "a permit was released");
+        let [first, second, third] = owners;
         drop((first, third));
-        assert_eq!(places.taken.lock().get(&1), None);
-        assert_eq!(places.taken.lock().get(&2), Some(&1));
+        assert_eq!(quota.counts.lock().get(&1), None);
+        assert_eq!(quota.counts.lock().get(&2), Some(&1));
         drop(second);
-        assert!(places.taken.lock().is_empty());
+        assert!(quota.counts.lock().is_empty());
     }
 }

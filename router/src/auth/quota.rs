@@ -1,7 +1,8 @@
-//! What each principal may use of this router: requests and bytes a second, and requests at a time. Pure but for the lock.
+//! Per-principal rate limits on this router: requests per second, bytes per second and concurrent
+//! requests. Performs no I/O.
 //!
-//! Each budget is a bucket that holds one second's worth. Bytes are known only after they have passed, so their bucket may go
-//! below zero, and the requests that follow wait for it.
+//! Each rate is a token bucket with a burst of one second. Byte counts are known only after the
+//! transfer, so the byte bucket can go negative; later requests are rejected until it has refilled.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,73 +10,75 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::{Credential, Limits, Rules};
+use holdfast_common::proto::access::{AccessRules, Credential, RateLimits};
 use parking_lot::Mutex;
 
-/// A principal has used up what it may use.
+/// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the credential's limit of {what} is reached")]
-pub(crate) struct Exceeded {
-    /// Which limit.
-    pub what: &'static str,
-    /// When to come back.
+#[error("credential exceeded its limit of {limit}")]
+pub(crate) struct QuotaExceeded {
+    /// Name of the limit.
+    pub limit: &'static str,
+    /// Time after which the client should retry.
     pub retry_after: Duration,
 }
 
-/// A budget that refills by time.
+/// A token bucket that refills at a constant rate.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Bucket {
+struct TokenBucket {
     level: f64,
-    at: Instant,
+    refilled_at: Instant,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn refill(&mut self, per_second: f64, now: Instant) {
-        let passed = now.saturating_duration_since(self.at).as_secs_f64();
-        self.level = (self.level + passed * per_second).min(per_second);
-        self.at = now;
+        let elapsed = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64();
+        self.level = (self.level + elapsed * per_second).min(per_second);
+        self.refilled_at = now;
     }
 
-    /// How long until it holds `amount`.
-    fn wait(&self, amount: f64, per_second: f64) -> Duration {
+    /// Returns the time until the bucket holds `amount` tokens.
+    fn time_until(&self, amount: f64, per_second: f64) -> Duration {
         Duration::try_from_secs_f64((amount - self.level).max(0.0) / per_second)
             .unwrap_or(Duration::from_secs(60))
     }
 }
 
 #[derive(Debug)]
-struct Use {
-    limits: Limits,
-    requests: Bucket,
-    bytes: Bucket,
-    now: u32,
+struct QuotaUsage {
+    limits: RateLimits,
+    requests: TokenBucket,
+    bytes: TokenBucket,
+    in_flight: u32,
 }
 
-impl Use {
-    fn new(limits: Limits, at: Instant) -> Self {
+impl QuotaUsage {
+    fn new(limits: RateLimits, now: Instant) -> Self {
         Self {
             limits,
-            requests: Bucket {
+            requests: TokenBucket {
                 level: f64::from(limits.requests_per_second),
-                at,
+                refilled_at: now,
             },
-            bytes: Bucket {
+            bytes: TokenBucket {
                 level: limits.bytes_per_second as f64,
-                at,
+                refilled_at: now,
             },
-            now: 0,
+            in_flight: 0,
         }
     }
 
-    fn begin(&mut self, now: Instant) -> Result<(), Exceeded> {
-        let Limits {
+    fn begin(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+        let RateLimits {
             requests_per_second: requests,
             bytes_per_second: bytes,
-            concurrent_requests: at_a_time,
+            concurrent_requests: max_concurrent,
         } = self.limits;
-        if at_a_time > 0 && self.now >= at_a_time {
-            return Err(Exceeded {
-                what: "requests at a time",
+        if max_concurrent > 0 && self.in_flight >= max_concurrent {
+            return Err(QuotaExceeded {
+                limit: "concurrent requests",
                 retry_after: Duration::from_secs(1),
             });
         }
@@ -83,9 +86,9 @@ impl Use {
             let per_second = bytes as f64;
             self.bytes.refill(per_second, now);
             if self.bytes.level <= 0.0 {
-                return Err(Exceeded {
-                    what: "bytes a second",
-                    retry_after: self.bytes.wait(1.0, per_second),
+                return Err(QuotaExceeded {
+                    limit: "bytes per second",
+                    retry_after: self.bytes.time_until(1.0, per_second),
                 });
             }
         }
@@ -93,65 +96,77 @@ impl Use {
             let per_second = f64::from(requests);
             self.requests.refill(per_second, now);
             if self.requests.level < 1.0 {
-                return Err(Exceeded {
-                    what: "requests a second",
-                    retry_after: self.requests.wait(1.0, per_second),
+                return Err(QuotaExceeded {
+                    limit: "requests per second",
+                    retry_after: self.requests.time_until(1.0, per_second),
                 });
             }
             self.requests.level -= 1.0;
         }
-        self.now += 1;
+        self.in_flight += 1;
         Ok(())
     }
 }
 
-/// What all principals use. Only those with limits are kept: at most as many as there are credentials.
+/// Quota usage by credential ID. Only credentials with limits have an entry.
 #[derive(Debug, Default)]
-pub(crate) struct Quotas(Mutex<HashMap<u64, Arc<Mutex<Use>>>>);
+pub(crate) struct Quotas(Mutex<HashMap<u64, Arc<Mutex<QuotaUsage>>>>);
 
 impl Quotas {
-    /// Begins a request; none when there is nothing to count.
+    /// Charges a new request to `credential`. Returns `None` if the credential has no limits.
     ///
     /// # Errors
-    /// Too much was used already.
-    pub(crate) fn begin(&self, credential: &Credential, now: Instant) -> Result<Option<Spending>, Exceeded> {
-        if credential.limits == Limits::default() {
+    /// One of its limits is exceeded.
+    pub(crate) fn begin(
+        &self,
+        credential: &Credential,
+        now: Instant,
+    ) -> Result<Option<QuotaGuard>, QuotaExceeded> {
+        if credential.limits == RateLimits::default() {
             return Ok(None);
         }
-        let counted = {
-            let mut all = self.0.lock();
-            let fresh = || Arc::new(Mutex::new(Use::new(credential.limits, now)));
-            all.entry(credential.id).or_insert_with(fresh).clone()
+        let usage = {
+            let mut by_credential = self.0.lock();
+            let new_usage = || Arc::new(Mutex::new(QuotaUsage::new(credential.limits, now)));
+            by_credential
+                .entry(credential.id)
+                .or_insert_with(new_usage)
+                .clone()
         };
-        counted.lock().begin(now)?;
-        Ok(Some(Spending(counted)))
+        usage.lock().begin(now)?;
+        Ok(Some(QuotaGuard(usage)))
     }
 
-    /// Forgets the credentials that are no more.
-    pub(crate) fn keep(&self, rules: &Rules) {
-        let known = |id: &u64| rules.credentials.iter().any(|credential| credential.id == *id);
-        self.0.lock().retain(|id, _| known(id));
+    /// Drops the entries of credentials that are no longer in `rules`.
+    pub(crate) fn retain_credentials(&self, rules: &AccessRules) {
+        let exists = |id: &u64| {
+            rules
+                .credentials
+                .iter()
+                .any(|credential| credential.id == *id)
+        };
+        self.0.lock().retain(|id, _| exists(id));
     }
 }
 
-/// A request of a principal with limits, while it lasts.
+/// An in-flight request of a principal with limits. Releases its concurrency slot on drop.
 #[derive(Debug)]
-pub(crate) struct Spending(Arc<Mutex<Use>>);
+pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>);
 
-impl Spending {
-    /// So many bytes came or went.
-    pub(crate) fn bytes(&self, bytes: usize) {
-        let mut counted = self.0.lock();
-        let per_second = counted.limits.bytes_per_second as f64;
-        counted.bytes.refill(per_second, clock::now());
-        counted.bytes.level -= bytes as f64;
+impl QuotaGuard {
+    /// Charges bytes received or sent.
+    pub(crate) fn charge_bytes(&self, bytes: usize) {
+        let mut usage = self.0.lock();
+        let per_second = usage.limits.bytes_per_second as f64;
+        usage.bytes.refill(per_second, clock::now());
+        usage.bytes.level -= bytes as f64;
     }
 }
 
-impl Drop for Spending {
+impl Drop for QuotaGuard {
     fn drop(&mut self) {
-        let mut counted = self.0.lock();
-        counted.now = counted.now.saturating_sub(1);
+        let mut usage = self.0.lock();
+        usage.in_flight = usage.in_flight.saturating_sub(1);
     }
 }
 
@@ -159,51 +174,66 @@ impl Drop for Spending {
 mod tests {
     use super::*;
 
-    fn limited(limits: Limits) -> Use {
-        Use::new(limits, clock::now())
+    fn usage_with(limits: RateLimits) -> QuotaUsage {
+        QuotaUsage::new(limits, clock::now())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_refill_with_time_and_never_above_a_seconds_worth() {
-        let mut counted = limited(Limits {
+    async fn request_bucket_refills_up_to_one_second_of_burst() {
+        let mut usage = usage_with(RateLimits {
             requests_per_second: 2,
-            ..Limits::default()
+            ..RateLimits::default()
         });
         let start = clock::now();
-        assert!(counted.begin(start).is_ok() && counted.begin(start).is_ok());
-        let refused = counted.begin(start).expect_err("used up");
-        assert_eq!(refused.retry_after, Duration::from_millis(500));
+        assert!(usage.begin(start).is_ok() && usage.begin(start).is_ok());
+        let rejected = usage.begin(start).expect_err("the bucket is empty");
+        assert_eq!(rejected.retry_after, Duration::from_millis(500));
         let later = start + Duration::from_secs(100);
-        assert!(counted.begin(later).is_ok() && counted.begin(later).is_ok());
-        assert!(counted.begin(later).is_err());
+        assert!(usage.begin(later).is_ok() && usage.begin(later).is_ok());
+        assert!(usage.begin(later).is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bytes_are_paid_afterwards() {
+    async fn bytes_are_charged_after_the_transfer() {
         let quotas = Quotas::default();
         let credential = Credential {
             id: 1,
             name: "c".into(),
-            proof: holdfast_common::proto::access::Proof::Token([0; 32]),
-            right: holdfast_common::proto::access::Right::ReadOnly,
+            authenticator: holdfast_common::proto::access::Authenticator::Token([0; 32]),
+            permission: holdfast_common::proto::access::Permission::ReadOnly,
             prefixes: Vec::new(),
             expires_ms: None,
             created_ms: 0,
-            limits: Limits {
+            limits: RateLimits {
                 bytes_per_second: 100,
                 concurrent_requests: 1,
-                ..Limits::default()
+                ..RateLimits::default()
             },
         };
         let start = clock::now();
-        let spending = quotas.begin(&credential, start).expect("room").expect("limits");
-        assert!(quotas.begin(&credential, start).is_err(), "one at a time");
-        spending.bytes(1_000);
-        drop(spending);
-        let refused = quotas.begin(&credential, start).expect_err("in debt");
-        assert!(refused.retry_after > Duration::from_secs(8), "{refused:?}");
-        assert!(quotas.begin(&credential, start + Duration::from_secs(10)).is_ok());
-        quotas.keep(&Rules::default());
+        let quota_guard = quotas
+            .begin(&credential, start)
+            .expect("within the limit")
+            .expect("the credential has limits");
+        assert!(
+            quotas.begin(&credential, start).is_err(),
+            "only one concurrent request is allowed"
+        );
+        quota_guard.charge_bytes(1_000);
+        drop(quota_guard);
+        let rejected = quotas
+            .begin(&credential, start)
+            .expect_err("the byte bucket is negative");
+        assert!(
+            rejected.retry_after > Duration::from_secs(8),
+            "{rejected:?}"
+        );
+        assert!(
+            quotas
+                .begin(&credential, start + Duration::from_secs(10))
+                .is_ok()
+        );
+        quotas.retain_credentials(&AccessRules::default());
         assert!(quotas.0.lock().is_empty());
     }
 }

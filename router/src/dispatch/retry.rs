@@ -1,13 +1,17 @@
-//! Whether a failed attempt is followed by another: one pure function, [`decide`].
+//! The retry policy: one pure function, [`decide`], determines what follows a failed attempt.
 //!
-//! A request makes attempts until one is answered, or until trying further is pointless or too late. What makes this
-//! delicate is a write whose answer was lost: it may have been applied. Three rules keep it exact:
+//! A request is retried until it gets a response, or until retrying is pointless or would pass the
+//! deadline. The difficult case is a write whose response was lost, since it may have been applied.
+//! Three rules keep the result exact:
 //!
-//! 1. Every attempt of a write goes out under the same (session, sequence), by which the range tells a repetition from a
-//!    new write. So a lost answer is *resolved* by asking again: the range answers with what became of the first.
-//! 2. The number is changed only when no attempt under it can have been applied ([`Refresh::Number`]).
-//! 3. Once an attempt may have been applied, no failure of a later one proves that it was not. Such a write ends with an
-//!    answer of its range or with [`Code::OutcomeUnknown`], never with a code that promises "not applied".
+//! 1. Every attempt of a write carries the same (session, sequence), which the range uses to detect
+//!    duplicates. A lost response is therefore *resolved* by retrying: the range returns the
+//!    outcome of the first attempt.
+//! 2. The sequence number changes only if no attempt with it can have been applied
+//!    ([`RetryAction::NewSequence`]).
+//! 3. Once an attempt may have been applied, no later failure proves that it was not. Such a write
+//!    ends with a response from its range or with [`FailureCode::OutcomeUnknown`], never with a
+//!    code that means "not applied".
 
 use std::time::Duration;
 
@@ -16,149 +20,160 @@ use holdfast_common::rpc;
 use holdfast_common::rpc::ErrorCode;
 use holdfast_common::types::revision::Revision;
 
-use crate::routing::directory::Missing;
+use crate::routing::directory::RouteError;
 
-/// Attempts that may follow each other without a pause, as long as each brings news of where to go. So who waits for an election pauses
-/// between rounds over all replicas, and not before each.
-const PROMPT_ATTEMPTS: u32 = 8;
+/// Maximum number of consecutive retries without backoff, as long as each has a new destination.
+/// During an election, a request thus backs off between rounds over all replicas, not before each
+/// replica.
+const MAX_IMMEDIATE_RETRIES: u32 = 8;
 
-/// Attempts that meet a busy range before the client is told to come back later.
-const BUSY_ATTEMPTS: u32 = 3;
+/// Number of attempts rejected as busy after which the client gets an overload error.
+const MAX_BUSY_ATTEMPTS: u32 = 3;
 
-/// Attempts that are spent on answers that make no sense.
-const NONSENSE_ATTEMPTS: u32 = 3;
+/// Attempt count from which an invalid response fails the request.
+const MAX_INVALID_RESPONSE_ATTEMPTS: u32 = 3;
 
-/// New numbers that a write is given before something must be wrong.
-const NUMBER_ATTEMPTS: u32 = 8;
+/// Attempt count from which a retired sequence number fails the write instead of being replaced.
+const MAX_RETIRED_SEQUENCE_ATTEMPTS: u32 = 8;
 
-/// The pause after a first attempt without news. It doubles with each attempt, and the sender adds up to as much again
-/// at random.
-const FIRST_PAUSE: Duration = Duration::from_millis(4);
+/// Backoff after the first attempt. It doubles with each attempt, and the sender adds up to 100%
+/// jitter.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
 
-/// The longest pause, before chance is added.
-const LONGEST_PAUSE: Duration = Duration::from_millis(128);
+/// Maximum backoff, before jitter.
+const MAX_BACKOFF: Duration = Duration::from_millis(128);
 
-/// The same for what nobody waits for: many may be at it for as long as a range has no leader.
-const LONGEST_PATIENT_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum backoff of background requests. Many of them may keep retrying for as long as a range
+/// has no leader.
+const MAX_BACKGROUND_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Why one attempt failed.
+/// Reason why one attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
-    /// The router does not know who holds the key.
+pub(crate) enum AttemptFailure {
+    /// The range cache has no route for the key.
     #[error("the router has no route to the key yet")]
     NoRoute,
     /// No replica of the range has a known address.
     #[error("no replica of the range has a known address")]
     NoAddress,
-    /// The store can't be reached, or refused to begin (leaving, starting, of another cluster). Not delivered.
-    #[error("a store can't be reached")]
+    /// The store is unreachable or rejected the request up front (it is stopping, starting or in
+    /// another cluster). Not delivered.
+    #[error("store is unreachable")]
     Unreachable,
-    /// Too much waits for the store already, here or there. Not delivered.
-    #[error("too much is waiting for a store")]
-    Congested,
-    /// No answer within the attempt's time, and the request was never sent.
-    #[error("a store could not be reached in time")]
-    NotSentInTime,
-    /// No answer within the attempt's time.
-    #[error("a store did not answer in time")]
-    NoAnswerInTime,
-    /// The connection broke, or the store let go of the request, before an answer came.
-    #[error("the connection to a store was lost before it answered")]
-    Lost,
-    /// This router has no room for it. Not delivered.
-    #[error("too much is on its way through this router")]
-    NoRoom,
+    /// The request queue for the store is full, on the router or on the store. Not delivered.
+    #[error("store request queue is full")]
+    StoreQueueFull,
+    /// The attempt timed out before the request was sent.
+    #[error("timed out sending the request to the store")]
+    SendTimeout,
+    /// The attempt timed out waiting for the response.
+    #[error("timed out waiting for the store's response")]
+    ResponseTimeout,
+    /// The connection broke, or the store dropped the request, before a response arrived.
+    #[error("connection to the store was lost before it responded")]
+    ConnectionLost,
+    /// The router has reached its limit on in-flight requests or memory. Not delivered.
+    #[error("the router has too many requests or bytes in flight")]
+    RouterOverloaded,
     /// This router is shutting down. Not delivered.
     #[error("the router is shutting down")]
-    Closed,
-    /// The answer can't be read or contradicts the request.
-    #[error("a store's answer makes no sense to this router")]
-    Nonsense,
-    /// The store or the transport calls the request invalid. Not applied.
-    #[error("a store refused the request as invalid")]
-    Invalid,
-    /// The replica does not lead. Not applied.
+    ShuttingDown,
+    /// The response cannot be decoded or contradicts the request.
+    #[error("invalid response from the store")]
+    InvalidResponse,
+    /// The store or the transport rejected the request as invalid. Not applied.
+    #[error("the store rejected the request as invalid")]
+    InvalidRequest,
+    /// The replica is not the leader. Not applied.
     #[error("the range has no known leader")]
     NotLeader,
-    /// The range has other bounds. Not applied.
-    #[error("the range has changed its bounds")]
+    /// The range's bounds have changed. Not applied.
+    #[error("the range's bounds have changed")]
     StaleEpoch,
     /// The store does not have the range. Not applied.
     #[error("the range has moved")]
     NoSuchRange,
-    /// The range has too much to do. Not applied.
+    /// The range is overloaded. Not applied.
     #[error("the range is overloaded")]
     Busy {
-        /// When another try may be worth it, milliseconds.
+        /// Suggested delay before the next attempt, in milliseconds.
         retry_after_ms: u32,
     },
-    /// The disk guard refuses puts. Not applied.
-    #[error("the disks of the range are nearly full")]
+    /// The disk guard rejects puts. Not applied.
+    #[error("the range's disks are almost full")]
     DiskFull,
-    /// The range can't serve at this moment. Not applied.
+    /// The range temporarily cannot serve requests. Not applied.
     #[error("the range is not ready")]
     NotReady,
-    /// The write was proposed, and its fate is not known.
-    #[error("the leader lost track of the write")]
+    /// The write was proposed, but its outcome is unknown.
+    #[error("the leader could not determine the outcome of the write")]
     OutcomeUnknown,
-    /// The range remembers nothing under this number and accepts nothing under it any more.
-    #[error("the write's number was retired before its outcome was known")]
-    Retired,
-    /// The client's name for the write belongs to another one. Not applied.
-    #[error("the Idempotency-Key was used for another write of this key")]
-    TokenReused,
-    /// The keys of a transaction lie in several ranges. Not applied.
-    #[error("the keys of the transaction lie in several ranges")]
+    /// The range has no outcome for this sequence number and no longer accepts writes with it.
+    #[error("the write's sequence number was retired before its outcome was known")]
+    SequenceRetired,
+    /// The idempotency key belongs to a different write. Not applied.
+    #[error("the Idempotency-Key was already used for a different write to this key")]
+    IdempotencyKeyReused,
+    /// The transaction's keys span several ranges. Not applied.
+    #[error("the transaction's keys span several ranges")]
     CrossRange,
-    /// What a transaction would read is too large. Not applied.
-    #[error("what the transaction reads is larger than an answer may be")]
-    AnswerTooLarge,
-    /// The transaction was carried out by an attempt before, and what it read is lost.
-    #[error("the transaction was carried out, but what it read has changed since")]
+    /// The transaction's reads are too large. Not applied.
+    #[error("the transaction's reads exceed the maximum response size")]
+    ResponseTooLarge,
+    /// An earlier attempt committed the transaction, and its read results are lost.
+    #[error("the transaction committed, but the values it read have since changed")]
     ReadsLost,
-    /// The store does not know the request, or something in it. Not applied.
-    #[error("a store of the range does not support this request: check that it runs a compatible version")]
+    /// The store does not support the request or a part of it. Not applied.
+    #[error(
+        "a store of the range does not support this request: check that it runs a compatible \
+         version"
+    )]
     Unsupported,
-    /// The range does not remember what it is asked for.
-    #[error("what has changed since then is not remembered any more")]
-    Forgotten,
-    /// A transaction that is not done holds the key. Not applied.
-    #[error("the key is held by a transaction that is not done")]
+    /// The range no longer retains the requested changes.
+    #[error("the requested changes are no longer retained")]
+    Compacted,
+    /// The key is locked by an unfinished transaction. Not applied.
+    #[error("the key is locked by an unfinished transaction")]
     Locked,
-    /// The transaction was given up for others. Not applied.
-    #[error("the transaction was given up for others")]
-    GivenUp {
-        /// One that begins later can commit.
+    /// The transaction was aborted to unblock other requests. Not applied.
+    #[error("transaction aborted: it held locks for too long")]
+    TxnAborted {
+        /// Only transactions that start after this timestamp can commit.
         floor: Revision,
     },
 }
 
-impl Failure {
-    /// Whether this speaks against the store that was asked, so that the next attempt had better ask another.
-    pub(crate) fn points_elsewhere(self) -> bool {
+impl AttemptFailure {
+    /// Returns true if the failure is specific to this store, so that the next attempt should try
+    /// another.
+    pub(crate) fn should_try_another_store(self) -> bool {
         matches!(
             self,
             Self::Unreachable
-                | Self::NotSentInTime
-                | Self::NoAnswerInTime
-                | Self::Lost
-                | Self::Nonsense
+                | Self::SendTimeout
+                | Self::ResponseTimeout
+                | Self::ConnectionLost
+                | Self::InvalidResponse
                 | Self::NotLeader
                 | Self::StaleEpoch
                 | Self::NoSuchRange
         )
     }
 
-    /// Whether a write of this attempt may have been applied, now or later.
+    /// Returns true if a write sent by this attempt may have been applied, or may still be.
     pub(crate) fn may_have_applied(self) -> bool {
         matches!(
             self,
-            Self::NoAnswerInTime | Self::Lost | Self::Nonsense | Self::OutcomeUnknown | Self::ReadsLost
+            Self::ResponseTimeout
+                | Self::ConnectionLost
+                | Self::InvalidResponse
+                | Self::OutcomeUnknown
+                | Self::ReadsLost
         )
     }
 }
 
-impl From<&kv::Error> for Failure {
+impl From<&kv::Error> for AttemptFailure {
     fn from(error: &kv::Error) -> Self {
         match error {
             kv::Error::NotLeader { .. } => Self::NotLeader,
@@ -170,351 +185,399 @@ impl From<&kv::Error> for Failure {
             kv::Error::DiskFull => Self::DiskFull,
             kv::Error::NotReady(_) => Self::NotReady,
             kv::Error::OutcomeUnknown => Self::OutcomeUnknown,
-            kv::Error::Retired => Self::Retired,
-            kv::Error::Invalid(_) => Self::Invalid,
-            kv::Error::TokenReused => Self::TokenReused,
+            kv::Error::SequenceRetired => Self::SequenceRetired,
+            kv::Error::Invalid(_) => Self::InvalidRequest,
+            kv::Error::IdempotencyKeyReused => Self::IdempotencyKeyReused,
             kv::Error::CrossRange => Self::CrossRange,
-            kv::Error::AnswerTooLarge => Self::AnswerTooLarge,
+            kv::Error::ResponseTooLarge => Self::ResponseTooLarge,
             kv::Error::ReadsLost => Self::ReadsLost,
             kv::Error::Locked(_) => Self::Locked,
-            kv::Error::GivenUp { floor } => Self::GivenUp { floor: *floor },
+            kv::Error::TxnAborted { floor } => Self::TxnAborted { floor: *floor },
         }
     }
 }
 
-impl From<Missing> for Failure {
-    fn from(missing: Missing) -> Self {
-        match missing {
-            Missing::Route => Self::NoRoute,
-            Missing::Store => Self::NoAddress,
+impl From<RouteError> for AttemptFailure {
+    fn from(error: RouteError) -> Self {
+        match error {
+            RouteError::NoRoute => Self::NoRoute,
+            RouteError::NoAddress => Self::NoAddress,
         }
     }
 }
 
-impl From<&rpc::Error> for Failure {
+impl From<&rpc::Error> for AttemptFailure {
     fn from(error: &rpc::Error) -> Self {
         match error {
-            rpc::Error::Unreachable { .. } | rpc::Error::WrongCluster { .. } | rpc::Error::Refused { .. } => {
-                Self::Unreachable
-            }
-            rpc::Error::QueueFull { .. } => Self::Congested,
-            rpc::Error::TooLarge { .. } => Self::Invalid,
-            rpc::Error::Closed => Self::Closed,
-            rpc::Error::DeadlineExceeded { sent: false } => Self::NotSentInTime,
-            rpc::Error::DeadlineExceeded { sent: true } => Self::NoAnswerInTime,
-            rpc::Error::Lost { .. } => Self::Lost,
+            rpc::Error::Unreachable { .. }
+            | rpc::Error::WrongCluster { .. }
+            | rpc::Error::Rejected { .. } => Self::Unreachable,
+            rpc::Error::QueueFull { .. } => Self::StoreQueueFull,
+            rpc::Error::TooLarge { .. } => Self::InvalidRequest,
+            rpc::Error::Closed => Self::ShuttingDown,
+            rpc::Error::DeadlineExceeded { sent: false } => Self::SendTimeout,
+            rpc::Error::DeadlineExceeded { sent: true } => Self::ResponseTimeout,
+            rpc::Error::ConnectionLost { .. } => Self::ConnectionLost,
             rpc::Error::Remote { code, .. } => match code {
-                ErrorCode::Overloaded => Self::Congested,
-                ErrorCode::Expired => Self::NotSentInTime,
+                ErrorCode::Overloaded => Self::StoreQueueFull,
+                ErrorCode::Expired => Self::SendTimeout,
                 ErrorCode::BadRequest | ErrorCode::UnknownMethod => Self::Unsupported,
-                refusal if refusal.is_refusal() => Self::Unreachable,
-                _ => Self::Lost,
+                rejection if rejection.is_rejection() => Self::Unreachable,
+                _ => Self::ConnectionLost,
             },
         }
     }
 }
 
-/// Where a request stands after a failed attempt.
+/// Input to the retry decision after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
-    /// Attempts made, the failed one included: 1 or more.
+pub(crate) struct RetryContext {
+    /// Number of attempts, including the failed one. At least 1.
     pub attempts: u32,
-    /// Those of them that were made since the last pause.
-    pub in_a_row: u32,
-    /// Those of them that met a range with too much to do, which is something else than to wait for a leader or a lock.
-    pub busy: u32,
+    /// Number of attempts since the last backoff.
+    pub attempts_since_backoff: u32,
+    /// Number of attempts rejected because of overload. Waiting for a leader or a lock does not
+    /// count.
+    pub busy_attempts: u32,
     /// Time left until the client's deadline.
-    pub left: Duration,
-    /// Whether any attempt, the failed one included, may have been applied. Never true of a read, which changes nothing.
+    pub time_left: Duration,
+    /// True if any attempt, including the failed one, may have been applied. Always false for
+    /// reads.
     pub may_be_applied: bool,
-    /// Whether the next attempt would go to a place that has not been asked in this round: a new leader, a new range,
-    /// a replica not yet tried.
-    pub news: bool,
-    /// Whether nobody waits for an answer: then a busy range is asked again for as long as there is time.
-    pub is_patient: bool,
+    /// True if the next attempt has a destination not yet tried in this round: a new leader, a new
+    /// range or another replica.
+    pub has_new_destination: bool,
+    /// True if no client is waiting for a response. A busy range is then retried until the
+    /// deadline.
+    pub is_background: bool,
 }
 
 /// What to do after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
-    /// Try again.
+pub(crate) enum RetryDecision {
+    /// Retry the request.
     Retry {
-        /// Wait this long first, with up to as much again added at random.
-        after: Duration,
-        /// What to do differently.
-        refresh: Refresh,
+        /// Delay before the retry. The sender adds up to 100% jitter.
+        backoff: Duration,
+        /// Preparation for the retry.
+        action: RetryAction,
     },
-    /// Tell the client.
-    Fail(Code),
+    /// Return an error to the client.
+    Fail(FailureCode),
 }
 
-/// What the next attempt does first.
+/// Preparation for the next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refresh {
-    /// It goes where the cache, which has learned from the failure, says now: to a new leader, to a replica that was not
-    /// asked yet, or to the same place, which may have recovered.
-    Route,
-    /// It waits for the map to change, up to the deadline.
-    Map,
-    /// It goes out under a new number.
-    Number,
+pub(crate) enum RetryAction {
+    /// Route again using the cache, which the failure has updated. The attempt may go to a new
+    /// leader, to an untried replica, or to the same store, which may have recovered.
+    Reroute,
+    /// Wait for the range map to change, up to the deadline.
+    WaitForRoute,
+    /// Assign a new sequence number.
+    NewSequence,
 }
 
-/// How a request failed for good.
+/// Final error code of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
-    /// Not applied; worth a retry.
+pub(crate) enum FailureCode {
+    /// Not applied. The client may retry.
     Unavailable,
-    /// A write that may or may not have been applied.
+    /// The write may or may not have been applied.
     OutcomeUnknown,
-    /// Not applied: too much to do.
+    /// Not applied: overloaded.
     Overloaded,
-    /// Not applied: no room.
+    /// Not applied: out of disk space.
     DiskFull,
-    /// Not applied: a bug on our side.
+    /// Not applied: a bug in the router or the store.
     Internal,
-    /// Not applied: the client's name for it belongs to another write.
-    TokenReused,
-    /// Not applied: the keys of a transaction lie in several ranges. Clients are never told: see [`crate::txn`].
+    /// Not applied: the idempotency key belongs to a different write.
+    IdempotencyKeyReused,
+    /// Not applied: the transaction's keys span several ranges. Never returned to clients; see
+    /// [`crate::txn`].
     CrossRange,
-    /// Not applied: a transaction that reads too much.
-    AnswerTooLarge,
-    /// Not applied: the stores can't do it yet.
+    /// Not applied: the transaction's reads are too large.
+    ResponseTooLarge,
+    /// Not applied: the stores do not support the request yet.
     Unsupported,
-    /// What has changed since then is not remembered any more.
-    Forgotten,
+    /// The requested changes are no longer retained.
+    Compacted,
 }
 
 /// Decides what follows a failed attempt.
-pub(crate) fn decide(failure: Failure, standing: Standing) -> Decision {
-    use Failure as F;
-    let Standing {
+pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDecision {
+    use AttemptFailure as F;
+    let RetryContext {
         attempts,
-        in_a_row,
-        busy,
-        left,
+        attempts_since_backoff,
+        busy_attempts,
+        time_left,
         may_be_applied,
-        news,
-        is_patient,
-    } = standing;
-    let longest = if is_patient {
-        LONGEST_PATIENT_PAUSE
+        has_new_destination,
+        is_background,
+    } = context;
+    let max_backoff = if is_background {
+        MAX_BACKGROUND_BACKOFF
     } else {
-        LONGEST_PAUSE
+        MAX_BACKOFF
     };
-    let pause = pause_before(attempts).min(longest);
-    let promptly = if news && in_a_row <= PROMPT_ATTEMPTS {
+    let delay = exponential_backoff(attempts).min(max_backoff);
+    let reroute_delay = if has_new_destination && attempts_since_backoff <= MAX_IMMEDIATE_RETRIES {
         Duration::ZERO
     } else {
-        pause
+        delay
     };
-    let again = |after, refresh| {
-        retry_within(left, after, refresh).unwrap_or(Decision::Fail(give_up(failure, standing)))
+    let retry = |backoff, action| {
+        retry_within(time_left, backoff, action)
+            .unwrap_or(RetryDecision::Fail(final_code(failure, context)))
     };
     match failure {
-        F::Closed | F::TokenReused | F::CrossRange | F::AnswerTooLarge | F::ReadsLost | F::Forgotten => {
-            Decision::Fail(give_up(failure, standing))
+        F::ShuttingDown
+        | F::IdempotencyKeyReused
+        | F::CrossRange
+        | F::ResponseTooLarge
+        | F::ReadsLost
+        | F::Compacted => RetryDecision::Fail(final_code(failure, context)),
+        F::TxnAborted { .. } | F::RouterOverloaded => {
+            RetryDecision::Fail(final_code(failure, context))
         }
-        F::GivenUp { .. } | F::NoRoom => Decision::Fail(give_up(failure, standing)),
-        F::NoRoute => again(Duration::ZERO, Refresh::Map),
-        F::NoAddress | F::NotReady | F::OutcomeUnknown => again(pause, Refresh::Route),
-        // It may take long, and the range would have to remember all that its session has written since the old number.
-        F::Locked if !may_be_applied => again(pause, Refresh::Number),
-        F::Locked => again(pause, Refresh::Route),
-        F::NotLeader | F::StaleEpoch | F::NoSuchRange => again(promptly, Refresh::Route),
-        F::Unreachable | F::NotSentInTime | F::NoAnswerInTime | F::Lost => again(promptly, Refresh::Route),
-        F::Retired if may_be_applied || attempts >= NUMBER_ATTEMPTS => {
-            Decision::Fail(give_up(failure, standing))
+        F::NoRoute => retry(Duration::ZERO, RetryAction::WaitForRoute),
+        F::NoAddress | F::NotReady | F::OutcomeUnknown => retry(delay, RetryAction::Reroute),
+        // A lock wait can be long. Keeping the old sequence number would force the range to retain
+        // the outcome of every later write in the session.
+        F::Locked if !may_be_applied => retry(delay, RetryAction::NewSequence),
+        F::Locked => retry(delay, RetryAction::Reroute),
+        F::NotLeader | F::StaleEpoch | F::NoSuchRange => retry(reroute_delay, RetryAction::Reroute),
+        F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
+            retry(reroute_delay, RetryAction::Reroute)
         }
-        F::Retired => again(Duration::ZERO, Refresh::Number),
-        F::Busy { .. } | F::Congested if !may_be_applied && !is_patient && busy >= BUSY_ATTEMPTS => {
-            Decision::Fail(give_up(failure, standing))
+        F::SequenceRetired if may_be_applied || attempts >= MAX_RETIRED_SEQUENCE_ATTEMPTS => {
+            RetryDecision::Fail(final_code(failure, context))
         }
-        F::Busy { retry_after_ms } => again(
-            pause.max(Duration::from_millis(retry_after_ms.into())),
-            Refresh::Route,
+        F::SequenceRetired => retry(Duration::ZERO, RetryAction::NewSequence),
+        F::Busy { .. } | F::StoreQueueFull
+            if !may_be_applied && !is_background && busy_attempts >= MAX_BUSY_ATTEMPTS =>
+        {
+            RetryDecision::Fail(final_code(failure, context))
+        }
+        F::Busy { retry_after_ms } => retry(
+            delay.max(Duration::from_millis(retry_after_ms.into())),
+            RetryAction::Reroute,
         ),
-        F::Congested => again(pause, Refresh::Route),
-        // What is refused now says nothing of what was sent before: only the range's memory of that one does.
-        F::DiskFull | F::Invalid | F::Unsupported if may_be_applied => again(pause, Refresh::Route),
-        F::DiskFull | F::Invalid | F::Unsupported => Decision::Fail(give_up(failure, standing)),
-        F::Nonsense if attempts >= NONSENSE_ATTEMPTS => Decision::Fail(give_up(failure, standing)),
-        F::Nonsense => again(pause, Refresh::Route),
+        F::StoreQueueFull => retry(delay, RetryAction::Reroute),
+        // This rejection proves nothing about the earlier attempt. Only the outcome that the range
+        // recorded for it does.
+        F::DiskFull | F::InvalidRequest | F::Unsupported if may_be_applied => {
+            retry(delay, RetryAction::Reroute)
+        }
+        F::DiskFull | F::InvalidRequest | F::Unsupported => {
+            RetryDecision::Fail(final_code(failure, context))
+        }
+        F::InvalidResponse if attempts >= MAX_INVALID_RESPONSE_ATTEMPTS => {
+            RetryDecision::Fail(final_code(failure, context))
+        }
+        F::InvalidResponse => retry(delay, RetryAction::Reroute),
     }
 }
 
-/// A retry, unless it would come too late.
-fn retry_within(left: Duration, after: Duration, refresh: Refresh) -> Option<Decision> {
-    (after < left).then_some(Decision::Retry { after, refresh })
+/// Returns a retry, unless the backoff would reach the deadline.
+fn retry_within(
+    time_left: Duration,
+    backoff: Duration,
+    action: RetryAction,
+) -> Option<RetryDecision> {
+    (backoff < time_left).then_some(RetryDecision::Retry { backoff, action })
 }
 
-/// What to tell the client when `failure` was the last.
-fn give_up(failure: Failure, standing: Standing) -> Code {
-    if standing.may_be_applied {
-        return Code::OutcomeUnknown;
+/// Returns the error code for a request whose last attempt ended with `failure`.
+fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
+    if context.may_be_applied {
+        return FailureCode::OutcomeUnknown;
     }
     match failure {
-        Failure::Busy { .. } | Failure::Congested | Failure::NoRoom => Code::Overloaded,
-        Failure::DiskFull => Code::DiskFull,
-        Failure::Invalid | Failure::Nonsense => Code::Internal,
-        Failure::TokenReused => Code::TokenReused,
-        Failure::CrossRange => Code::CrossRange,
-        Failure::AnswerTooLarge => Code::AnswerTooLarge,
-        Failure::Unsupported => Code::Unsupported,
-        Failure::Forgotten => Code::Forgotten,
-        _ => Code::Unavailable,
+        AttemptFailure::Busy { .. }
+        | AttemptFailure::StoreQueueFull
+        | AttemptFailure::RouterOverloaded => FailureCode::Overloaded,
+        AttemptFailure::DiskFull => FailureCode::DiskFull,
+        AttemptFailure::InvalidRequest | AttemptFailure::InvalidResponse => FailureCode::Internal,
+        AttemptFailure::IdempotencyKeyReused => FailureCode::IdempotencyKeyReused,
+        AttemptFailure::CrossRange => FailureCode::CrossRange,
+        AttemptFailure::ResponseTooLarge => FailureCode::ResponseTooLarge,
+        AttemptFailure::Unsupported => FailureCode::Unsupported,
+        AttemptFailure::Compacted => FailureCode::Compacted,
+        _ => FailureCode::Unavailable,
     }
 }
 
-/// The pause before whoever has failed so often begins from the start, before chance is added.
-pub(crate) fn pause_before_anew(failures: u32) -> Duration {
-    pause_before(failures).min(LONGEST_PAUSE)
+/// Returns the backoff, before jitter, for restarting an operation that has failed `failures`
+/// times.
+pub(crate) fn restart_backoff(failures: u32) -> Duration {
+    exponential_backoff(failures).min(MAX_BACKOFF)
 }
 
-fn pause_before(attempts: u32) -> Duration {
+fn exponential_backoff(attempts: u32) -> Duration {
     let doublings = attempts.saturating_sub(1).min(16);
-    FIRST_PAUSE * (1 << doublings)
+    INITIAL_BACKOFF * (1 << doublings)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GIVEN_UP: Failure = Failure::GivenUp { floor: Revision(7) };
+    const TXN_ABORTED: AttemptFailure = AttemptFailure::TxnAborted { floor: Revision(7) };
 
-    const FAILURES: [Failure; 20] = [
-        Failure::NoRoute,
-        Failure::NoAddress,
-        Failure::Unreachable,
-        Failure::Congested,
-        Failure::NotSentInTime,
-        Failure::NoAnswerInTime,
-        Failure::Lost,
-        Failure::Closed,
-        Failure::Nonsense,
-        Failure::Invalid,
-        Failure::NotLeader,
-        Failure::StaleEpoch,
-        Failure::NoSuchRange,
-        Failure::Busy { retry_after_ms: 20 },
-        Failure::DiskFull,
-        Failure::NotReady,
-        Failure::OutcomeUnknown,
-        Failure::Retired,
-        Failure::Locked,
-        GIVEN_UP,
+    const FAILURES: [AttemptFailure; 20] = [
+        AttemptFailure::NoRoute,
+        AttemptFailure::NoAddress,
+        AttemptFailure::Unreachable,
+        AttemptFailure::StoreQueueFull,
+        AttemptFailure::SendTimeout,
+        AttemptFailure::ResponseTimeout,
+        AttemptFailure::ConnectionLost,
+        AttemptFailure::ShuttingDown,
+        AttemptFailure::InvalidResponse,
+        AttemptFailure::InvalidRequest,
+        AttemptFailure::NotLeader,
+        AttemptFailure::StaleEpoch,
+        AttemptFailure::NoSuchRange,
+        AttemptFailure::Busy { retry_after_ms: 20 },
+        AttemptFailure::DiskFull,
+        AttemptFailure::NotReady,
+        AttemptFailure::OutcomeUnknown,
+        AttemptFailure::SequenceRetired,
+        AttemptFailure::Locked,
+        TXN_ABORTED,
     ];
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    fn retry(after_ms: u64, refresh: Refresh) -> Decision {
-        Decision::Retry {
-            after: ms(after_ms),
-            refresh,
+    fn retry(backoff_ms: u64, action: RetryAction) -> RetryDecision {
+        RetryDecision::Retry {
+            backoff: ms(backoff_ms),
+            action,
         }
     }
 
-    /// After so many attempts that have failed in the same way.
-    fn standing(attempts: u32) -> Standing {
-        Standing {
+    /// Returns the context after `attempts` identical failures.
+    fn context_after(attempts: u32) -> RetryContext {
+        RetryContext {
             attempts,
-            in_a_row: attempts,
-            busy: attempts,
-            left: ms(10_000),
+            attempts_since_backoff: attempts,
+            busy_attempts: attempts,
+            time_left: ms(10_000),
             may_be_applied: false,
-            news: false,
-            is_patient: false,
+            has_new_destination: false,
+            is_background: false,
         }
     }
 
-    /// Every failure, at attempts 1, 3 and 9: as a read or a write that can't have been applied, with nowhere new to go.
+    /// Every failure at attempts 1, 3 and 9, for a request that cannot have been applied and has no
+    /// new destination.
     #[test]
-    fn without_news_and_without_doubt() {
-        use Code::*;
-        use Decision::Fail;
-        use Refresh::*;
-        let table: [(Failure, [Decision; 3]); 20] = [
-            (Failure::NoRoute, [retry(0, Map), retry(0, Map), retry(0, Map)]),
+    fn decisions_for_unapplied_request() {
+        use FailureCode::*;
+        use RetryAction::*;
+        use RetryDecision::Fail;
+        let table: [(AttemptFailure, [RetryDecision; 3]); 20] = [
             (
-                Failure::NoAddress,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::NoRoute,
+                [
+                    retry(0, WaitForRoute),
+                    retry(0, WaitForRoute),
+                    retry(0, WaitForRoute),
+                ],
             ),
             (
-                Failure::Unreachable,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::NoAddress,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::Congested,
-                [retry(4, Route), Fail(Overloaded), Fail(Overloaded)],
+                AttemptFailure::Unreachable,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::NotSentInTime,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::StoreQueueFull,
+                [retry(4, Reroute), Fail(Overloaded), Fail(Overloaded)],
             ),
             (
-                Failure::NoAnswerInTime,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::SendTimeout,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::Lost,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::ResponseTimeout,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::Closed,
+                AttemptFailure::ConnectionLost,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::ShuttingDown,
                 [Fail(Unavailable), Fail(Unavailable), Fail(Unavailable)],
             ),
             (
-                Failure::Nonsense,
-                [retry(4, Route), Fail(Internal), Fail(Internal)],
-            ),
-            (Failure::Invalid, [Fail(Internal), Fail(Internal), Fail(Internal)]),
-            (
-                Failure::NotLeader,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::InvalidResponse,
+                [retry(4, Reroute), Fail(Internal), Fail(Internal)],
             ),
             (
-                Failure::StaleEpoch,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::InvalidRequest,
+                [Fail(Internal), Fail(Internal), Fail(Internal)],
             ),
             (
-                Failure::NoSuchRange,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::NotLeader,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::Busy { retry_after_ms: 20 },
-                [retry(20, Route), Fail(Overloaded), Fail(Overloaded)],
+                AttemptFailure::StaleEpoch,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::DiskFull,
+                AttemptFailure::NoSuchRange,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::Busy { retry_after_ms: 20 },
+                [retry(20, Reroute), Fail(Overloaded), Fail(Overloaded)],
+            ),
+            (
+                AttemptFailure::DiskFull,
                 [Fail(DiskFull), Fail(DiskFull), Fail(DiskFull)],
             ),
             (
-                Failure::NotReady,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::NotReady,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::OutcomeUnknown,
-                [retry(4, Route), retry(16, Route), retry(128, Route)],
+                AttemptFailure::OutcomeUnknown,
+                [retry(4, Reroute), retry(16, Reroute), retry(128, Reroute)],
             ),
             (
-                Failure::Retired,
-                [retry(0, Number), retry(0, Number), Fail(Unavailable)],
+                AttemptFailure::SequenceRetired,
+                [
+                    retry(0, NewSequence),
+                    retry(0, NewSequence),
+                    Fail(Unavailable),
+                ],
             ),
             (
-                Failure::Locked,
-                [retry(4, Number), retry(16, Number), retry(128, Number)],
+                AttemptFailure::Locked,
+                [
+                    retry(4, NewSequence),
+                    retry(16, NewSequence),
+                    retry(128, NewSequence),
+                ],
             ),
             (
-                GIVEN_UP,
+                TXN_ABORTED,
                 [Fail(Unavailable), Fail(Unavailable), Fail(Unavailable)],
             ),
         ];
         for (failure, expected) in table {
             for (attempts, expected) in [1, 3, 9].into_iter().zip(expected) {
                 assert_eq!(
-                    decide(failure, standing(attempts)),
+                    decide(failure, context_after(attempts)),
                     expected,
                     "{failure:?} after {attempts}"
                 );
@@ -522,45 +585,93 @@ mod tests {
         }
     }
 
-    /// Every failure of a write of which an earlier attempt may have been applied.
+    /// Every failure, for a write whose earlier attempt may have been applied.
     #[test]
-    fn in_doubt() {
-        use Decision::Fail;
-        use Refresh::*;
-        let unknown = || Fail(Code::OutcomeUnknown);
-        let table: [(Failure, [Decision; 2]); 20] = [
-            (Failure::NoRoute, [retry(0, Map), retry(0, Map)]),
-            (Failure::NoAddress, [retry(4, Route), retry(128, Route)]),
-            (Failure::Unreachable, [retry(4, Route), retry(128, Route)]),
-            (Failure::Congested, [retry(4, Route), retry(128, Route)]),
-            (Failure::NotSentInTime, [retry(4, Route), retry(128, Route)]),
-            (Failure::NoAnswerInTime, [retry(4, Route), retry(128, Route)]),
-            (Failure::Lost, [retry(4, Route), retry(128, Route)]),
-            (Failure::Closed, [unknown(), unknown()]),
-            (Failure::Nonsense, [retry(4, Route), unknown()]),
-            (Failure::Invalid, [retry(4, Route), retry(128, Route)]),
-            (Failure::NotLeader, [retry(4, Route), retry(128, Route)]),
-            (Failure::StaleEpoch, [retry(4, Route), retry(128, Route)]),
-            (Failure::NoSuchRange, [retry(4, Route), retry(128, Route)]),
+    fn decisions_for_ambiguous_write() {
+        use RetryAction::*;
+        use RetryDecision::Fail;
+        let unknown = || Fail(FailureCode::OutcomeUnknown);
+        let table: [(AttemptFailure, [RetryDecision; 2]); 20] = [
             (
-                Failure::Busy { retry_after_ms: 20 },
-                [retry(20, Route), retry(128, Route)],
+                AttemptFailure::NoRoute,
+                [retry(0, WaitForRoute), retry(0, WaitForRoute)],
             ),
-            (Failure::DiskFull, [retry(4, Route), retry(128, Route)]),
-            (Failure::NotReady, [retry(4, Route), retry(128, Route)]),
-            (Failure::OutcomeUnknown, [retry(4, Route), retry(128, Route)]),
-            (Failure::Retired, [unknown(), unknown()]),
-            (Failure::Locked, [retry(4, Route), retry(128, Route)]),
-            (GIVEN_UP, [unknown(), unknown()]),
+            (
+                AttemptFailure::NoAddress,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::Unreachable,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::StoreQueueFull,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::SendTimeout,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::ResponseTimeout,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::ConnectionLost,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (AttemptFailure::ShuttingDown, [unknown(), unknown()]),
+            (
+                AttemptFailure::InvalidResponse,
+                [retry(4, Reroute), unknown()],
+            ),
+            (
+                AttemptFailure::InvalidRequest,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::NotLeader,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::StaleEpoch,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::NoSuchRange,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::Busy { retry_after_ms: 20 },
+                [retry(20, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::DiskFull,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::NotReady,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (
+                AttemptFailure::OutcomeUnknown,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (AttemptFailure::SequenceRetired, [unknown(), unknown()]),
+            (
+                AttemptFailure::Locked,
+                [retry(4, Reroute), retry(128, Reroute)],
+            ),
+            (TXN_ABORTED, [unknown(), unknown()]),
         ];
         for (failure, expected) in table {
             for (attempts, expected) in [1, 9].into_iter().zip(expected) {
-                let standing = Standing {
+                let context = RetryContext {
                     may_be_applied: true,
-                    ..standing(attempts)
+                    ..context_after(attempts)
                 };
                 assert_eq!(
-                    decide(failure, standing),
+                    decide(failure, context),
                     expected,
                     "{failure:?} after {attempts}"
                 );
@@ -569,23 +680,25 @@ mod tests {
     }
 
     #[test]
-    fn a_write_in_doubt_never_fails_as_not_applied() {
+    fn ambiguous_write_never_fails_as_not_applied() {
         for failure in FAILURES {
             for attempts in 1..20 {
-                for left in [0, 1, 50, 10_000] {
-                    for news in [false, true] {
-                        let standing = Standing {
-                            left: ms(left),
+                for time_left in [0, 1, 50, 10_000] {
+                    for has_new_destination in [false, true] {
+                        let context = RetryContext {
+                            time_left: ms(time_left),
                             may_be_applied: true,
-                            news,
-                            ..standing(attempts)
+                            has_new_destination,
+                            ..context_after(attempts)
                         };
-                        let decision = decide(failure, standing);
-                        let sound = match decision {
-                            Decision::Retry { refresh, .. } => refresh != Refresh::Number,
-                            Decision::Fail(code) => code == Code::OutcomeUnknown,
+                        let decision = decide(failure, context);
+                        let is_safe = match decision {
+                            RetryDecision::Retry { action, .. } => {
+                                action != RetryAction::NewSequence
+                            }
+                            RetryDecision::Fail(code) => code == FailureCode::OutcomeUnknown,
                         };
-                        assert!(sound, "{failure:?} {standing:?}: {decision:?}");
+                        assert!(is_safe, "{failure:?} {context:?}: {decision:?}");
                     }
                 }
             }
@@ -593,43 +706,49 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_not_applied_is_never_called_unknown() {
+    fn unapplied_request_never_fails_as_unknown() {
         for failure in FAILURES {
             for attempts in 1..20 {
-                for left in [0, 1, 50, 10_000] {
+                for time_left in [0, 1, 50, 10_000] {
                     let decision = decide(
                         failure,
-                        Standing {
-                            left: ms(left),
-                            ..standing(attempts)
+                        RetryContext {
+                            time_left: ms(time_left),
+                            ..context_after(attempts)
                         },
                     );
-                    assert_ne!(decision, Decision::Fail(Code::OutcomeUnknown), "{failure:?}");
+                    assert_ne!(
+                        decision,
+                        RetryDecision::Fail(FailureCode::OutcomeUnknown),
+                        "{failure:?}"
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn no_retry_begins_after_the_deadline() {
+    fn no_retry_starts_after_deadline() {
         for failure in FAILURES {
             for attempts in 1..20 {
                 for may_be_applied in [false, true] {
-                    let out_of_time = Standing {
-                        left: ms(0),
+                    let out_of_time = RetryContext {
+                        time_left: ms(0),
                         may_be_applied,
-                        ..standing(attempts)
+                        ..context_after(attempts)
                     };
                     assert!(
-                        matches!(decide(failure, out_of_time), Decision::Fail(_)),
+                        matches!(decide(failure, out_of_time), RetryDecision::Fail(_)),
                         "{failure:?}"
                     );
-                    let little = Standing {
-                        left: ms(3),
+                    let near_deadline = RetryContext {
+                        time_left: ms(3),
                         ..out_of_time
                     };
-                    if let Decision::Retry { after, .. } = decide(failure, little) {
-                        assert!(after < little.left, "{failure:?}");
+                    if let RetryDecision::Retry { backoff: after, .. } =
+                        decide(failure, near_deadline)
+                    {
+                        assert!(after < near_deadline.time_left, "{failure:?}");
                     }
                 }
             }
@@ -637,112 +756,140 @@ mod tests {
     }
 
     #[test]
-    fn news_is_acted_on_at_once_but_not_for_ever() {
-        let promptly = [
-            Failure::NotLeader,
-            Failure::StaleEpoch,
-            Failure::NoSuchRange,
-            Failure::Unreachable,
-            Failure::NotSentInTime,
-            Failure::NoAnswerInTime,
-            Failure::Lost,
+    fn immediate_retries_to_new_destination_are_bounded() {
+        let reroutable = [
+            AttemptFailure::NotLeader,
+            AttemptFailure::StaleEpoch,
+            AttemptFailure::NoSuchRange,
+            AttemptFailure::Unreachable,
+            AttemptFailure::SendTimeout,
+            AttemptFailure::ResponseTimeout,
+            AttemptFailure::ConnectionLost,
         ];
-        for failure in promptly {
+        for failure in reroutable {
             let after = |attempts| match decide(
                 failure,
-                Standing {
-                    news: true,
-                    ..standing(attempts)
+                RetryContext {
+                    has_new_destination: true,
+                    ..context_after(attempts)
                 },
             ) {
-                Decision::Retry { after, .. } => after,
-                Decision::Fail(code) => panic!("{failure:?} failed with {code:?}"),
+                RetryDecision::Retry { backoff: after, .. } => after,
+                RetryDecision::Fail(code) => panic!("{failure:?} failed with {code:?}"),
             };
             assert_eq!((after(1), after(8)), (ms(0), ms(0)));
             assert_eq!(
                 after(9),
                 ms(128),
-                "a pair of stores that send a request to and fro is not followed for ever"
+                "a redirect loop between two stores must back off"
             );
         }
     }
 
     #[test]
-    fn who_has_waited_for_long_pauses_between_rounds_and_not_before_each_replica() {
-        let after = |in_a_row, news| {
-            let waited = Standing {
-                in_a_row,
-                news,
-                ..standing(30)
+    fn backoff_is_between_rounds_not_between_replicas() {
+        let decide_with = |attempts_since_backoff, has_new_destination| {
+            let context = RetryContext {
+                attempts_since_backoff,
+                has_new_destination,
+                ..context_after(30)
             };
-            decide(Failure::NotLeader, waited)
+            decide(AttemptFailure::NotLeader, context)
         };
-        let round = [after(1, true), after(2, true), after(3, false)];
-        assert_eq!(round, [0, 0, 128].map(|pause| retry(pause, Refresh::Route)));
+        let round = [
+            decide_with(1, true),
+            decide_with(2, true),
+            decide_with(3, false),
+        ];
+        assert_eq!(
+            round,
+            [0, 0, 128].map(|backoff_ms| retry(backoff_ms, RetryAction::Reroute))
+        );
     }
 
     #[test]
-    fn a_store_that_asks_for_patience_gets_it_if_the_client_has_it() {
-        let busy = Failure::Busy { retry_after_ms: 700 };
-        assert_eq!(decide(busy, standing(1)), retry(700, Refresh::Route));
-        let hurried = Standing {
-            left: ms(500),
-            ..standing(1)
+    fn retry_after_is_honored_within_deadline() {
+        let busy = AttemptFailure::Busy {
+            retry_after_ms: 700,
         };
-        assert_eq!(decide(busy, hurried), Decision::Fail(Code::Overloaded));
+        assert_eq!(
+            decide(busy, context_after(1)),
+            retry(700, RetryAction::Reroute)
+        );
+        let near_deadline = RetryContext {
+            time_left: ms(500),
+            ..context_after(1)
+        };
+        assert_eq!(
+            decide(busy, near_deadline),
+            RetryDecision::Fail(FailureCode::Overloaded)
+        );
     }
 
     #[test]
-    fn a_busy_range_is_not_blamed_for_what_came_before() {
-        let waited = |busy| Standing { busy, ..standing(9) };
-        for failure in [Failure::Busy { retry_after_ms: 20 }, Failure::Congested] {
-            assert_eq!(decide(failure, waited(1)), retry(128, Refresh::Route));
-            assert_eq!(decide(failure, waited(3)), Decision::Fail(Code::Overloaded));
-        }
-    }
-
-    /// What goes on by itself, as a watch does, outlasts a range that is busy or has no leader, and asks ever less often.
-    #[test]
-    fn who_has_nobody_waiting_is_patient() {
-        let patient = |attempts| Standing {
-            is_patient: true,
-            ..standing(attempts)
+    fn only_busy_attempts_count_toward_busy_limit() {
+        let context_with = |busy| RetryContext {
+            busy_attempts: busy,
+            ..context_after(9)
         };
         for failure in [
-            Failure::Busy { retry_after_ms: 20 },
-            Failure::Congested,
-            Failure::NotLeader,
-            Failure::Lost,
+            AttemptFailure::Busy { retry_after_ms: 20 },
+            AttemptFailure::StoreQueueFull,
         ] {
-            let decision = decide(failure, patient(1_000));
-            assert_eq!(decision, retry(1_000, Refresh::Route), "{failure:?}");
+            assert_eq!(
+                decide(failure, context_with(1)),
+                retry(128, RetryAction::Reroute)
+            );
+            assert_eq!(
+                decide(failure, context_with(3)),
+                RetryDecision::Fail(FailureCode::Overloaded)
+            );
+        }
+    }
+
+    /// Background requests such as watches keep retrying a busy or leaderless range, with
+    /// increasing backoff.
+    #[test]
+    fn background_requests_keep_retrying() {
+        let background = |attempts| RetryContext {
+            is_background: true,
+            ..context_after(attempts)
+        };
+        for failure in [
+            AttemptFailure::Busy { retry_after_ms: 20 },
+            AttemptFailure::StoreQueueFull,
+            AttemptFailure::NotLeader,
+            AttemptFailure::ConnectionLost,
+        ] {
+            let decision = decide(failure, background(1_000));
+            assert_eq!(decision, retry(1_000, RetryAction::Reroute), "{failure:?}");
         }
         for (failure, code) in [
-            (Failure::Forgotten, Code::Forgotten),
-            (Failure::Unsupported, Code::Unsupported),
-            (Failure::Nonsense, Code::Internal),
+            (AttemptFailure::Compacted, FailureCode::Compacted),
+            (AttemptFailure::Unsupported, FailureCode::Unsupported),
+            (AttemptFailure::InvalidResponse, FailureCode::Internal),
         ] {
-            assert_eq!(decide(failure, patient(3)), Decision::Fail(code));
+            assert_eq!(decide(failure, background(3)), RetryDecision::Fail(code));
         }
     }
 
     #[test]
-    fn only_what_may_have_reached_a_range_leaves_doubt() {
-        let doubtful: Vec<_> = FAILURES
+    fn only_possibly_delivered_attempts_are_ambiguous() {
+        let ambiguous: Vec<_> = FAILURES
             .into_iter()
             .filter(|failure| failure.may_have_applied())
             .collect();
         let expected = [
-            Failure::NoAnswerInTime,
-            Failure::Lost,
-            Failure::Nonsense,
-            Failure::OutcomeUnknown,
+            AttemptFailure::ResponseTimeout,
+            AttemptFailure::ConnectionLost,
+            AttemptFailure::InvalidResponse,
+            AttemptFailure::OutcomeUnknown,
         ];
-        assert_eq!(doubtful, expected);
+        assert_eq!(ambiguous, expected);
     }
 
     #[test]
-    fn the_transport_and_the_table_agree_on_what_was_delivered() {
+    fn ambiguity_matches_transport_delivery_status() {
         use std::sync::Arc;
         let addr: Arc<str> = "a:1".into();
         let remote = |code| rpc::Error::Remote {
@@ -758,7 +905,7 @@ mod tests {
                 ours: 1.into(),
                 theirs: 2.into(),
             },
-            rpc::Error::Refused {
+            rpc::Error::Rejected {
                 addr: addr.clone(),
                 code: ErrorCode::ShuttingDown,
                 message: "".into(),
@@ -768,9 +915,9 @@ mod tests {
             rpc::Error::Closed,
             rpc::Error::DeadlineExceeded { sent: false },
             rpc::Error::DeadlineExceeded { sent: true },
-            rpc::Error::Lost {
+            rpc::Error::ConnectionLost {
                 addr,
-                reason: rpc::CloseReason::PeerLeft,
+                reason: rpc::CloseReason::ClosedByPeer,
             },
             remote(ErrorCode::Internal),
             remote(ErrorCode::Abandoned),
@@ -785,7 +932,7 @@ mod tests {
             remote(ErrorCode::Expired),
         ];
         for error in errors {
-            let failure = Failure::from(&error);
+            let failure = AttemptFailure::from(&error);
             assert_eq!(
                 failure.may_have_applied(),
                 !error.certainly_not_delivered(),

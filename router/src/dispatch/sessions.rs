@@ -1,13 +1,16 @@
-//! The names of writes: which session and sequence number each goes out under, and which are finished.
+//! Write sessions: assigns each write a session and a sequence number for deduplication, and tracks
+//! which writes have finished.
 //!
-//! A range remembers the outcome of a write under its (session, sequence), so that the write can be sent again when the
-//! answer was lost, until the session declares it finished (RIFL; see
-//! [`WriteRequest`](holdfast_common::proto::kv::WriteRequest)). A session's numbers are handed out in order and finish in
-//! any order; the smallest unfinished one is its floor, which travels with every write.
+//! A range records the outcome of a write under its (session, sequence) until the session declares
+//! it finished, so the write can be resent if its response is lost (RIFL; see
+//! [`WriteRequest`](holdfast_common::proto::kv::WriteRequest)). Sequence numbers are assigned in
+//! order and finish in any order. The smallest unfinished one is the session's *floor*, which every
+//! write carries.
 //!
-//! One slow write holds its session's floor down, and with it what ranges must remember. So a router runs a number of
-//! sessions side by side, chosen by range, and a session that has grown too wide is left for a fresh one: its unfinished
-//! writes keep their numbers, and whoever retries one still finds its outcome.
+//! One slow write holds back its session's floor, which forces ranges to retain all later outcomes.
+//! A router therefore uses several sessions concurrently, selected by range, and replaces a session
+//! whose window has grown too large. Unfinished writes keep their old session and sequence number,
+//! so a retry still finds its outcome.
 
 use std::collections::VecDeque;
 
@@ -15,83 +18,87 @@ use holdfast_common::env::clock;
 use holdfast_common::types::ids::{RangeId, SessionId};
 use parking_lot::Mutex;
 
-/// Sessions of a router that are current at a time. A range that does not answer holds up the floors of 1/64 of the rest.
-const WINDOWS: usize = 64;
+/// Number of active sessions per router. An unresponsive range holds back the floor for 1/64 of the
+/// other ranges.
+const ACTIVE_SESSIONS: usize = 64;
 
-/// Most numbers between a session's floor and its next number: a bound on this process's memory, one byte a number. (A range
-/// bounds its own by retiring the oldest numbers.) It is generous because a session that is left still counts among those
-/// that ranges remember, and they remember few.
-const MAX_WIDTH: usize = 65_536;
+/// Maximum distance between a session's floor and its next sequence number. This bounds the
+/// router's memory, at one byte per number. (A range bounds its own memory by retiring the oldest
+/// numbers.) The limit is generous because a replaced session still counts against the small number
+/// of sessions that a range retains.
+const MAX_WINDOW_LEN: usize = 65_536;
 
-/// The sessions of this process.
+/// The write sessions of this process.
 #[derive(Debug)]
-pub(crate) struct Sessions {
-    windows: Box<[Mutex<Window>]>,
+pub(crate) struct SessionPool {
+    windows: Box<[Mutex<SessionWindow>]>,
 }
 
-impl Sessions {
-    /// Fresh sessions, under random names.
+impl SessionPool {
+    /// Creates new sessions with random IDs.
     pub(crate) fn new() -> Self {
         Self {
-            windows: (0..WINDOWS).map(|_| Mutex::new(Window::new(fresh()))).collect(),
+            windows: (0..ACTIVE_SESSIONS)
+                .map(|_| Mutex::new(SessionWindow::new(new_session_id())))
+                .collect(),
         }
     }
 
-    /// Names a write that is about to be sent to `range`. It is finished when the ticket is dropped, so the ticket lives
-    /// until no further attempt will be made.
-    pub(crate) fn begin(&self, range: RangeId) -> Ticket<'_> {
-        let window = &self.windows[(range.0 % WINDOWS as u64) as usize];
-        let name = window.lock().begin(fresh);
-        Ticket { window, name }
+    /// Assigns an ID to a write that is about to be sent to `range`. Dropping the guard marks the
+    /// write finished, so it must be held until no further attempt will be made.
+    pub(crate) fn begin(&self, range: RangeId) -> SequenceGuard<'_> {
+        let window = &self.windows[(range.0 % ACTIVE_SESSIONS as u64) as usize];
+        let id = window.lock().begin(new_session_id);
+        SequenceGuard { window, id }
     }
 }
 
-fn fresh() -> SessionId {
+fn new_session_id() -> SessionId {
     SessionId(clock::random_id())
 }
 
-/// The name of a write under way.
+/// Holds the ID of an in-flight write and marks the write finished on drop.
 #[derive(Debug)]
-pub(crate) struct Ticket<'a> {
-    window: &'a Mutex<Window>,
-    name: Name,
+pub(crate) struct SequenceGuard<'a> {
+    window: &'a Mutex<SessionWindow>,
+    id: SessionWriteId,
 }
 
-impl Ticket<'_> {
-    /// The name.
-    pub(crate) fn name(&self) -> Name {
-        self.name
+impl SequenceGuard<'_> {
+    /// Returns the write's ID.
+    pub(crate) fn id(&self) -> SessionWriteId {
+        self.id
     }
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for SequenceGuard<'_> {
     fn drop(&mut self) {
-        self.window.lock().finish(self.name);
+        self.window.lock().finish(self.id);
     }
 }
 
-/// What a write is known by to its range.
+/// Identity by which a range deduplicates a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Name {
-    /// The session.
+pub(crate) struct SessionWriteId {
+    /// Session ID.
     pub session: SessionId,
-    /// The write's number in it.
+    /// Sequence number within the session.
     pub sequence: u64,
-    /// Every smaller number is finished.
+    /// The session's floor: all smaller sequence numbers are finished.
     pub finished_below: u64,
 }
 
-/// One session: its numbers from the floor on, and which of them are finished. Pure.
+/// One session: tracks which sequence numbers from the floor upward are finished. Performs no I/O.
 ///
-/// Invariant: the first number is unfinished, or there is none.
+/// Invariant: the window is empty, or its first number is unfinished.
 #[derive(Debug)]
-struct Window {
+struct SessionWindow {
     session: SessionId,
     floor: u64,
     finished: VecDeque<bool>,
 }
 
-impl Window {
+impl SessionWindow {
     fn new(session: SessionId) -> Self {
         Self {
             session,
@@ -100,25 +107,25 @@ impl Window {
         }
     }
 
-    fn begin(&mut self, fresh: impl FnOnce() -> SessionId) -> Name {
-        if self.finished.len() >= MAX_WIDTH {
-            *self = Self::new(fresh());
+    fn begin(&mut self, new_session_id: impl FnOnce() -> SessionId) -> SessionWriteId {
+        if self.finished.len() >= MAX_WINDOW_LEN {
+            *self = Self::new(new_session_id());
         }
         let sequence = self.floor + self.finished.len() as u64;
         self.finished.push_back(false);
-        Name {
+        SessionWriteId {
             session: self.session,
             sequence,
             finished_below: self.floor,
         }
     }
 
-    fn finish(&mut self, name: Name) {
-        // A session that was left has no floor to raise any more.
-        if name.session != self.session {
+    fn finish(&mut self, id: SessionWriteId) {
+        // The write's session was replaced, so there is no floor to advance.
+        if id.session != self.session {
             return;
         }
-        let Some(offset) = name.sequence.checked_sub(self.floor) else {
+        let Some(offset) = id.sequence.checked_sub(self.floor) else {
             return;
         };
         if let Some(finished) = self.finished.get_mut(offset as usize) {
@@ -140,8 +147,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_floor_is_the_smallest_unfinished_number() {
-        let sessions = Sessions::new();
+    fn floor_is_smallest_unfinished_sequence() {
+        let sessions = SessionPool::new();
         let range = RangeId(7);
         let (first, second, third) = (
             sessions.begin(range),
@@ -149,73 +156,74 @@ mod tests {
             sessions.begin(range),
         );
         assert_eq!(
-            [&first, &second, &third].map(|ticket| ticket.name().sequence),
+            [&first, &second, &third].map(|guard| guard.id().sequence),
             [1, 2, 3]
         );
         drop(second);
         assert_eq!(
-            sessions.begin(range).name().finished_below,
+            sessions.begin(range).id().finished_below,
             1,
-            "the first is under way"
+            "the first write is still in flight"
         );
         drop(first);
-        assert_eq!(sessions.begin(range).name().finished_below, 3);
+        assert_eq!(sessions.begin(range).id().finished_below, 3);
         drop(third);
-        let next = sessions.begin(range).name();
+        let next = sessions.begin(range).id();
         assert_eq!((next.sequence, next.finished_below), (6, 6));
     }
 
     #[test]
-    fn ranges_do_not_hold_each_other_up() {
-        let sessions = Sessions::new();
+    fn different_ranges_use_different_sessions() {
+        let sessions = SessionPool::new();
         let stuck = sessions.begin(RangeId(1));
         let other = sessions.begin(RangeId(2));
-        assert_ne!(stuck.name().session, other.name().session);
+        assert_ne!(stuck.id().session, other.id().session);
     }
 
     #[test]
-    fn a_session_held_up_for_long_is_left() {
-        let sessions = Sessions::new();
+    fn session_with_full_window_is_replaced() {
+        let sessions = SessionPool::new();
         let stuck = sessions.begin(RangeId(1));
-        for _ in 1..MAX_WIDTH {
-            assert_eq!(sessions.begin(RangeId(1)).name().session, stuck.name().session);
+        for _ in 1..MAX_WINDOW_LEN {
+            assert_eq!(sessions.begin(RangeId(1)).id().session, stuck.id().session);
         }
-        let next = sessions.begin(RangeId(1)).name();
-        assert_ne!(next.session, stuck.name().session);
+        let next = sessions.begin(RangeId(1)).id();
+        assert_ne!(next.session, stuck.id().session);
         assert_eq!((next.sequence, next.finished_below), (1, 1));
         drop(stuck);
         assert_eq!(
-            sessions.begin(RangeId(1)).name().finished_below,
+            sessions.begin(RangeId(1)).id().finished_below,
             2,
-            "the old session's end moves no other floor"
+            "a write of the old session must not move the new floor"
         );
     }
 
     proptest! {
-        /// Against a set of unfinished names: no name is given twice, and no unfinished write lies below its floor.
+        /// Compares with a set of unfinished IDs: no ID is issued twice, and no unfinished write is
+        /// below its floor.
         #[test]
-        fn behaves_like_a_set(steps in prop::collection::vec(prop::option::of(any::<prop::sample::Index>()), 0..300)) {
+        fn window_matches_set_model(steps in prop::collection::vec(prop::option::of(any::<prop::sample::Index>()), 0..300)) {
             let mut next_session = 1;
-            let mut window = Window::new(SessionId(1));
-            let mut unfinished: Vec<Name> = Vec::new();
-            let mut given = HashSet::new();
+            let mut window = SessionWindow::new(SessionId(1));
+            let mut unfinished: Vec<SessionWriteId> = Vec::new();
+            let mut issued = HashSet::new();
             for step in steps {
                 match step {
                     Some(which) if !unfinished.is_empty() => {
-                        let name = unfinished.remove(which.index(unfinished.len()));
-                        window.finish(name);
+                        let id = unfinished.remove(which.index(unfinished.len()));
+                        window.finish(id);
                     }
                     _ => {
-                        let name = window.begin(|| { next_session += 1; SessionId(next_session) });
-                        prop_assert!(given.insert((name.session, name.sequence)));
-                        prop_assert!(name.finished_below <= name.sequence);
-                        unfinished.push(name);
+                        let id = window.begin(|| { next_session += 1; SessionId(next_session) });
+                        prop_assert!(issued.insert((id.session, id.sequence)));
+                        prop_assert!(id.finished_below <= id.sequence);
+                        unfinished.push(id);
                     }
                 }
-                let current = unfinished.iter().filter(|name| name.session == window.session);
-                let smallest = current.map(|name| name.sequence).min();
+                let current = unfinished.iter().filter(|id| id.session == window.session);
+                let smallest = current.map(|id| id.sequence).min();
                 prop_assert_eq!(window.floor, smallest.unwrap_or(window.floor));
-                prop_assert!(window.finished.len() <= MAX_WIDTH);
+                prop_assert!(window.finished.len() <= MAX_WINDOW_LEN);
             }
         }
     }

@@ -1,45 +1,49 @@
-//! Whether what stores hold is the whole key space. Pure.
+//! Checks that the spans paused by the stores cover the key space exactly once. Performs no I/O.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Printable, Span};
 
-/// A part of the key space, and who holds it.
+/// A span of the key space and the store that serves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part<H> {
+pub(super) struct SnapshotPart<H> {
     pub(super) span: Span,
-    pub(super) holder: H,
+    pub(super) owner: H,
 }
 
-/// Why it is not.
+/// A gap or an overlap between parts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Flaw {
-    /// Nobody holds the keys from here on.
-    #[error("no store answers for the keys from \"{}\" on", Printable(.0))]
+pub(crate) enum CoverageError {
+    /// No store covers the keys starting here.
+    #[error("no store serves the keys starting at \"{}\"", Printable(.0))]
     Gap(Bytes),
-    /// Two hold the keys from here on.
-    #[error("two stores answer for the keys from \"{}\" on: they have just changed hands", Printable(.0))]
+    /// Two stores cover the keys starting here.
+    #[error("two stores serve the keys starting at \"{}\": their leader has just changed", Printable(.0))]
     Overlap(Bytes),
 }
 
-/// Puts parts in their order, if they are the whole key space.
+/// Sorts the parts by key and checks that they cover the key space exactly once.
 ///
 /// # Errors
-/// The first flaw.
-pub(super) fn tile<H>(mut parts: Vec<Part<H>>) -> Result<Vec<Part<H>>, Flaw> {
+/// The first gap or overlap.
+pub(super) fn sort_and_check_coverage<H>(
+    mut parts: Vec<SnapshotPart<H>>,
+) -> Result<Vec<SnapshotPart<H>>, CoverageError> {
     parts.sort_unstable_by(|a, b| a.span.start().cmp(b.span.start()));
-    // None is the end of the key space.
-    let mut reached = Some(Bytes::new());
-    for Part { span, .. } in &parts {
-        match reached {
-            Some(reached) if reached == *span.start() => {}
-            Some(reached) if reached < *span.start() => return Err(Flaw::Gap(reached)),
-            _ => return Err(Flaw::Overlap(span.start().clone())),
+    // `None` means the end of the key space.
+    let mut covered_until = Some(Bytes::new());
+    for SnapshotPart { span, .. } in &parts {
+        match covered_until {
+            Some(covered_until) if covered_until == *span.start() => {}
+            Some(covered_until) if covered_until < *span.start() => {
+                return Err(CoverageError::Gap(covered_until));
+            }
+            _ => return Err(CoverageError::Overlap(span.start().clone())),
         }
-        reached = (!span.end().is_empty()).then(|| span.end().clone());
+        covered_until = (!span.end().is_empty()).then(|| span.end().clone());
     }
-    match reached {
+    match covered_until {
         None => Ok(parts),
-        Some(reached) => Err(Flaw::Gap(reached)),
+        Some(covered_until) => Err(CoverageError::Gap(covered_until)),
     }
 }
 
@@ -47,27 +51,30 @@ pub(super) fn tile<H>(mut parts: Vec<Part<H>>) -> Result<Vec<Part<H>>, Flaw> {
 mod tests {
     use super::*;
 
-    /// Their starts and ends.
+    /// Start and end keys.
     type Spans = [(&'static str, &'static str)];
 
-    /// In which order they are the whole key space.
-    fn tiled(spans: &Spans) -> Result<Vec<usize>, Flaw> {
-        let part = |(holder, &(start, end))| Part {
-            span: Span::new(start, end).expect("a span"),
-            holder,
+    /// Returns the indexes of `spans` in key order, if they cover the key space.
+    fn sorted_indexes(spans: &Spans) -> Result<Vec<usize>, CoverageError> {
+        let part = |(owner, &(start, end))| SnapshotPart {
+            span: Span::new(start, end).expect("valid span"),
+            owner,
         };
-        let parts = tile(spans.iter().enumerate().map(part).collect())?;
-        Ok(parts.into_iter().map(|part| part.holder).collect())
+        let parts = sort_and_check_coverage(spans.iter().enumerate().map(part).collect())?;
+        Ok(parts.into_iter().map(|part| part.owner).collect())
     }
 
     #[test]
-    fn the_parts_of_the_key_space_are_put_in_order() {
-        assert_eq!(tiled(&[("", "")]), Ok(vec![0]));
-        assert_eq!(tiled(&[("m", "s"), ("s", ""), ("", "m")]), Ok(vec![2, 0, 1]));
+    fn parts_are_sorted_by_key() {
+        assert_eq!(sorted_indexes(&[("", "")]), Ok(vec![0]));
+        assert_eq!(
+            sorted_indexes(&[("m", "s"), ("s", ""), ("", "m")]),
+            Ok(vec![2, 0, 1])
+        );
     }
 
     #[test]
-    fn a_gap_is_found_wherever_it_is() {
+    fn gap_is_detected_at_any_position() {
         let gaps: [(&Spans, &'static str); 4] = [
             (&[], ""),
             (&[("a", "")], ""),
@@ -75,19 +82,27 @@ mod tests {
             (&[("", "a"), ("a", "b")], "b"),
         ];
         for (spans, from) in gaps {
-            assert_eq!(tiled(spans), Err(Flaw::Gap(from.into())), "{spans:?}");
+            assert_eq!(
+                sorted_indexes(spans),
+                Err(CoverageError::Gap(from.into())),
+                "{spans:?}"
+            );
         }
     }
 
     #[test]
-    fn nothing_is_held_twice() {
+    fn overlap_is_detected() {
         let overlaps: [(&Spans, &'static str); 3] = [
             (&[("", "m"), ("k", "")], "k"),
             (&[("", "m"), ("", "m"), ("m", "")], ""),
             (&[("", ""), ("m", "")], "m"),
         ];
         for (spans, from) in overlaps {
-            assert_eq!(tiled(spans), Err(Flaw::Overlap(from.into())), "{spans:?}");
+            assert_eq!(
+                sorted_indexes(spans),
+                Err(CoverageError::Overlap(from.into())),
+                "{spans:?}"
+            );
         }
     }
 }

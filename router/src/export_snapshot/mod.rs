@@ -1,11 +1,14 @@
-//! The whole key space at one moment, for exports (`docs/operations/backup.md`).
+//! Export snapshots: a consistent view of the whole key space (`docs/operations/backup.md`).
 //!
-//! First every store holds back the writes of the ranges that it leads. Once what they hold leaves no gap, there is a moment at which all stood
-//! still. Then each takes a view of what it has, unless something may have been written since: in that case all let go, and it begins anew.
+//! First, every store pauses writes on the ranges that it leads. If the paused spans cover the key
+//! space, there is an instant at which all ranges were paused. Each store then takes an engine
+//! snapshot, unless a write may have happened in the meantime. In that case all stores release the
+//! snapshot and the router starts over.
 //!
-//! * `tiling` puts together what stores hold. Pure.
-//! * `reading` reads the views in the order of the keys.
-//! * `settled` gives keys that were locked what their transactions had made of them. Pure.
+//! * `coverage` checks that the paused spans cover the key space. Performs no I/O.
+//! * `reader` reads the stores' snapshots in key order.
+//! * `resolved_locks` applies the writes of committed transactions to keys that were still locked.
+//!   Performs no I/O.
 
 mod coverage;
 mod reader;
@@ -19,7 +22,9 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::export_snapshot::{
-    CutDecision, CutId, Held, Hold, IDLE_CUT, LONGEST_HOLD, LetGo, Refused, Take,
+    ExportSnapshotError, ExportSnapshotId, ExportTxnStatusRequest, MAX_WRITE_PAUSE,
+    PauseWritesRequest, PauseWritesResponse, ReleaseSnapshotRequest, SNAPSHOT_IDLE_TIMEOUT,
+    TakeSnapshotRequest,
 };
 use holdfast_common::proto::txn::TxnId;
 use holdfast_common::proto::{self, method};
@@ -31,219 +36,271 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::coverage::{Flaw, Part};
-pub(crate) use self::reader::Reading;
-use crate::dispatch::retry::Failure;
-use crate::dispatch::sender::Sender;
-use crate::routing::directory::Host;
+use self::coverage::{CoverageError, SnapshotPart};
+pub(crate) use self::reader::ExportReader;
+use crate::dispatch::retry::AttemptFailure;
+use crate::dispatch::sender::RequestSender;
+use crate::routing::directory::StoreClient;
 
-/// How long stores have to answer that they hold their ranges, at first. It doubles with each attempt. A store that is silent, and whose
-/// ranges others lead by now, takes all of it, and writes wait meanwhile: so after each attempt they have their turn for as long.
-const FIRST_PATIENCE: Duration = Duration::from_millis(125);
+/// Initial timeout for stores to confirm that they have paused writes. Doubles with each attempt.
+/// An unresponsive store whose ranges have new leaders uses up the whole timeout while writes are
+/// blocked, so the router lets writes run for at least as long between attempts.
+const INITIAL_PAUSE_TIMEOUT: Duration = Duration::from_millis(125);
 
-/// The most that it comes to: what was held first must be held still when the views are taken.
-const LONGEST_PATIENCE: Duration = Duration::from_millis(500);
-const _: () = assert!(2 * LONGEST_PATIENCE.as_millis() <= LONGEST_HOLD.as_millis());
+/// Maximum of that timeout. The ranges paused first must still be paused when the engine snapshots
+/// are taken.
+const MAX_PAUSE_TIMEOUT: Duration = Duration::from_millis(500);
+const _: () = assert!(2 * MAX_PAUSE_TIMEOUT.as_millis() <= MAX_WRITE_PAUSE.as_millis());
 
-/// Why there is no cut, or no more of one.
+/// Error taking or reading an export snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    /// A store could not be asked, or its answer makes no sense.
+    /// An RPC to a store failed or returned an invalid response.
     #[error("{failure} (store {store})")]
-    Failed {
-        /// Which one.
+    Rpc {
+        /// Store ID.
         store: StoreId,
-        /// Why.
-        failure: Failure,
+        /// Cause of the failure.
+        failure: AttemptFailure,
     },
-    /// A store has refused.
-    #[error("{refused} (store {store})")]
-    Refused {
-        /// Which one.
+    /// A store rejected the request.
+    #[error("{rejection} (store {store})")]
+    Rejected {
+        /// Store ID.
         store: StoreId,
-        /// Why.
-        refused: Refused,
+        /// Reason for the rejection.
+        rejection: ExportSnapshotError,
     },
-    /// What stores hold is not the whole key space.
+    /// The paused spans do not cover the key space exactly.
     #[error(transparent)]
-    Flaw(#[from] Flaw),
+    Coverage(#[from] CoverageError),
 }
 
 impl Error {
-    /// Whether the way to a store failed, and not the store, so that the same question may be answered yet.
-    fn is_of_the_way(&self) -> bool {
-        let Self::Failed { failure, .. } = self else {
+    /// Returns true if the transport failed rather than the store, so that a retry may succeed.
+    fn is_transport_error(&self) -> bool {
+        let Self::Rpc { failure, .. } = self else {
             return false;
         };
         matches!(
             failure,
-            Failure::Unreachable
-                | Failure::Congested
-                | Failure::NotSentInTime
-                | Failure::NoAnswerInTime
-                | Failure::Lost
+            AttemptFailure::Unreachable
+                | AttemptFailure::StoreQueueFull
+                | AttemptFailure::SendTimeout
+                | AttemptFailure::ResponseTimeout
+                | AttemptFailure::ConnectionLost
         )
     }
 }
 
-/// Stores that were asked for a cut. Dropped, they let go of it.
-struct Party {
-    cut: CutId,
-    hosts: Vec<Host>,
+/// Stores that take part in a snapshot. Dropping this releases the snapshot on all of them.
+struct Participants {
+    snapshot_id: ExportSnapshotId,
+    stores: Vec<StoreClient>,
 }
 
-impl Drop for Party {
+impl Drop for Participants {
     fn drop(&mut self) {
-        for host in &self.hosts {
-            let by = clock::now() + LONGEST_HOLD;
-            let request = proto::encode(&LetGo { cut: self.cut });
-            // Should it be lost, the store lets go by itself.
-            host.peer(Lane::Fast)
-                .call_with(method::CUT_LET_GO, request, by, drop);
+        for store in &self.stores {
+            let rpc_deadline = clock::now() + MAX_WRITE_PAUSE;
+            let request = proto::encode(&ReleaseSnapshotRequest {
+                snapshot_id: self.snapshot_id,
+            });
+            // If this request is lost, the store releases the snapshot after a timeout.
+            store
+                .peer(Lane::Fast)
+                .call_with(method::EXPORT_RELEASE, request, rpc_deadline, drop);
         }
     }
 }
 
-/// What all stores had at one moment. They keep it until this is dropped.
-pub(crate) struct Cut {
-    _kept: AbortOnDropHandle<()>,
-    party: Party,
-    /// The whole key space, in order.
-    parts: Vec<Part<Host>>,
-    /// The moment, by the clock here: milliseconds since the Unix epoch.
+/// A consistent snapshot across all stores. The stores keep it until this is dropped.
+pub(crate) struct ExportSnapshot {
+    _keepalive: AbortOnDropHandle<()>,
+    participants: Participants,
+    /// Parts that cover the whole key space, in key order.
+    parts: Vec<SnapshotPart<StoreClient>>,
+    /// Snapshot time by the router's clock, in milliseconds since the Unix epoch.
     at_ms: u64,
 }
 
-impl Cut {
-    /// Takes one. The moment lies between the call and its end.
+impl ExportSnapshot {
+    /// Takes a snapshot as of some instant during this call.
     ///
     /// # Errors
-    /// Why the last attempt came to nothing, when there was no time for another.
-    pub(crate) async fn take(sender: &Sender, deadline: Instant) -> Result<Self, Error> {
-        let mut patience = FIRST_PATIENCE;
+    /// The error of the last attempt, when no time remains for another.
+    pub(crate) async fn take(sender: &RequestSender, deadline: Instant) -> Result<Self, Error> {
+        let mut timeout = INITIAL_PAUSE_TIMEOUT;
         loop {
-            let by = deadline.min(clock::now() + patience);
-            let error = match Self::attempt(sender, by).await {
-                Ok(cut) => return Ok(cut),
+            let rpc_deadline = deadline.min(clock::now() + timeout);
+            let error = match Self::attempt(sender, rpc_deadline).await {
+                Ok(snapshot) => return Ok(snapshot),
                 Err(error) => error,
             };
-            let next = clock::now() + clock::jittered(patience);
+            let next = clock::now() + clock::jittered(timeout);
             if next >= deadline {
                 return Err(error);
             }
-            tracing::debug!(%error, "not all ranges stood still at one moment: again");
+            tracing::debug!(%error, "could not pause all ranges for the export snapshot; retrying");
             clock::sleep_until(next).await;
-            patience = (2 * patience).min(LONGEST_PATIENCE);
+            timeout = (2 * timeout).min(MAX_PAUSE_TIMEOUT);
         }
     }
 
-    /// Tries once, with stores that say by then what they hold.
-    async fn attempt(sender: &Sender, by: Instant) -> Result<Self, Error> {
-        let cut = CutId(clock::random_id());
-        let mut party = Party {
-            cut,
-            hosts: sender.hosts(),
+    /// Makes one attempt, using the stores that report their paused spans by the deadline.
+    async fn attempt(sender: &RequestSender, rpc_deadline: Instant) -> Result<Self, Error> {
+        let snapshot_id = ExportSnapshotId(clock::random_id());
+        let mut participants = Participants {
+            snapshot_id,
+            stores: sender.store_clients(),
         };
-        let parts = hold(&party, by).await?;
+        let parts = pause_writes(&participants, rpc_deadline).await?;
         let at_ms = clock::wall_ms();
-        let has_part = |host: &Host| parts.iter().any(|part| part.holder.id == host.id);
-        let (hosts, others) = mem::take(&mut party.hosts).into_iter().partition(has_part);
-        party.hosts = hosts;
-        drop(Party { cut, hosts: others });
-        let by = clock::now() + LONGEST_HOLD;
-        let take = |host: &Host| told::<()>(host.id, call(host, method::CUT_TAKE, &Take { cut }, by));
-        let taken = join_all(party.hosts.iter().map(take)).await;
-        taken.into_iter().collect::<Result<(), Error>>()?;
-        let kept = tokio::spawn(keep(cut, anchors(&party.hosts, &parts)));
+        let has_part = |store: &StoreClient| parts.iter().any(|part| part.owner.id == store.id);
+        let (stores, others) = mem::take(&mut participants.stores)
+            .into_iter()
+            .partition(has_part);
+        participants.stores = stores;
+        drop(Participants {
+            snapshot_id,
+            stores: others,
+        });
+        let rpc_deadline = clock::now() + MAX_WRITE_PAUSE;
+        let take = |store: &StoreClient| {
+            await_response::<()>(
+                store.id,
+                call(
+                    store,
+                    method::EXPORT_TAKE_SNAPSHOT,
+                    &TakeSnapshotRequest { snapshot_id },
+                    rpc_deadline,
+                ),
+            )
+        };
+        let results = join_all(participants.stores.iter().map(take)).await;
+        results.into_iter().collect::<Result<(), Error>>()?;
+        let keepalive = tokio::spawn(keep_alive(
+            snapshot_id,
+            probe_keys(&participants.stores, &parts),
+        ));
         Ok(Self {
-            _kept: AbortOnDropHandle::new(kept),
-            party,
+            _keepalive: AbortOnDropHandle::new(keepalive),
+            participants,
             parts,
             at_ms,
         })
     }
 
-    /// Its name.
-    fn id(&self) -> CutId {
-        self.party.cut
+    /// Returns the snapshot ID.
+    fn id(&self) -> ExportSnapshotId {
+        self.participants.snapshot_id
     }
 
-    /// The part that has the keys from here on.
-    fn part_at(&self, start: &Bytes) -> Result<&Part<Host>, Flaw> {
-        let behind = self.parts.partition_point(|part| part.span.start() <= start);
-        self.parts[..behind]
+    /// Returns the part that contains `start`.
+    fn part_at(&self, start: &Bytes) -> Result<&SnapshotPart<StoreClient>, CoverageError> {
+        let index = self
+            .parts
+            .partition_point(|part| part.span.start() <= start);
+        self.parts[..index]
             .last()
-            .ok_or_else(|| Flaw::Gap(start.clone()))
+            .ok_or_else(|| CoverageError::Gap(start.clone()))
     }
 }
 
-/// Has all stores hold their ranges at the same time: who holds what.
+/// Pauses writes on all stores concurrently and returns the spans that each store paused.
 ///
 /// # Errors
-/// Together it is not the whole key space. A store that failed matters only then, and says more.
-async fn hold(party: &Party, by: Instant) -> Result<Vec<Part<Host>>, Error> {
-    let request = Hold { cut: party.cut };
-    let hold = |host: &Host| told::<Held>(host.id, call(host, method::CUT_HOLD, &request, by));
-    let told = join_all(party.hosts.iter().map(hold)).await;
-    let (mut parts, mut failed) = (Vec::new(), None);
-    for (host, told) in party.hosts.iter().zip(told) {
-        match told {
-            Ok(Held { spans }) => parts.extend(spans.into_iter().map(|span| Part {
-                span,
-                holder: host.clone(),
-            })),
-            Err(error) if failed.is_none() => failed = Some(error),
+/// The spans do not cover the key space exactly. A store's failure matters only in that case, and
+/// is then returned as the more informative error.
+async fn pause_writes(
+    participants: &Participants,
+    rpc_deadline: Instant,
+) -> Result<Vec<SnapshotPart<StoreClient>>, Error> {
+    let request = PauseWritesRequest {
+        snapshot_id: participants.snapshot_id,
+    };
+    let pause = |store: &StoreClient| {
+        await_response::<PauseWritesResponse>(
+            store.id,
+            call(store, method::EXPORT_PAUSE_WRITES, &request, rpc_deadline),
+        )
+    };
+    let outcome = join_all(participants.stores.iter().map(pause)).await;
+    let (mut parts, mut first_error) = (Vec::new(), None);
+    for (store, outcome) in participants.stores.iter().zip(outcome) {
+        match outcome {
+            Ok(PauseWritesResponse { spans }) => {
+                parts.extend(spans.into_iter().map(|span| SnapshotPart {
+                    span,
+                    owner: store.clone(),
+                }))
+            }
+            Err(error) if first_error.is_none() => first_error = Some(error),
             Err(_) => {}
         }
     }
-    coverage::tile(parts).map_err(|flaw| failed.unwrap_or(flaw.into()))
+    coverage::sort_and_check_coverage(parts).map_err(|error| first_error.unwrap_or(error.into()))
 }
 
-/// Asks a store for something small.
-fn call(host: &Host, method: u16, request: &impl Serialize, by: Instant) -> Call {
-    host.peer(Lane::Fast).call(method, proto::encode(request), by)
+/// Sends a small request to a store.
+fn call(store: &StoreClient, method: u16, request: &impl Serialize, rpc_deadline: Instant) -> Call {
+    store
+        .peer(Lane::Fast)
+        .call(method, proto::encode(request), rpc_deadline)
 }
 
-/// What a store answers.
-async fn told<A: DeserializeOwned>(store: StoreId, call: Call) -> Result<A, Error> {
-    let failed = |failure| Error::Failed { store, failure };
-    let answer = call.await.map_err(|error| {
-        tracing::debug!(%store, %error, "no answer");
-        failed(Failure::from(&error))
+/// Waits for a store's response and decodes it.
+async fn await_response<A: DeserializeOwned>(store: StoreId, call: Call) -> Result<A, Error> {
+    let rpc_error = |failure| Error::Rpc { store, failure };
+    let response = call.await.map_err(|error| {
+        tracing::debug!(%store, %error, "store RPC failed");
+        rpc_error(AttemptFailure::from(&error))
     })?;
-    let answer = proto::decode::<Result<A, Refused>>(&answer).map_err(|error| {
-        tracing::error!(%store, %error, "a store's answer can't be read");
-        failed(Failure::Nonsense)
+    let response = proto::decode::<Result<A, ExportSnapshotError>>(&response).map_err(|error| {
+        tracing::error!(%store, %error, "cannot decode store response");
+        rpc_error(AttemptFailure::InvalidResponse)
     })?;
-    answer.map_err(|refused| Error::Refused { store, refused })
+    response.map_err(|rejection| Error::Rejected { store, rejection })
 }
 
-/// A key that each store holds.
-fn anchors(hosts: &[Host], parts: &[Part<Host>]) -> Vec<(Host, Key)> {
-    let anchor = |host: &Host| {
-        let part = parts.iter().find(|part| part.holder.id == host.id)?;
+/// Returns one key from each store's part of the snapshot.
+fn probe_keys(
+    stores: &[StoreClient],
+    parts: &[SnapshotPart<StoreClient>],
+) -> Vec<(StoreClient, Key)> {
+    let probe_key = |store: &StoreClient| {
+        let part = parts.iter().find(|part| part.owner.id == store.id)?;
         let first = Key::new(part.span.start().clone());
         let first = first.or_else(|_| Key::new(&b"\0"[..])).ok()?;
-        Some((host.clone(), first))
+        Some((store.clone(), first))
     };
-    hosts.iter().filter_map(anchor).collect()
+    stores.iter().filter_map(probe_key).collect()
 }
 
-/// Has stores keep a cut for as long as this runs: an export reads one after the other, and no faster than its client. So it asks them now and
-/// then what became of a transaction that never was.
-async fn keep(cut: CutId, anchors: Vec<(Host, Key)>) {
+/// Keeps the snapshot alive on all stores while this runs. An export reads the stores one at a
+/// time, and no faster than its client, so they could otherwise time out. The keepalive is a status
+/// query for a nonexistent transaction.
+async fn keep_alive(snapshot_id: ExportSnapshotId, probe_keys: Vec<(StoreClient, Key)>) {
     let txn = TxnId {
-        begun: Revision::ZERO,
+        started_at: Revision::ZERO,
         router: 0,
     };
     loop {
-        clock::sleep(IDLE_CUT / 4).await;
-        for (host, anchor) in &anchors {
-            let anchor = anchor.clone();
-            let request = proto::encode(&CutDecision { cut, anchor, txn });
-            let by = clock::now() + IDLE_CUT / 4;
-            host.peer(Lane::Fast)
-                .call_with(method::CUT_DECISION, request, by, drop);
+        clock::sleep(SNAPSHOT_IDLE_TIMEOUT / 4).await;
+        for (store, key) in &probe_keys {
+            let key = key.clone();
+            let request = proto::encode(&ExportTxnStatusRequest {
+                snapshot_id,
+                anchor: key,
+                txn,
+            });
+            let rpc_deadline = clock::now() + SNAPSHOT_IDLE_TIMEOUT / 4;
+            store.peer(Lane::Fast).call_with(
+                method::EXPORT_TXN_STATUS,
+                request,
+                rpc_deadline,
+                drop,
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A cut, read in the order of its keys: a page at a time, of which the next is on its way meanwhile.
+//! Reads an export snapshot in key order, one page at a time, and prefetches the next page.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,94 +6,105 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::export_snapshot::{CutDecision, CutPage, CutScan};
+use holdfast_common::proto::export_snapshot::{
+    ExportPage, ExportScanRequest, ExportTxnStatusRequest,
+};
 use holdfast_common::proto::kv::{Action, Row};
-use holdfast_common::proto::txn::{Holder, Left, TxnId};
+use holdfast_common::proto::txn::{LockInfo, SecondaryActions, TxnId};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane};
 use holdfast_common::types::key::Span;
 use serde::de::DeserializeOwned;
 
-use super::coverage::Flaw;
-use super::resolved_locks::settle;
-use super::{Cut, Error, told};
-use crate::dispatch::retry::Failure;
-use crate::routing::directory::{Host, beyond};
+use super::coverage::CoverageError;
+use super::resolved_locks::apply_pending_actions;
+use super::{Error, ExportSnapshot, await_response};
+use crate::dispatch::retry::AttemptFailure;
+use crate::routing::directory::{StoreClient, remaining_span};
 
-/// Least time until a store is asked again that could not be reached.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Minimum delay before retrying an unreachable store.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Bytes of what transactions had left to do that are remembered. With more all of it is forgotten, and asked for anew.
-const MAX_REMEMBERED_BYTES: usize = 16 << 20;
+/// Maximum size of the cache of transactions' pending actions. When it is full, the cache is
+/// cleared and entries are fetched again.
+const MAX_TXN_CACHE_BYTES: usize = 16 << 20;
 
-/// See the module.
-pub(crate) struct Reading {
-    cut: Cut,
-    /// What is not read yet.
-    rest: Option<Span>,
-    /// Of a page.
+/// Paged reader over an export snapshot.
+pub(crate) struct ExportReader {
+    snapshot: ExportSnapshot,
+    /// Span that has not been read yet.
+    remaining: Option<Span>,
+    /// Size limit per page.
     max_bytes: u32,
-    /// For a page.
+    /// Timeout per page.
     timeout: Duration,
-    /// The next page.
-    ahead: Option<Asked>,
-    /// What transactions had left to do that had committed; nothing if they had not.
-    decided: HashMap<TxnId, Vec<Action>>,
-    remembered_bytes: usize,
+    /// In-flight request for the next page.
+    prefetched: Option<PendingPage>,
+    /// Pending actions of each committed transaction. Empty for a transaction that had not
+    /// committed.
+    txn_cache: HashMap<TxnId, Vec<Action>>,
+    txn_cache_bytes: usize,
 }
 
-/// A page that was asked for.
-struct Asked {
+/// An in-flight page request.
+struct PendingPage {
     span: Span,
-    question: Question,
-    answer: Call,
+    rpc: StoreRequest,
+    call: Call,
 }
 
-/// What one store is asked, as often as it takes: of a cut it always says the same.
-struct Question {
-    host: Host,
+/// A request to one store. It is safe to retry because the snapshot is immutable.
+struct StoreRequest {
+    store: StoreClient,
     lane: Lane,
     method: u16,
     body: Bytes,
 }
 
-impl Reading {
-    /// Reads this part of a cut, pages of about `max_bytes` at a time, for each of which there is `timeout`.
-    pub(crate) fn new(cut: Cut, span: Span, max_bytes: usize, timeout: Duration) -> Self {
+impl ExportReader {
+    /// Creates a reader for `span` of the snapshot, with pages of about `max_bytes` and a `timeout`
+    /// per page.
+    pub(crate) fn new(
+        snapshot: ExportSnapshot,
+        span: Span,
+        max_bytes: usize,
+        timeout: Duration,
+    ) -> Self {
         Self {
-            cut,
-            rest: Some(span),
+            snapshot,
+            remaining: Some(span),
             max_bytes: u32::try_from(max_bytes).unwrap_or(u32::MAX),
             timeout,
-            ahead: None,
-            decided: HashMap::new(),
-            remembered_bytes: 0,
+            prefetched: None,
+            txn_cache: HashMap::new(),
+            txn_cache_bytes: 0,
         }
     }
 
-    /// The next rows, at least one; none at the end.
+    /// Returns the next rows. The result is empty only at the end.
     ///
     /// # Errors
-    /// A store has lost the cut, or could not be reached in time. There is no more to be read then.
+    /// A store lost the snapshot or could not be reached in time. The reader cannot continue
+    /// afterwards.
     pub(crate) async fn next_page(&mut self) -> Result<Vec<Row>, Error> {
-        while let Some(rest) = self.rest.take() {
-            let asked = match self.ahead.take() {
-                Some(asked) => asked,
-                None => self.ask_for(&rest)?,
+        while let Some(remaining) = self.remaining.take() {
+            let pending = match self.prefetched.take() {
+                Some(pending) => pending,
+                None => self.request_page(&remaining)?,
             };
             let deadline = clock::now() + self.timeout;
-            let page: CutPage = asked.question.answered(asked.answer, deadline).await?;
-            let Some(read) = read_by(&asked.span, &page) else {
-                let store = asked.question.host.id;
-                tracing::error!(%store, "a store's page contradicts the request");
-                let failure = Failure::Nonsense;
-                return Err(Error::Failed { store, failure });
+            let page: ExportPage = pending.rpc.recv_with_retry(pending.call, deadline).await?;
+            let Some(covered) = covered_span(&pending.span, &page) else {
+                let store = pending.rpc.store.id;
+                tracing::error!(%store, "store returned a page that contradicts the request");
+                let failure = AttemptFailure::InvalidResponse;
+                return Err(Error::Rpc { store, failure });
             };
-            self.rest = beyond(&rest, &read, false);
-            if let Some(rest) = &self.rest {
-                self.ahead = Some(self.ask_for(rest)?);
+            self.remaining = remaining_span(&remaining, &covered, false);
+            if let Some(remaining) = &self.remaining {
+                self.prefetched = Some(self.request_page(remaining)?);
             }
-            let rows = self.settled(page, deadline).await?;
+            let rows = self.resolve_locks(page, deadline).await?;
             if !rows.is_empty() {
                 return Ok(rows);
             }
@@ -101,111 +112,139 @@ impl Reading {
         Ok(Vec::new())
     }
 
-    /// Asks for what the store at the near end has of the rest.
-    fn ask_for(&self, rest: &Span) -> Result<Asked, Error> {
-        let part = self.cut.part_at(rest.start())?;
-        let span = rest.intersection(&part.span);
-        let span = span.ok_or_else(|| Flaw::Gap(rest.start().clone()))?;
-        let request = CutScan {
-            cut: self.cut.id(),
+    /// Requests the next page from the store that holds the start of `remaining`.
+    fn request_page(&self, remaining: &Span) -> Result<PendingPage, Error> {
+        let part = self.snapshot.part_at(remaining.start())?;
+        let span = remaining.intersection(&part.span);
+        let span = span.ok_or_else(|| CoverageError::Gap(remaining.start().clone()))?;
+        let request = ExportScanRequest {
+            snapshot_id: self.snapshot.id(),
             span: span.clone(),
             max_bytes: self.max_bytes,
         };
-        let question = Question {
-            host: part.holder.clone(),
+        let rpc = StoreRequest {
+            store: part.owner.clone(),
             lane: Lane::Bulk,
-            method: method::CUT_SCAN,
+            method: method::EXPORT_SCAN,
             body: proto::encode(&request),
         };
-        let answer = question.ask(clock::now() + self.timeout);
-        Ok(Asked {
-            span,
-            question,
-            answer,
-        })
+        let call = rpc.send(clock::now() + self.timeout);
+        Ok(PendingPage { span, rpc, call })
     }
 
-    /// The rows of a page, with what transactions had made of those that they had locked.
-    async fn settled(&mut self, page: CutPage, deadline: Instant) -> Result<Vec<Row>, Error> {
-        let mut left = Vec::new();
-        for holder in &page.locked {
-            let actions = self.left_by(holder, deadline).await?;
-            left.extend(actions.iter().find(|action| action.key == holder.key).cloned());
+    /// Returns the rows of a page, with the pending writes of committed transactions applied to
+    /// locked keys.
+    async fn resolve_locks(
+        &mut self,
+        page: ExportPage,
+        deadline: Instant,
+    ) -> Result<Vec<Row>, Error> {
+        let mut pending = Vec::new();
+        for holder in &page.locks {
+            let actions = self.pending_actions(holder, deadline).await?;
+            pending.extend(
+                actions
+                    .iter()
+                    .find(|action| action.key == holder.key)
+                    .cloned(),
+            );
         }
-        Ok(settle(page.rows, left, self.cut.at_ms))
+        Ok(apply_pending_actions(
+            page.rows,
+            pending,
+            self.snapshot.at_ms,
+        ))
     }
 
-    /// What a transaction had left to do, if it had committed.
-    async fn left_by(&mut self, holder: &Holder, deadline: Instant) -> Result<&[Action], Error> {
-        if !self.decided.contains_key(&holder.txn) {
-            let request = CutDecision {
-                cut: self.cut.id(),
+    /// Returns the pending actions of the lock holder's transaction, or none if it had not
+    /// committed.
+    async fn pending_actions(
+        &mut self,
+        holder: &LockInfo,
+        deadline: Instant,
+    ) -> Result<&[Action], Error> {
+        if !self.txn_cache.contains_key(&holder.txn) {
+            let request = ExportTxnStatusRequest {
+                snapshot_id: self.snapshot.id(),
                 anchor: holder.anchor.clone(),
                 txn: holder.txn,
             };
-            let question = Question {
-                host: self.cut.part_at(holder.anchor.as_bytes())?.holder.clone(),
+            let rpc = StoreRequest {
+                store: self
+                    .snapshot
+                    .part_at(holder.anchor.as_bytes())?
+                    .owner
+                    .clone(),
                 lane: Lane::Fast,
-                method: method::CUT_DECISION,
+                method: method::EXPORT_TXN_STATUS,
                 body: proto::encode(&request),
             };
-            let asked = question.ask(deadline);
-            let left: Option<Left> = question.answered(asked, deadline).await?;
-            self.remember(holder.txn, left.map_or_else(Vec::new, |left| left.actions));
+            let call = rpc.send(deadline);
+            let pending: Option<SecondaryActions> = rpc.recv_with_retry(call, deadline).await?;
+            self.cache_txn(
+                holder.txn,
+                pending.map_or_else(Vec::new, |pending| pending.actions),
+            );
         }
-        let actions = self.decided.get(&holder.txn);
+        let actions = self.txn_cache.get(&holder.txn);
         Ok(actions.map(Vec::as_slice).unwrap_or_default())
     }
 
-    fn remember(&mut self, txn: TxnId, left: Vec<Action>) {
-        let bytes = size_of::<TxnId>() + proto::encoded_len(&left);
-        if self.remembered_bytes + bytes > MAX_REMEMBERED_BYTES {
-            self.decided.clear();
-            self.remembered_bytes = 0;
+    fn cache_txn(&mut self, txn: TxnId, pending: Vec<Action>) {
+        let bytes = size_of::<TxnId>() + proto::encoded_len(&pending);
+        if self.txn_cache_bytes + bytes > MAX_TXN_CACHE_BYTES {
+            self.txn_cache.clear();
+            self.txn_cache_bytes = 0;
         }
-        self.remembered_bytes += bytes;
-        self.decided.insert(txn, left);
+        self.txn_cache_bytes += bytes;
+        self.txn_cache.insert(txn, pending);
     }
 }
 
-impl Question {
-    fn ask(&self, by: Instant) -> Call {
-        let peer = self.host.peer(self.lane);
-        peer.call(self.method, self.body.clone(), by)
+impl StoreRequest {
+    fn send(&self, deadline: Instant) -> Call {
+        let peer = self.store.peer(self.lane);
+        peer.call(self.method, self.body.clone(), deadline)
     }
 
-    /// The answer, which is asked for anew while the store can't be reached.
-    async fn answered<A: DeserializeOwned>(&self, mut asked: Call, deadline: Instant) -> Result<A, Error> {
+    /// Waits for the response and resends the request after transport errors, until `deadline`.
+    async fn recv_with_retry<A: DeserializeOwned>(
+        &self,
+        mut call: Call,
+        deadline: Instant,
+    ) -> Result<A, Error> {
         loop {
-            let error = match told(self.host.id, asked).await {
-                Ok(answer) => return Ok(answer),
+            let error = match await_response(self.store.id, call).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let next = clock::now() + clock::jittered(PAUSE);
-            if !error.is_of_the_way() || next >= deadline {
+            let next = clock::now() + clock::jittered(RETRY_DELAY);
+            if !error.is_transport_error() || next >= deadline {
                 return Err(error);
             }
             clock::sleep_until(next).await;
-            asked = self.ask(deadline);
+            call = self.send(deadline);
         }
     }
 }
 
-/// The part of a span that a page has told; none if it can't be a page of that span.
-fn read_by(span: &Span, page: &CutPage) -> Option<Span> {
-    let read = match &page.resume {
+/// Returns the part of `span` that `page` covers, or `None` if the page is not valid for `span`.
+fn covered_span(span: &Span, page: &ExportPage) -> Option<Span> {
+    let covered = match &page.resume_key {
         None => span.clone(),
         Some(resume) if resume.is_empty() => return None,
         Some(resume) => Span::new(span.start().clone(), resume.clone()).ok()?,
     };
-    let (rows, locked) = (&page.rows, &page.locked);
-    let are_in_order = rows.is_sorted_by(|a, b| a.key < b.key) && locked.is_sorted_by(|a, b| a.key < b.key);
+    let (rows, locked) = (&page.rows, &page.locks);
+    let is_sorted =
+        rows.is_sorted_by(|a, b| a.key < b.key) && locked.is_sorted_by(|a, b| a.key < b.key);
     let mut keys = rows
         .iter()
         .map(|row| &row.key)
         .chain(locked.iter().map(|holder| &holder.key));
-    let is_possible = span.covers(&read) && are_in_order && keys.all(|key| read.contains(key.as_bytes()));
-    is_possible.then_some(read)
+    let is_valid =
+        span.covers(&covered) && is_sorted && keys.all(|key| covered.contains(key.as_bytes()));
+    is_valid.then_some(covered)
 }
 
 #[cfg(test)]
@@ -217,11 +256,15 @@ mod tests {
     use super::*;
 
     fn span(start: &'static str, end: &'static str) -> Span {
-        Span::new(start, end).expect("a span")
+        Span::new(start, end).expect("valid span")
     }
 
-    fn page(rows: &[&'static str], locked: &[&'static str], resume: Option<&'static str>) -> CutPage {
-        let key = |name: &&'static str| Key::new(*name).expect("a key");
+    fn page(
+        rows: &[&'static str],
+        locked: &[&'static str],
+        resume: Option<&'static str>,
+    ) -> ExportPage {
+        let key = |name: &&'static str| Key::new(*name).expect("valid key");
         let row = |name: &&'static str| Row {
             key: key(name),
             record: Record {
@@ -230,33 +273,39 @@ mod tests {
                 value: Bytes::new(),
             },
         };
-        let holder = |name: &&'static str| Holder {
+        let holder = |name: &&'static str| LockInfo {
             key: key(name),
             txn: TxnId {
-                begun: Revision(1),
+                started_at: Revision(1),
                 router: 1,
             },
             anchor: key(name),
         };
-        CutPage {
+        ExportPage {
             rows: rows.iter().map(row).collect(),
-            locked: locked.iter().map(holder).collect(),
-            resume: resume.map(Bytes::from),
+            locks: locked.iter().map(holder).collect(),
+            resume_key: resume.map(Bytes::from),
         }
     }
 
     #[test]
-    fn a_page_tells_how_far_it_goes() {
-        let asked = span("b", "m");
-        let read = |page: CutPage| read_by(&asked, &page);
-        assert_eq!(read(page(&["b", "c"], &["c", "d"], None)), Some(span("b", "m")));
-        assert_eq!(read(page(&["b"], &["c"], Some("d"))), Some(span("b", "d")));
-        assert_eq!(read(page(&[], &[], Some("m"))), Some(span("b", "m")));
+    fn page_reports_covered_span() {
+        let requested = span("b", "m");
+        let covered = |page: ExportPage| covered_span(&requested, &page);
+        assert_eq!(
+            covered(page(&["b", "c"], &["c", "d"], None)),
+            Some(span("b", "m"))
+        );
+        assert_eq!(
+            covered(page(&["b"], &["c"], Some("d"))),
+            Some(span("b", "d"))
+        );
+        assert_eq!(covered(page(&[], &[], Some("m"))), Some(span("b", "m")));
     }
 
     #[test]
-    fn a_page_that_would_repeat_skip_or_loop_is_none() {
-        let asked = span("b", "m");
+    fn page_that_repeats_skips_or_loops_is_invalid() {
+        let requested = span("b", "m");
         for page in [
             page(&["c", "b"], &[], None),
             page(&["c", "c"], &[], None),
@@ -269,7 +318,7 @@ mod tests {
             page(&[], &[], Some("n")),
             page(&[], &[], Some("")),
         ] {
-            assert_eq!(read_by(&asked, &page), None, "{page:?}");
+            assert_eq!(covered_span(&requested, &page), None, "{page:?}");
         }
     }
 }

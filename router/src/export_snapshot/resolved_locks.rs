@@ -1,22 +1,24 @@
-//! What keys had come to that were locked at the moment of a cut by transactions that had committed. Pure.
+//! Computes the values of keys that committed transactions still had locked at the time of an
+//! export snapshot. Performs no I/O.
 
-use holdfast_common::proto::kv::{Act, Action, Record, Row};
+use holdfast_common::proto::kv::{Action, ActionKind, Record, Row};
 use holdfast_common::types::revision::Revision;
 
-/// Does with some rows, which are in order, what was left to do there at `at_ms`, milliseconds since the Unix epoch: one action for each key,
-/// in their order. A row that this makes has no revision: its range had not given it one yet.
-pub(super) fn settle(rows: Vec<Row>, left: Vec<Action>, at_ms: u64) -> Vec<Row> {
-    let mut settled = Vec::with_capacity(rows.len() + left.len());
+/// Applies `pending` actions to `rows` as of `at_ms` (milliseconds since the Unix epoch). Both must
+/// be sorted by key, with at most one action per key. A row written here has revision zero, because
+/// its range had not assigned one yet.
+pub(super) fn apply_pending_actions(rows: Vec<Row>, pending: Vec<Action>, at_ms: u64) -> Vec<Row> {
+    let mut resolved = Vec::with_capacity(rows.len() + pending.len());
     let mut rows = rows.into_iter().peekable();
-    for Action { key, act } in left {
+    for Action { key, kind: act } in pending {
         while let Some(before) = rows.next_if(|row| row.key < key) {
-            settled.push(before);
+            resolved.push(before);
         }
-        let present = rows.next_if(|row| row.key == key);
-        settled.extend(match act {
-            Act::Get => present,
-            Act::Delete => None,
-            Act::Put { value, ttl_ms } => {
+        let existing = rows.next_if(|row| row.key == key);
+        resolved.extend(match act {
+            ActionKind::Get => existing,
+            ActionKind::Delete => None,
+            ActionKind::Put { value, ttl_ms } => {
                 let expires_ms = match ttl_ms {
                     0 => 0,
                     ttl_ms => at_ms.saturating_add(ttl_ms),
@@ -30,8 +32,8 @@ pub(super) fn settle(rows: Vec<Row>, left: Vec<Action>, at_ms: u64) -> Vec<Row> 
             }
         });
     }
-    settled.extend(rows);
-    settled
+    resolved.extend(rows);
+    resolved
 }
 
 #[cfg(test)]
@@ -40,16 +42,17 @@ mod tests {
 
     use super::*;
 
-    fn put(value: &'static str, ttl_ms: u64) -> Act {
-        Act::Put {
+    fn put(value: &'static str, ttl_ms: u64) -> ActionKind {
+        ActionKind::Put {
             value: value.into(),
             ttl_ms,
         }
     }
 
-    /// Keys, values and when they expire, once this was done with "b", "d" and "f" at the moment 1,000.
-    fn settled(left: Vec<(&'static str, Act)>) -> Vec<(String, String, u64)> {
-        let key = |name: &'static str| Key::new(name).expect("a key");
+    /// Applies the actions to rows "b", "d" and "f" at time 1,000. Returns keys, values and expiry
+    /// times.
+    fn resolve(pending: Vec<(&'static str, ActionKind)>) -> Vec<(String, String, u64)> {
+        let key = |name: &'static str| Key::new(name).expect("valid key");
         let row = |name| Row {
             key: key(name),
             record: Record {
@@ -58,21 +61,24 @@ mod tests {
                 value: "old".into(),
             },
         };
-        let action = |(name, act)| Action { key: key(name), act };
-        let rows = settle(
+        let action = |(name, act)| Action {
+            key: key(name),
+            kind: act,
+        };
+        let rows = apply_pending_actions(
             ["b", "d", "f"].map(row).into(),
-            left.into_iter().map(action).collect(),
+            pending.into_iter().map(action).collect(),
             1_000,
         );
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let told = |row: Row| {
+        let to_tuple = |row: Row| {
             (
                 text(row.key.as_bytes()),
                 text(&row.record.value),
                 row.record.expires_ms,
             )
         };
-        rows.into_iter().map(told).collect()
+        rows.into_iter().map(to_tuple).collect()
     }
 
     fn expected(rows: &[(&str, &str, u64)]) -> Vec<(String, String, u64)> {
@@ -83,17 +89,24 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_to_do_is_done() {
-        let left = vec![("b", put("new", 0)), ("d", Act::Delete), ("f", Act::Get)];
-        assert_eq!(settled(left), expected(&[("b", "new", 0), ("f", "old", 5_000)]));
+    fn pending_actions_are_applied() {
+        let pending = vec![
+            ("b", put("new", 0)),
+            ("d", ActionKind::Delete),
+            ("f", ActionKind::Get),
+        ];
+        assert_eq!(
+            resolve(pending),
+            expected(&[("b", "new", 0), ("f", "old", 5_000)])
+        );
     }
 
     #[test]
-    fn new_keys_come_in_their_order() {
-        let left = vec![
+    fn new_keys_are_inserted_in_order() {
+        let pending = vec![
             ("a", put("1", 0)),
             ("c", put("2", 500)),
-            ("e", Act::Delete),
+            ("e", ActionKind::Delete),
             ("g", put("3", u64::MAX)),
         ];
         let rows = [
@@ -104,6 +117,6 @@ mod tests {
             ("f", "old", 5_000),
             ("g", "3", u64::MAX),
         ];
-        assert_eq!(settled(left), expected(&rows));
+        assert_eq!(resolve(pending), expected(&rows));
     }
 }

@@ -1,150 +1,173 @@
-//! Whether a request may do what it asks for: decided once, here, before anything is sent to a store.
+//! Per-request authorization checks and the audit log. Each decision is made here, before anything
+//! is sent to a store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::clock;
-use holdfast_common::security::acl::{Action, Denied, Principal, Target, key_tag};
+use holdfast_common::security::acl::{
+    AccessAction, AccessDenied, AccessTarget, Principal, key_tag,
+};
 use holdfast_common::types::key::Span;
 use http::header::AUTHORIZATION;
 use metrics::counter;
 
 use super::codec::query;
-use super::problem::{Code, Problem};
-use super::transport::timeout_io::Activity;
-use super::{Exchange, Front};
-use crate::auth::authorizer::Closed;
+use super::problem::{Problem, ProblemCode};
+use super::transport::timeout_io::ConnState;
+use super::{HttpService, RequestContext};
+use crate::auth::authorizer::AuthError;
 
-/// Most lines of refusals in the audit log a second; further ones are counted alone.
-const MAX_REFUSALS_TOLD: u64 = 100;
+/// Rate limit for denials in the audit log. Further denials in the same second are only counted.
+const MAX_AUDIT_LINES_PER_SECOND: u64 = 100;
 
-/// The second of the last refusal, and how many it had.
-static TOLD: AtomicU64 = AtomicU64::new(0);
+/// The second of the latest denial (upper 48 bits) and the number of lines logged in it (lower 16
+/// bits).
+static AUDIT_RATE_LIMIT: AtomicU64 = AtomicU64::new(0);
 
-impl Exchange<'_> {
-    /// Finds out who makes the request; in a router that has only just begun it waits for the rules, as for the map, within the request's time.
-    pub(super) async fn admit(&mut self, activity: &Activity) -> Result<(), Problem> {
-        if !self.front.gate.is_ready() {
-            let patience = query::patience(self.head.uri.query());
-            self.front.gate.known(patience).await;
+impl RequestContext<'_> {
+    /// Authenticates the request and applies its quotas. A router that has just started waits for
+    /// the access rules, as for the range map, within the request's timeout.
+    pub(super) async fn admit(&mut self, conn_state: &ConnState) -> Result<(), Problem> {
+        if !self.service.authorizer.is_ready() {
+            let timeout = query::admission_timeout(self.head.uri.query());
+            self.service.authorizer.wait_until_ready(timeout).await;
         }
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
-        let identity = activity.caller().identity.as_ref();
-        match self.front.gate.admit(header, identity) {
-            Ok((principal, spending)) => {
+        let identity = conn_state.client().identity.as_ref();
+        match self.service.authorizer.admit(header, identity) {
+            Ok((principal, quota_guard)) => {
                 if let Some(credential) = principal.credential()
-                    && let Err(exceeded) = activity.seat().sit(&self.front.places, credential.id)
+                    && let Err(exceeded) = conn_state
+                        .owner()
+                        .assign(&self.service.conn_quota, credential.id)
                 {
-                    self.is_last = true;
-                    return Err(Closed::from(exceeded).into());
+                    self.close_connection = true;
+                    return Err(AuthError::from(exceeded).into());
                 }
-                (self.principal, self.spending) = (principal, spending);
+                (self.principal, self.quota_guard) = (principal, quota_guard);
                 Ok(())
             }
-            Err(closed) => {
-                if let Closed::Denied(denied) = &closed {
-                    self.tell("unknown", "-", String::new(), *denied);
+            Err(error) => {
+                if let AuthError::Denied(denied) = &error {
+                    self.audit_denial("unknown", "-", String::new(), *denied);
                 }
-                Err(closed.into())
+                Err(error.into())
             }
         }
     }
 
-    /// Checks that the request may do that to a key.
-    pub(super) fn permit_key(&self, action: Action, key: &[u8]) -> Result<(), Problem> {
-        self.permit(action, Target::Key(key), || key_tag(key))
+    /// Checks that the principal may perform `action` on a key.
+    pub(super) fn authorize_key(&self, action: AccessAction, key: &[u8]) -> Result<(), Problem> {
+        self.authorize(action, AccessTarget::Key(key), || key_tag(key))
     }
 
-    /// Whether it may read a key, which it has not asked for.
+    /// Returns true if the principal may read a key that it did not request. A denial is not
+    /// audited.
     pub(super) fn may_read(&self, key: &[u8]) -> bool {
-        self.principal.permits(Action::Read, Target::Key(key)).is_ok()
+        self.principal
+            .authorize(AccessAction::Read, AccessTarget::Key(key))
+            .is_ok()
     }
 
-    /// Checks that the request may do that to all keys of a span; an empty one has none.
-    pub(super) fn permit_span(&self, action: Action, span: Option<&Span>) -> Result<(), Problem> {
+    /// Checks that the principal may perform `action` on every key in a span. An empty span
+    /// (`None`) is always allowed.
+    pub(super) fn authorize_span(
+        &self,
+        action: AccessAction,
+        span: Option<&Span>,
+    ) -> Result<(), Problem> {
         match span {
-            Some(span) => self.permit(action, Target::Span(span), || key_tag(span.start())),
+            Some(span) => {
+                self.authorize(action, AccessTarget::Span(span), || key_tag(span.start()))
+            }
             None => Ok(()),
         }
     }
 
-    fn permit(
+    fn authorize(
         &self,
-        action: Action,
-        target: Target<'_>,
+        action: AccessAction,
+        target: AccessTarget<'_>,
         tag: impl FnOnce() -> String,
     ) -> Result<(), Problem> {
         let verb = match action {
-            Action::Read => "read",
-            Action::Write => "write",
-            Action::Administer => "administer",
+            AccessAction::Read => "read",
+            AccessAction::Write => "write",
+            AccessAction::Administer => "administer",
         };
-        self.principal.permits(action, target).map_err(|denied| {
-            self.tell(&self.principal.to_string(), verb, tag(), denied);
-            Problem::from(Closed::from(denied))
+        self.principal.authorize(action, target).map_err(|denied| {
+            self.audit_denial(&self.principal.to_string(), verb, tag(), denied);
+            Problem::from(AuthError::from(denied))
         })
     }
 
-    /// A line in the audit log: who, what, the tag of a key in place of the key, and from where.
-    fn tell(&self, principal: &str, action: &str, key_tag: String, denied: Denied) {
+    /// Counts a denial and writes it to the audit log with the principal, the action and the client
+    /// address. The key is logged only as its tag.
+    fn audit_denial(&self, principal: &str, action: &str, key_tag: String, denied: AccessDenied) {
         let decision = denied.as_str();
         counter!("holdfast_access_decisions_total", "decision" => decision).increment(1);
-        if !is_told(clock::wall_ms() / 1_000) {
+        if !should_audit(clock::wall_ms() / 1_000) {
             return;
         }
-        let (from, request_id) = (self.from, self.id.as_str());
+        let (from, request_id) = (self.remote_addr, self.id.as_str());
         let method = self.head.method.as_str();
-        tracing::info!(target: "audit", principal, method, action, key_tag, decision, %from, request_id, "request refused");
+        tracing::info!(target: "audit", principal, method, action, key_tag, decision, %from, request_id, "request denied");
     }
 }
 
-/// Whether there is room for one more line in this second.
-fn is_told(second: u64) -> bool {
-    let next = |told: u64| {
-        let (of, count) = (told >> 16, told & 0xffff);
-        match of == second & 0xffff_ffff_ffff {
-            true if count >= MAX_REFUSALS_TOLD => None,
-            true => Some(told + 1),
+/// Returns true if the rate limit allows another audit line in this second.
+fn should_audit(second: u64) -> bool {
+    let next = |state: u64| {
+        let (state_second, count) = (state >> 16, state & 0xffff);
+        match state_second == second & 0xffff_ffff_ffff {
+            true if count >= MAX_AUDIT_LINES_PER_SECOND => None,
+            true => Some(state + 1),
             false => Some(((second & 0xffff_ffff_ffff) << 16) + 1),
         }
     };
-    TOLD.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+    AUDIT_RATE_LIMIT
+        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
         .is_ok()
 }
 
-/// What a request that goes on for long keeps, to ask again whether it may.
+/// Handle with which a long-running request rechecks that its credential is still valid.
 #[derive(Clone)]
-pub(super) struct Leave {
-    front: Arc<Front>,
+pub(super) struct AccessGrant {
+    service: Arc<HttpService>,
     principal: Principal,
 }
 
-impl Leave {
-    /// Of this request.
-    pub(super) fn of(exchange: &Exchange<'_>) -> Self {
+impl AccessGrant {
+    /// Captures the principal of a request.
+    pub(super) fn for_request(ctx: &RequestContext<'_>) -> Self {
         Self {
-            front: exchange.front.clone(),
-            principal: exchange.principal.clone(),
+            service: ctx.service.clone(),
+            principal: ctx.principal.clone(),
         }
     }
 
-    /// Whether it may go on.
-    pub(super) fn holds(&self) -> Result<(), Problem> {
-        Ok(self.front.gate.reconsider(&self.principal)?)
+    /// Fails if the principal would no longer be admitted.
+    pub(super) fn revalidate(&self) -> Result<(), Problem> {
+        Ok(self.service.authorizer.revalidate(&self.principal)?)
     }
 }
 
-impl From<Closed> for Problem {
-    fn from(closed: Closed) -> Self {
-        let detail = closed.to_string();
-        match closed {
-            Closed::Denied(denied) if denied.is_unauthenticated() => Self::new(Code::Unauthenticated, detail),
-            Closed::Denied(_) => Self::new(Code::Forbidden, detail),
-            Closed::Unknown | Closed::Stale => Self::new(Code::Unavailable, detail),
-            Closed::Exceeded(exceeded) => Self {
+impl From<AuthError> for Problem {
+    fn from(error: AuthError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AuthError::Denied(denied) if denied.is_unauthenticated() => {
+                Self::new(ProblemCode::Unauthenticated, detail)
+            }
+            AuthError::Denied(_) => Self::new(ProblemCode::Forbidden, detail),
+            AuthError::RulesNotLoaded | AuthError::RulesStale => {
+                Self::new(ProblemCode::Unavailable, detail)
+            }
+            AuthError::QuotaExceeded(exceeded) => Self {
                 retry_after_seconds: exceeded.retry_after.as_secs().saturating_add(1),
-                ..Self::new(Code::LimitExceeded, detail)
+                ..Self::new(ProblemCode::LimitExceeded, detail)
             },
         }
     }
@@ -155,9 +178,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_does_not_fill_the_log() {
-        let told = (0..1_000).filter(|_| is_told(7)).count();
-        assert!(told as u64 <= MAX_REFUSALS_TOLD);
-        assert!(is_told(8));
+    fn audit_log_of_denials_is_rate_limited() {
+        let logged = (0..1_000).filter(|_| should_audit(7)).count();
+        assert!(logged as u64 <= MAX_AUDIT_LINES_PER_SECOND);
+        assert!(should_audit(8));
     }
 }

@@ -1,5 +1,6 @@
-//! The routes of the systems that this one grew out of, so that what was written for them goes on working: `/kv`, `/kv/{key}`,
-//! `/set`, `/get`, `/delete`, `/status`, `/join`. They are a thin dress over the same operations, with text in JSON.
+//! Compatibility routes of Holdfast's predecessors, so that their clients keep working: `/kv`,
+//! `/kv/{key}`, `/set`, `/get`, `/delete`, `/status` and `/join`. They are thin wrappers around the
+//! `/v1` operations, with keys and values as JSON strings.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{Condition, Mutation, Record, Row, WriteOutcome};
@@ -12,25 +13,25 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
 
-use super::Exchange;
+use super::RequestContext;
 use super::codec::json;
 use super::codec::query::{Query, invalid};
-use super::problem::{Code, Problem};
+use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::kv;
-use super::v1::listing::Shape;
-use super::v1::scan::Scan;
-use crate::kv::point::Freshness;
-use crate::kv::scan::Plan;
-use crate::metrics::Op;
+use super::v1::listing::ListingFormat;
+use super::v1::scan::ScanResponder;
+use crate::kv::point::ReadConsistency;
+use crate::kv::scan::ScanOptions;
+use crate::metrics::RequestOp;
 
-/// One of the routes.
+/// A compatibility route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
-    /// One key; the offset in the path at which it begins.
+pub(super) enum CompatRoute {
+    /// A single key. Holds the offset of the key in the path.
     Key(usize),
-    /// All pairs.
-    All,
+    /// All key-value pairs.
+    List,
     Set,
     Get,
     Delete,
@@ -40,11 +41,11 @@ pub(super) enum Route {
 
 const KEY_PREFIX: &str = "/kv/";
 
-impl Route {
-    /// The route at a path, if there is one.
-    pub(super) fn at(path: &str) -> Option<Self> {
+impl CompatRoute {
+    /// Returns the route for a raw path, if there is one.
+    pub(super) fn from_path(path: &str) -> Option<Self> {
         Some(match path {
-            "/kv" => Self::All,
+            "/kv" => Self::List,
             "/set" => Self::Set,
             "/get" => Self::Get,
             "/delete" => Self::Delete,
@@ -59,154 +60,183 @@ impl Route {
         match self {
             Self::Key(_) => "GET, PUT, DELETE",
             Self::Set | Self::Delete => "POST",
-            Self::All | Self::Get | Self::Status | Self::Join => "GET",
+            Self::List | Self::Get | Self::Status | Self::Join => "GET",
         }
     }
 
-    /// What a request for it does.
-    pub(super) fn op(self, method: &Method) -> Op {
+    /// Returns the operation under which a request is counted in metrics.
+    pub(super) fn op(self, method: &Method) -> RequestOp {
         match (method.as_str(), self) {
-            ("GET", Self::Key(_) | Self::Get) => Op::Get,
-            ("PUT", Self::Key(_)) | ("POST", Self::Set) => Op::Put,
-            ("DELETE", Self::Key(_)) | ("POST", Self::Delete) => Op::Delete,
-            ("GET", Self::All) => Op::Scan,
-            _ => Op::Other,
+            ("GET", Self::Key(_) | Self::Get) => RequestOp::Get,
+            ("PUT", Self::Key(_)) | ("POST", Self::Set) => RequestOp::Put,
+            ("DELETE", Self::Key(_)) | ("POST", Self::Delete) => RequestOp::Delete,
+            ("GET", Self::List) => RequestOp::Scan,
+            _ => RequestOp::Other,
         }
     }
 }
 
-/// Text for the key that the path names.
+/// Text value for the key in the path.
 #[derive(Deserialize, ToSchema)]
-pub(super) struct JustValue {
+pub(super) struct ValueBody {
     value: String,
 }
 
-/// Text under a key, as earlier systems knew it.
+/// A text key and its text value.
 #[derive(Deserialize, ToSchema)]
-pub(super) struct Pair {
+pub(super) struct KeyValueBody {
     key: String,
     value: String,
 }
 
-/// A key by itself.
+/// A text key.
 #[derive(Deserialize, ToSchema)]
-pub(super) struct JustKey {
+pub(super) struct KeyBody {
     key: String,
 }
 
-/// Answers a request for one of the routes.
-pub(super) async fn answer(exchange: &mut Exchange<'_>, route: Route) -> Result<Response<Body>, Problem> {
-    let method = exchange.head.method.clone();
+/// Handles a request to a compatibility route.
+pub(super) async fn handle(
+    ctx: &mut RequestContext<'_>,
+    route: CompatRoute,
+) -> Result<Response<Body>, Problem> {
+    let method = ctx.head.method.clone();
     match (method, route) {
-        (Method::GET, Route::Key(at)) => get_pair(exchange, at).await,
-        (Method::PUT, Route::Key(at)) => put_value(exchange, at).await,
-        (Method::DELETE, Route::Key(at)) => delete_key(exchange, at).await,
-        (Method::POST, Route::Set) => set(exchange).await,
-        (Method::GET, Route::Get) => get_value(exchange).await,
-        (Method::POST, Route::Delete) => delete(exchange).await,
-        (Method::GET, Route::All) => all(exchange).await,
-        (Method::GET, Route::Status) => status(exchange),
-        (Method::GET, Route::Join) => join(exchange),
+        (Method::GET, CompatRoute::Key(key_offset)) => get_pair(ctx, key_offset).await,
+        (Method::PUT, CompatRoute::Key(key_offset)) => put_value(ctx, key_offset).await,
+        (Method::DELETE, CompatRoute::Key(key_offset)) => delete_key(ctx, key_offset).await,
+        (Method::POST, CompatRoute::Set) => set(ctx).await,
+        (Method::GET, CompatRoute::Get) => get_value(ctx).await,
+        (Method::POST, CompatRoute::Delete) => delete(ctx).await,
+        (Method::GET, CompatRoute::List) => list_all(ctx).await,
+        (Method::GET, CompatRoute::Status) => status(ctx),
+        (Method::GET, CompatRoute::Join) => join(ctx),
         (_, route) => Err(Problem::method_not_allowed(route.allow())),
     }
 }
 
-async fn get_pair(exchange: &Exchange<'_>, at: usize) -> Result<Response<Body>, Problem> {
-    Query::parse(exchange.head.uri.query(), &[])?;
-    let key = kv::key_of(&exchange.head.uri.path()[at..])?;
-    let (record, _) = kv::read(exchange, key.clone(), Freshness::LINEARIZABLE, DEFAULT_DEADLINE).await?;
-    Ok(pair(key, record))
+async fn get_pair(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
+    Query::parse(ctx.head.uri.query(), &[])?;
+    let key = kv::key_from_path(&ctx.head.uri.path()[key_offset..])?;
+    let (record, _) = kv::read(
+        ctx,
+        key.clone(),
+        ReadConsistency::LINEARIZABLE,
+        DEFAULT_DEADLINE,
+    )
+    .await?;
+    Ok(pair_response(key, record))
 }
 
-async fn put_value(exchange: &mut Exchange<'_>, at: usize) -> Result<Response<Body>, Problem> {
-    Query::parse(exchange.head.uri.query(), &[])?;
-    let key = kv::key_of(&exchange.head.uri.path()[at..])?;
-    let JustValue { value } = body(exchange, Op::Put, "{\"value\": \"…\"}").await?;
-    put(exchange, key, value).await
+async fn put_value(
+    ctx: &mut RequestContext<'_>,
+    key_offset: usize,
+) -> Result<Response<Body>, Problem> {
+    Query::parse(ctx.head.uri.query(), &[])?;
+    let key = kv::key_from_path(&ctx.head.uri.path()[key_offset..])?;
+    let ValueBody { value } = read_json_body(ctx, RequestOp::Put, "{\"value\": \"…\"}").await?;
+    execute_put(ctx, key, value).await
 }
 
-async fn set(exchange: &mut Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let Pair { key, value } = body(exchange, Op::Put, "{\"key\": \"…\", \"value\": \"…\"}").await?;
-    put(exchange, kv::key_from(key.into())?, value).await
+async fn set(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let KeyValueBody { key, value } =
+        read_json_body(ctx, RequestOp::Put, "{\"key\": \"…\", \"value\": \"…\"}").await?;
+    execute_put(ctx, kv::key_from_bytes(key.into())?, value).await
 }
 
-async fn get_value(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let key = Query::parse(exchange.head.uri.query(), &["key"])?.bytes("key");
-    let key = kv::key_from(key.ok_or_else(|| invalid("which key? /get?key=…"))?)?;
-    let (record, _) = kv::read(exchange, key, Freshness::LINEARIZABLE, DEFAULT_DEADLINE).await?;
-    kv::value_answer(exchange, record.value, "text/plain; charset=utf-8")
+async fn get_value(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let key = Query::parse(ctx.head.uri.query(), &["key"])?.bytes("key");
+    let key = kv::key_from_bytes(key.ok_or_else(|| invalid("missing parameter: use /get?key=…"))?)?;
+    let (record, _) = kv::read(ctx, key, ReadConsistency::LINEARIZABLE, DEFAULT_DEADLINE).await?;
+    kv::value_response(ctx, record.value, "text/plain; charset=utf-8")
 }
 
-async fn delete_key(exchange: &Exchange<'_>, at: usize) -> Result<Response<Body>, Problem> {
-    Query::parse(exchange.head.uri.query(), &[])?;
-    remove(exchange, kv::key_of(&exchange.head.uri.path()[at..])?).await
+async fn delete_key(
+    ctx: &RequestContext<'_>,
+    key_offset: usize,
+) -> Result<Response<Body>, Problem> {
+    Query::parse(ctx.head.uri.query(), &[])?;
+    execute_delete(ctx, kv::key_from_path(&ctx.head.uri.path()[key_offset..])?).await
 }
 
-async fn delete(exchange: &mut Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let JustKey { key } = body(exchange, Op::Delete, "{\"key\": \"…\"}").await?;
-    remove(exchange, kv::key_from(key.into())?).await
+async fn delete(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let KeyBody { key } = read_json_body(ctx, RequestOp::Delete, "{\"key\": \"…\"}").await?;
+    execute_delete(ctx, kv::key_from_bytes(key.into())?).await
 }
 
-/// All pairs: linearizable range by range, made as the client reads them, and never all in memory.
-async fn all(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    Query::parse(exchange.head.uri.query(), &[])?;
-    let plan = Plan {
+/// Streams all pairs at the pace of the client, never holding them all in memory. Reads are
+/// linearizable per range.
+async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    Query::parse(ctx.head.uri.query(), &[])?;
+    let options = ScanOptions {
         span: Some(holdfast_common::types::key::Span::everything()),
         reverse: false,
         keys_only: false,
-        freshness: Freshness::LINEARIZABLE,
+        read_consistency: ReadConsistency::LINEARIZABLE,
         limit: usize::MAX,
     };
-    Scan::begin(exchange, plan, Shape::Object, DEFAULT_DEADLINE)?
-        .streamed()
+    ScanResponder::begin(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE)?
+        .respond_streamed()
         .await
 }
 
-/// The cluster, as this router knows it.
-fn status(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let overview = exchange.front.directory.overview();
-    // Numbers and addresses always serialize.
+/// Returns this router's view of the cluster.
+fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let overview = ctx.service.routing.overview();
+    // Serializing numbers and addresses cannot fail.
     let mut json = serde_json::to_value(&overview).unwrap_or_default();
     let healthy = overview.ranges > 0 && overview.ranges_without_leader == 0;
     json["health"] = if healthy { "ok" } else { "degraded" }.into();
-    Ok(typed(Body::full(json.to_string()), "application/json"))
+    Ok(response_with_type(
+        Body::full(json.to_string()),
+        "application/json",
+    ))
 }
 
-/// A node does not have to be let in any more: it asks for it.
-fn join(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let address = Query::parse(exchange.head.uri.query(), &["peerAddress"])?.bytes("peerAddress");
-    let address = address.ok_or_else(|| invalid("who is to join? /join?peerAddress=…"))?;
-    let command = "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
+/// Responds with instructions only: stores register themselves with the placement driver.
+fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let address = Query::parse(ctx.head.uri.query(), &["peerAddress"])?.bytes("peerAddress");
+    let address = address.ok_or_else(|| invalid("missing parameter: use /join?peerAddress=…"))?;
+    let command =
+        "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
     let json = serde_json::json!({
         "peer_address": String::from_utf8_lossy(&address),
-        "message": "a store joins by itself when it is started with the addresses of the placement driver",
+        "message": "a store joins automatically when it is started with the addresses of the \
+                    placement driver",
         "command": command,
     });
-    Ok(typed(Body::full(json.to_string()), "application/json"))
+    Ok(response_with_type(
+        Body::full(json.to_string()),
+        "application/json",
+    ))
 }
 
-async fn put(exchange: &Exchange<'_>, key: Key, value: String) -> Result<Response<Body>, Problem> {
+async fn execute_put(
+    ctx: &RequestContext<'_>,
+    key: Key,
+    value: String,
+) -> Result<Response<Body>, Problem> {
     let value = Bytes::from(value);
     let mutation = Mutation::Put {
         value: value.clone(),
         ttl_ms: 0,
     };
-    let once = exchange.once()?;
+    let idempotency_key = ctx.idempotency_key()?;
     let outcome = kv::write(
-        exchange,
+        ctx,
         key.clone(),
         Condition::None,
         mutation,
-        once,
+        idempotency_key,
         DEFAULT_DEADLINE,
     )
     .await?;
     let revision = match outcome {
         WriteOutcome::Created(revision) | WriteOutcome::Replaced(revision) => revision,
-        // An unconditional put has no other outcome; the sender saw to it.
+        // An unconditional put has no other outcome; the sender enforces this.
         _ => Revision::ZERO,
     };
-    Ok(pair(
+    Ok(pair_response(
         key,
         Record {
             revision,
@@ -216,46 +246,50 @@ async fn put(exchange: &Exchange<'_>, key: Key, value: String) -> Result<Respons
     ))
 }
 
-async fn remove(exchange: &Exchange<'_>, key: Key) -> Result<Response<Body>, Problem> {
-    let once = exchange.once()?;
+async fn execute_delete(ctx: &RequestContext<'_>, key: Key) -> Result<Response<Body>, Problem> {
+    let idempotency_key = ctx.idempotency_key()?;
     let outcome = kv::write(
-        exchange,
+        ctx,
         key,
         Condition::None,
         Mutation::Delete,
-        once,
+        idempotency_key,
         DEFAULT_DEADLINE,
     )
     .await?;
     let deleted = matches!(outcome, WriteOutcome::Deleted(_));
-    Ok(typed(
+    Ok(response_with_type(
         Body::full(format!("{{\"deleted\":{deleted}}}\n")),
         "application/json",
     ))
 }
 
-/// Reads the body as JSON, whatever its content type claims.
-async fn body<T: DeserializeOwned>(
-    exchange: &mut Exchange<'_>,
-    op: Op,
+/// Reads the body as JSON regardless of its content type.
+async fn read_json_body<T: DeserializeOwned>(
+    ctx: &mut RequestContext<'_>,
+    op: RequestOp,
     expected: &str,
 ) -> Result<T, Problem> {
-    let received = exchange.read_body(op).await?;
-    serde_json::from_slice(&received.bytes)
-        .map_err(|error| Problem::new(Code::InvalidBody, format!("expected {expected}: {error}")))
+    let received = ctx.read_body(op).await?;
+    serde_json::from_slice(&received.bytes).map_err(|error| {
+        Problem::new(
+            ProblemCode::InvalidBody,
+            format!("expected {expected}: {error}"),
+        )
+    })
 }
 
-fn pair(key: Key, record: Record) -> Response<Body> {
+fn pair_response(key: Key, record: Record) -> Response<Body> {
     let mut out = Vec::new();
     json::write_row(&mut out, &Row { key, record }, false);
     out.push(b'\n');
-    typed(Body::full(out), "application/json")
+    response_with_type(Body::full(out), "application/json")
 }
 
-fn typed(body: Body, kind: &'static str) -> Response<Body> {
+fn response_with_type(body: Body, content_type: &'static str) -> Response<Body> {
     let mut response = Response::new(body);
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

@@ -1,8 +1,8 @@
-//! What a router reads of a request before it does anything: the same functions, by the same paths, without a cluster behind
-//! them. For those who make up requests to see whether one of them does harm (`fuzz/`).
+//! Entry points for the fuzzers in `fuzz/`. They parse requests with the production code, without a
+//! cluster behind it.
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::{Condition, Once, Txn};
+use holdfast_common::proto::kv::{Condition, IdempotencyKey, Txn};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
@@ -10,24 +10,24 @@ use serde::de::DeserializeOwned;
 
 use super::Resource;
 use super::codec::query::Query;
-use super::codec::request_id::RequestIds;
+use super::codec::request_id::RequestIdGenerator;
 use super::codec::{etag, idempotency};
 use super::problem::Problem;
 use super::v1::batch::BatchRequest;
-use super::v1::operations::Checked;
+use super::v1::operations::ValidatedOp;
 use super::v1::{kv, operations, scan, txn};
-use crate::kv::scan_cursor::Cursor;
+use crate::kv::scan_cursor::ScanCursor;
 
-/// A request that is refused.
+/// A request that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// The status that it is answered.
+pub struct RejectedRequest {
+    /// HTTP status of the response.
     pub status: u16,
-    /// Why, in words.
+    /// Human-readable reason.
     pub detail: String,
 }
 
-impl From<Problem> for Refused {
+impl From<Problem> for RejectedRequest {
     fn from(problem: Problem) -> Self {
         Self {
             status: problem.code.status().as_u16(),
@@ -36,24 +36,26 @@ impl From<Problem> for Refused {
     }
 }
 
-/// What headers say.
+/// Values parsed from request headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// The name that the request goes by.
+pub struct ParsedHeaders {
+    /// Request ID.
     pub id: String,
-    /// The client's name for its write.
-    pub once: Option<Once>,
-    /// What a `PUT` demands.
+    /// Idempotency key, if any.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// Precondition for a `PUT`.
     pub put: Condition,
 }
 
-/// Reads the path of a request, and the key in it if it has one.
+/// Parses a request path and returns the key in it, if any.
 ///
 /// # Errors
-/// The key is none.
-pub fn path(path: &str) -> Result<Option<Bytes>, Refused> {
-    match Resource::at(path) {
-        Resource::Key(at) | Resource::Explain(at) => Ok(Some(kv::key_of(&path[at..])?.into_bytes())),
+/// The key is invalid.
+pub fn path(path: &str) -> Result<Option<Bytes>, RejectedRequest> {
+    match Resource::from_path(path) {
+        Resource::Key(key_offset) | Resource::Explain(key_offset) => {
+            Ok(Some(kv::key_from_path(&path[key_offset..])?.into_bytes()))
+        }
         other => {
             drop(other.options());
             Ok(None)
@@ -61,68 +63,77 @@ pub fn path(path: &str) -> Result<Option<Bytes>, Refused> {
     }
 }
 
-/// Reads a query as a scan does; none for one of no keys.
+/// Parses a scan query and returns its span, or `None` if the span is empty.
 ///
 /// # Errors
-/// It is not understood.
-pub fn scan(query: &str) -> Result<Option<Span>, Refused> {
-    Ok(scan::read(query)?)
+/// The query is invalid.
+pub fn scan(query: &str) -> Result<Option<Span>, RejectedRequest> {
+    Ok(scan::parse_query(query)?)
 }
 
-/// Reads a query as a write of one key does: its time to live in seconds.
+/// Parses the query of a single-key write and returns its TTL in seconds.
 ///
 /// # Errors
-/// It is not understood.
-pub fn write(query: &str) -> Result<Option<u64>, Refused> {
+/// The query is invalid.
+pub fn write(query: &str) -> Result<Option<u64>, RejectedRequest> {
     let query = Query::parse(Some(query), &kv::PUT_PARAMETERS)?;
     query.timeout()?;
     query.flag("explain")?;
     Ok(query.number("ttl", 1..=kv::MAX_TTL_SECONDS)?)
 }
 
-/// Reads the headers of a request.
+/// Parses request headers.
 ///
 /// # Errors
-/// One of them is malformed, or they contradict each other.
-pub fn head(headers: &HeaderMap) -> Result<Head, Refused> {
-    let id = RequestIds::new().name(headers).as_str().to_owned();
-    let known = etag::check_read(headers).and_then(|()| etag::is_known(headers, Revision(7)));
-    let removal = etag::delete_condition(headers);
-    let once = idempotency::name(headers, 1)?;
+/// A header is malformed, or two headers conflict.
+pub fn head(headers: &HeaderMap) -> Result<ParsedHeaders, RejectedRequest> {
+    let id = RequestIdGenerator::new()
+        .id_for(headers)
+        .as_str()
+        .to_owned();
+    let not_modified = etag::validate_read_headers(headers)
+        .and_then(|()| etag::is_not_modified(headers, Revision(7)));
+    let delete_condition = etag::delete_condition(headers);
+    let idempotency_key = idempotency::parse(headers, 1)?;
     let put = etag::put_condition(headers)?;
-    removal?;
-    known?;
-    Ok(Head { id, once, put })
+    delete_condition?;
+    not_modified?;
+    Ok(ParsedHeaders {
+        id,
+        idempotency_key,
+        put,
+    })
 }
 
-/// Reads the body of a batch: how many operations it has.
+/// Parses a batch body and returns the number of operations.
 ///
 /// # Errors
-/// It is none.
-pub fn batch(body: &[u8]) -> Result<usize, Refused> {
+/// The body is invalid.
+pub fn batch(body: &[u8]) -> Result<usize, RejectedRequest> {
     let request: BatchRequest = json(body)?;
-    let checked: Vec<Checked> = request.check()?;
-    Ok(checked.len())
+    let validated: Vec<ValidatedOp> = request.validate()?;
+    Ok(validated.len())
 }
 
-/// Reads the body of a transaction.
+/// Parses a transaction body.
 ///
 /// # Errors
-/// It is none.
-pub fn txn(body: &[u8]) -> Result<Txn, Refused> {
-    Ok(txn::check(json(body)?)?)
+/// The body is invalid.
+pub fn txn(body: &[u8]) -> Result<Txn, RejectedRequest> {
+    Ok(txn::validate(json(body)?)?)
 }
 
-/// Reads a cursor: what is left to scan, whether from the end, and the text that it is written as.
+/// Decodes a scan cursor. Returns the remaining span, whether the scan is reversed, and the
+/// re-encoded cursor.
 pub fn cursor(text: &[u8]) -> Option<(Span, bool, String)> {
-    let cursor = Cursor::decode(text).ok()?;
+    let cursor = ScanCursor::decode(text).ok()?;
     let text = cursor.encode();
-    Some((cursor.rest, cursor.reverse, text))
+    Some((cursor.remaining, cursor.reverse, text))
 }
 
-/// The text of a cursor.
-pub fn cursor_of(rest: Span, reverse: bool) -> String {
-    Cursor { rest, reverse }.encode()
+/// Encodes a scan cursor.
+pub fn encode_cursor(remaining: Span, reverse: bool) -> String {
+    ScanCursor { remaining, reverse }.encode()
 }
 
 fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {

@@ -1,66 +1,73 @@
-//! `/health`, `/ready` and `/metrics`: for whoever operates the process.
+//! Operational endpoints: `/health`, `/ready` and `/metrics`.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 
-use super::Exchange;
-use super::problem::{Code, Problem};
+use super::RequestContext;
+use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 
-/// The text format of Prometheus.
-const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// Content type of the Prometheus text format.
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The process runs.
-pub(super) fn health(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    read_only(exchange)?;
-    Ok(typed(
+/// Liveness probe: succeeds while the process is running.
+pub(super) fn health(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    require_get_or_head(ctx)?;
+    Ok(response_with_type(
         Bytes::from_static(b"{\"status\":\"ok\"}"),
         "application/json",
     ))
 }
 
-/// Requests can be served: there is a map, and the process is not about to stop.
-pub(super) fn ready(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    read_only(exchange)?;
-    if exchange.front.shutdown.is_cancelled() {
-        return Err(Problem::new(Code::Unavailable, "the router is shutting down"));
-    }
-    if !exchange.front.directory.is_ready() {
+/// Readiness probe: succeeds if the router has the range map and the access rules and is not
+/// shutting down.
+pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    require_get_or_head(ctx)?;
+    if ctx.service.shutdown.is_cancelled() {
         return Err(Problem::new(
-            Code::Unavailable,
-            "the router has no map yet: is the placement driver running?",
+            ProblemCode::Unavailable,
+            "the router is shutting down",
         ));
     }
-    if !exchange.front.gate.is_ready() {
+    if !ctx.service.routing.is_ready() {
         return Err(Problem::new(
-            Code::Unavailable,
-            "the placement driver has not told yet who may do what",
+            ProblemCode::Unavailable,
+            "the router has no range map yet: check that the placement driver is running",
         ));
     }
-    Ok(typed(
+    if !ctx.service.authorizer.is_ready() {
+        return Err(Problem::new(
+            ProblemCode::Unavailable,
+            "access rules have not been received from the placement driver yet",
+        ));
+    }
+    Ok(response_with_type(
         Bytes::from_static(b"{\"status\":\"ready\"}"),
         "application/json",
     ))
 }
 
-/// Every metric of the process.
-pub(super) fn metrics(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    read_only(exchange)?;
-    Ok(typed((exchange.front.render_metrics)(), METRICS_TYPE))
+/// Returns all metrics of the process.
+pub(super) fn metrics(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    require_get_or_head(ctx)?;
+    Ok(response_with_type(
+        (ctx.service.render_metrics)(),
+        METRICS_CONTENT_TYPE,
+    ))
 }
 
-fn read_only(exchange: &Exchange<'_>) -> Result<(), Problem> {
-    if matches!(exchange.head.method, Method::GET | Method::HEAD) {
+fn require_get_or_head(ctx: &RequestContext<'_>) -> Result<(), Problem> {
+    if matches!(ctx.head.method, Method::GET | Method::HEAD) {
         return Ok(());
     }
     Err(Problem::method_not_allowed("GET, HEAD"))
 }
 
-fn typed(bytes: Bytes, kind: &'static str) -> Response<Body> {
+fn response_with_type(bytes: Bytes, content_type: &'static str) -> Response<Body> {
     let mut response = Response::new(Body::full(bytes));
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

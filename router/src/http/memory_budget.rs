@@ -1,5 +1,7 @@
-//! A bound on the bytes of bodies that are in memory at a time, over all requests. Whoever finds no room is turned away at
-//! once: waiting for it would only move the queue. Only watches wait, for what stays with the ranges meanwhile.
+//! Memory budget for the request and response bodies of all in-flight requests.
+//!
+//! A request that does not fit is rejected immediately, since waiting would only move the queue.
+//! Only watches wait, because their pending events stay on the stores in the meantime.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -7,44 +9,44 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{Notify, Semaphore};
 
-/// The bound, shared by all requests.
+/// Memory budget shared by all requests.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget(Arc<State>);
+pub(crate) struct BodyBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct State {
+struct BudgetState {
     limit: usize,
-    taken: AtomicUsize,
-    /// Notified when room is given back.
+    used: AtomicUsize,
+    /// Notified when memory is released.
     freed: Notify,
-    /// Who collects that, one at a time.
-    collector: Semaphore,
+    /// Lets only one waiter at a time accumulate released memory.
+    waiter_lock: Semaphore,
 }
 
-impl Budget {
-    /// Room for `limit` bytes.
+impl BodyBudget {
+    /// Creates a budget of `limit` bytes.
     pub(crate) fn new(limit: usize) -> Self {
-        Self(Arc::new(State {
+        Self(Arc::new(BudgetState {
             limit,
-            taken: AtomicUsize::new(0),
+            used: AtomicUsize::new(0),
             freed: Notify::new(),
-            collector: Semaphore::new(1),
+            waiter_lock: Semaphore::new(1),
         }))
     }
 
-    /// All the room that there is, taken or not, bytes.
+    /// Returns the total budget in bytes, used or not.
     pub(crate) fn limit(&self) -> usize {
         self.0.limit
     }
 
-    /// Whether there is room for `bytes` at this moment.
-    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
-        let State { limit, taken, .. } = &*self.0;
-        let sum = taken.load(Ordering::Relaxed).checked_add(bytes);
+    /// Returns true if `bytes` are currently available.
+    pub(crate) fn has_capacity_for(&self, bytes: usize) -> bool {
+        let BudgetState { limit, used, .. } = &*self.0;
+        let sum = used.load(Ordering::Relaxed).checked_add(bytes);
         sum.is_some_and(|sum| sum <= *limit)
     }
 
-    /// Takes room for `bytes`, if there is.
+    /// Reserves `bytes`, or returns `None` if they are not available.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<Reservation> {
         let mut reservation = Reservation {
             budget: self.clone(),
@@ -53,23 +55,23 @@ impl Budget {
         reservation.grow(bytes).then_some(reservation)
     }
 
-    /// Takes room for `bytes`, at most [`limit`](Self::limit), as soon as there is. Whoever waits keeps what he finds: else others, who want
-    /// less, could take it again and again.
-    pub(crate) async fn wait_for(&self, bytes: usize) -> Reservation {
+    /// Reserves `bytes` (at most [`limit`](Self::limit)), waiting if necessary. The waiter keeps
+    /// memory as it is released; otherwise smaller requests could starve it.
+    pub(crate) async fn reserve_when_available(&self, bytes: usize) -> Reservation {
         if let Some(reservation) = self.reserve(bytes) {
             return reservation;
         }
-        // It is never closed. Two who collect could wait for each other.
-        let _turn = self.0.collector.acquire().await;
+        // The semaphore is never closed. Two waiters with partial reservations could deadlock.
+        let _waiter_permit = self.0.waiter_lock.acquire().await;
         let mut reservation = Reservation {
             budget: self.clone(),
             bytes: 0,
         };
         loop {
             let mut freed = pin!(self.0.freed.notified());
-            // Listens before it looks, so that what is given back after that is not missed.
+            // Register before checking, so that a release after the check is not missed.
             freed.as_mut().enable();
-            if reservation.collect(bytes) {
+            if reservation.grow_toward(bytes) {
                 return reservation;
             }
             freed.await;
@@ -77,25 +79,26 @@ impl Budget {
     }
 }
 
-/// Room taken, until it is dropped.
+/// Reserved memory, released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    budget: Budget,
+    budget: BodyBudget,
     bytes: usize,
 }
 
 impl Reservation {
-    /// How much was taken.
+    /// Returns the number of bytes reserved.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Takes room for `more` bytes; false, and nothing taken, if there is none.
+    /// Reserves `more` additional bytes. Returns false and reserves nothing if they are not
+    /// available.
     #[must_use]
     pub(crate) fn grow(&mut self, more: usize) -> bool {
-        let State { limit, taken, .. } = &*self.budget.0;
-        let fits = |taken: usize| taken.checked_add(more).filter(|sum| sum <= limit);
-        let grown = taken
+        let BudgetState { limit, used, .. } = &*self.budget.0;
+        let fits = |used: usize| used.checked_add(more).filter(|sum| sum <= limit);
+        let grown = used
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
             .is_ok();
         if grown {
@@ -104,11 +107,12 @@ impl Reservation {
         grown
     }
 
-    /// Takes what there is of the room that it lacks to have `bytes`. Whether it has them.
-    fn collect(&mut self, bytes: usize) -> bool {
-        let State { limit, taken, .. } = &*self.budget.0;
-        let free = limit.saturating_sub(taken.load(Ordering::Relaxed));
-        // Whoever was faster gives it back some time.
+    /// Grows the reservation toward `bytes` by as much as is free. Returns true once it has reached
+    /// `bytes`.
+    fn grow_toward(&mut self, bytes: usize) -> bool {
+        let BudgetState { limit, used, .. } = &*self.budget.0;
+        let free = limit.saturating_sub(used.load(Ordering::Relaxed));
+        // If another request wins the race, its eventual release wakes this waiter again.
         self.grow(free.min(bytes - self.bytes)) && self.bytes == bytes
     }
 }
@@ -116,7 +120,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.budget.0.taken.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.budget.0.used.fetch_sub(self.bytes, Ordering::Relaxed);
             self.budget.0.freed.notify_waiters();
         }
     }
@@ -129,31 +133,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_given_back() {
-        let budget = Budget::new(10);
-        let mut first = budget.reserve(6).expect("room");
+    fn reservation_is_released_on_drop() {
+        let budget = BodyBudget::new(10);
+        let mut first = budget.reserve(6).expect("within the limit");
         assert!(budget.reserve(5).is_none());
-        assert!(budget.has_room_for(4) && !budget.has_room_for(5));
+        assert!(budget.has_capacity_for(4) && !budget.has_capacity_for(5));
         assert!(first.grow(4));
         assert!(!first.grow(1));
         assert!(budget.reserve(0).is_some());
         drop(first);
         assert!(budget.reserve(10).is_some());
-        assert!(budget.reserve(usize::MAX).is_none() && !budget.has_room_for(usize::MAX));
+        assert!(budget.reserve(usize::MAX).is_none() && !budget.has_capacity_for(usize::MAX));
     }
 
     #[tokio::test]
-    async fn whoever_waits_keeps_the_room_that_is_given_back() {
-        let budget = Budget::new(10);
+    async fn waiter_accumulates_released_memory() {
+        let budget = BodyBudget::new(10);
         let (first, second) = (budget.reserve(6), budget.reserve(4));
-        let mut waiting = pin!(budget.wait_for(budget.limit()));
+        let mut waiting = pin!(budget.reserve_when_available(budget.limit()));
         assert!(futures::poll!(&mut waiting).is_pending());
         drop(first);
         assert!(futures::poll!(&mut waiting).is_pending());
-        assert!(!budget.has_room_for(1));
+        assert!(!budget.has_capacity_for(1));
         assert!(
-            budget.wait_for(0).now_or_never().is_some(),
-            "it is in nobody's way"
+            budget.reserve_when_available(0).now_or_never().is_some(),
+            "a request that fits does not queue behind the waiter"
         );
         drop(second);
         assert_eq!(waiting.await.bytes(), 10);

@@ -1,8 +1,9 @@
-//! The HTTP side: from a parsed request to its answer.
+//! The router's HTTP API: request dispatch and response assembly.
 //!
-//! [`Front::serve`] names the request, finds the resource by its raw path, and turns whatever the resource says, answer or
-//! [`Problem`], into a response. One file a resource: [`v1::kv`], [`v1::scan`], [`v1::export`], [`v1::watch`], [`health`]; and
-//! [`compat`], the routes of the systems that this one grew out of.
+//! [`HttpService::serve`] assigns a request ID, selects the resource by the raw path, and turns the
+//! handler's result or [`Problem`] into a response. Each resource has its own module, such as
+//! [`v1::kv`], [`v1::scan`], [`v1::export`], [`v1::watch`] and [`health`]. [`compat`] serves the
+//! compatibility routes of Holdfast's predecessors.
 
 mod authorization;
 pub(crate) mod codec;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::Once;
+use holdfast_common::proto::kv::IdempotencyKey;
 use holdfast_common::rpc::server::MAX_STREAMS;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::csrf;
@@ -32,99 +33,101 @@ use http::{Method, Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::authorization::Leave;
-use self::codec::request_id::{RequestId, RequestIds, X_REQUEST_ID};
-use self::memory_budget::Budget;
-use self::problem::{Code, Problem};
+use self::authorization::AccessGrant;
+use self::codec::request_id::{RequestId, RequestIdGenerator, X_REQUEST_ID};
+use self::memory_budget::BodyBudget;
+use self::problem::{Problem, ProblemCode};
 use self::resource::Resource;
-pub(crate) use self::transport::body::ReadLimits;
-use self::transport::body::{Body, Received, SMALL_BYTES};
-use self::transport::incoming_body::Upload;
-use self::transport::timeout_io::Activity;
-pub(crate) use self::transport::timeout_io::Patience;
-use self::v1::page_size::Company;
+pub(crate) use self::transport::body::BodyReadLimits;
+use self::transport::body::{Body, ReceivedBody, SMALL_BYTES};
+use self::transport::incoming_body::IncomingBody;
+use self::transport::timeout_io::ConnState;
+pub(crate) use self::transport::timeout_io::ConnTimeouts;
+use self::v1::page_size::ForegroundLoad;
 use crate::RenderMetrics;
-use crate::auth::authorizer::Gate;
-use crate::auth::conn_quota::Places;
-use crate::auth::quota::Spending;
-use crate::dispatch::sender::Sender;
-use crate::metrics::{Metrics, Op, Rejection, Underway};
-use crate::routing::directory::Directory;
+use crate::auth::authorizer::Authorizer;
+use crate::auth::conn_quota::ConnQuota;
+use crate::auth::quota::QuotaGuard;
+use crate::dispatch::sender::RequestSender;
+use crate::metrics::{RejectionReason, RequestMetricsGuard, RequestOp, RouterMetrics};
+use crate::routing::directory::RoutingTable;
 
-/// Most bytes of a request's line and headers; more is answered with 431. A key may take three times 4 KiB, the bounds of a
-/// scan twice that and its cursor as much again.
+/// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded
+/// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// Why a connection has ended early: for the log alone.
-type Ended = Box<dyn std::error::Error + Send + Sync>;
+/// Reason why a connection ended early. Used only for logging.
+type ConnError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Bounds on what clients may make the router do and hold.
+/// Limits on the work and memory that requests can use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    /// On reading a request's body.
-    pub read: ReadLimits,
-    /// Most bytes of bodies in memory, over all requests.
+pub(crate) struct RequestLimits {
+    /// Limits for reading a request body.
+    pub read: BodyReadLimits,
+    /// Maximum bytes of bodies in memory across all requests.
     pub body_bytes: usize,
-    /// Most scans at a time.
+    /// Maximum number of concurrent scans.
     pub scans: usize,
-    /// Most watches at a time.
+    /// Maximum number of concurrent watches.
     pub watches: usize,
-    /// How often those give a sign of life, and stores do to them.
-    pub pulse: Duration,
-    /// Most connections of one principal.
+    /// Interval of watch keepalives, both from the router to clients and from stores to the router.
+    pub keepalive_interval: Duration,
+    /// Maximum number of connections per principal.
     pub principal_connections: usize,
-    /// How long clients' names for writes are remembered, milliseconds.
+    /// Time, in milliseconds, for which idempotency keys are remembered.
     pub idempotency_window_ms: u64,
 }
 
-/// What the requests of a worker share.
-pub(crate) struct Front {
-    sender: Sender,
-    directory: Arc<Directory>,
-    metrics: Arc<Metrics>,
+/// State shared by all requests on one worker.
+pub(crate) struct HttpService {
+    sender: RequestSender,
+    routing: Arc<RoutingTable>,
+    metrics: Arc<RouterMetrics>,
     render_metrics: RenderMetrics,
-    gate: Arc<Gate>,
-    places: Arc<Places>,
-    request_ids: RequestIds,
-    read_limits: ReadLimits,
-    budget: Budget,
+    authorizer: Arc<Authorizer>,
+    conn_quota: Arc<ConnQuota>,
+    request_ids: RequestIdGenerator,
+    read_limits: BodyReadLimits,
+    budget: BodyBudget,
     scans: Arc<Semaphore>,
-    company: Arc<Company>,
+    foreground_load: Arc<ForegroundLoad>,
     exports: Arc<Semaphore>,
     watches: Arc<Semaphore>,
-    /// Streams by which stores tell them what changes: all may come by one connection.
+    /// Limits the change feed streams that watches open to stores, since all of them may share one
+    /// connection.
     feeds: Arc<Semaphore>,
-    pulse: Duration,
+    keepalive_interval: Duration,
     idempotency_window_ms: u64,
     shutdown: CancellationToken,
 }
 
-/// A request while it is served.
-pub(crate) struct Exchange<'a> {
-    front: &'a Arc<Front>,
+/// State of one in-flight request.
+pub(crate) struct RequestContext<'a> {
+    service: &'a Arc<HttpService>,
     head: Parts,
     body: RequestBody,
     id: RequestId,
     started: Instant,
-    underway: Underway<'a>,
-    /// Who makes it, once that is known.
+    metrics_guard: RequestMetricsGuard<'a>,
+    /// The authenticated principal; `Anonymous` until the request is admitted.
     principal: Principal,
-    spending: Option<Spending>,
-    from: SocketAddr,
-    /// The connection is to end with the answer.
-    is_last: bool,
+    quota_guard: Option<QuotaGuard>,
+    remote_addr: SocketAddr,
+    /// Close the connection after the response.
+    close_connection: bool,
 }
 
-/// A request's body, until it is read.
+/// Read state of a request body.
 enum RequestBody {
-    Unread(Upload),
+    Unread(IncomingBody),
     Read,
-    /// It was too large, too slow or malformed.
+    /// The body was too large, too slow or malformed.
     Failed,
 }
 
-/// Leaves the body out and its length in: for `HEAD`, where connections of HTTP/1 do so by themselves and those of HTTP/2 don't.
-fn leave_body_out(response: &mut Response<Body>) {
+/// Removes the body of a `HEAD` response but keeps its `Content-Length`. HTTP/1 connections do this
+/// themselves; HTTP/2 connections do not.
+fn strip_body(response: &mut Response<Body>) {
     let body = std::mem::replace(response.body_mut(), Body::Empty);
     if let Some(length) = body.known_len().filter(|length| *length > 0) {
         let headers = response.headers_mut();
@@ -132,183 +135,202 @@ fn leave_body_out(response: &mut Response<Body>) {
     }
 }
 
-impl Front {
-    /// Serves with what `sender` and `directory` know. Not ready any more once `shutdown` has begun.
+impl HttpService {
+    /// Creates the service. It reports not ready once `shutdown` is cancelled.
     pub(crate) fn new(
-        sender: Sender,
-        directory: Arc<Directory>,
-        metrics: Arc<Metrics>,
+        sender: RequestSender,
+        routing: Arc<RoutingTable>,
+        metrics: Arc<RouterMetrics>,
         render_metrics: RenderMetrics,
-        gate: Arc<Gate>,
-        bounds: Bounds,
+        authorizer: Arc<Authorizer>,
+        limits: RequestLimits,
         shutdown: CancellationToken,
     ) -> Self {
         Self {
             sender,
-            directory,
+            routing,
             metrics,
             render_metrics,
-            gate,
-            places: Places::new(bounds.principal_connections),
-            request_ids: RequestIds::new(),
-            read_limits: bounds.read,
-            budget: Budget::new(bounds.body_bytes),
-            scans: Arc::new(Semaphore::new(bounds.scans)),
-            company: Arc::new(Company::new(clock::now())),
-            exports: Arc::new(Semaphore::new(v1::export::MOST)),
-            watches: Arc::new(Semaphore::new(bounds.watches)),
+            authorizer,
+            conn_quota: ConnQuota::new(limits.principal_connections),
+            request_ids: RequestIdGenerator::new(),
+            read_limits: limits.read,
+            budget: BodyBudget::new(limits.body_bytes),
+            scans: Arc::new(Semaphore::new(limits.scans)),
+            foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
+            exports: Arc::new(Semaphore::new(v1::export::MAX_CONCURRENT)),
+            watches: Arc::new(Semaphore::new(limits.watches)),
             feeds: Arc::new(Semaphore::new(MAX_STREAMS)),
-            pulse: bounds.pulse,
-            idempotency_window_ms: bounds.idempotency_window_ms,
+            keepalive_interval: limits.keepalive_interval,
+            idempotency_window_ms: limits.idempotency_window_ms,
             shutdown,
         }
     }
 
-    /// The same for the worker with this number. What is bounded is bounded over all workers.
-    pub(crate) fn of(&self, worker: usize) -> Self {
+    /// Returns the service for worker number `worker`. Limits are shared across all workers.
+    pub(crate) fn for_worker(&self, worker: usize) -> Self {
         Self {
-            sender: self.sender.of(worker),
-            directory: self.directory.clone(),
+            sender: self.sender.for_worker(worker),
+            routing: self.routing.clone(),
             metrics: self.metrics.clone(),
             render_metrics: self.render_metrics.clone(),
-            gate: self.gate.clone(),
-            places: self.places.clone(),
-            request_ids: RequestIds::new(),
+            authorizer: self.authorizer.clone(),
+            conn_quota: self.conn_quota.clone(),
+            request_ids: RequestIdGenerator::new(),
             read_limits: self.read_limits,
             budget: self.budget.clone(),
             scans: self.scans.clone(),
-            company: self.company.clone(),
+            foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),
             feeds: self.feeds.clone(),
-            pulse: self.pulse,
+            keepalive_interval: self.keepalive_interval,
             idempotency_window_ms: self.idempotency_window_ms,
             shutdown: self.shutdown.clone(),
         }
     }
 
-    /// Counts a request that was turned away because bodies take all the memory that they may.
-    fn note_rejection(&self, problem: &Problem) {
-        if problem.code == Code::Overloaded {
-            self.metrics.rejected(Rejection::Memory);
+    /// Counts a request that was rejected because the memory budget for bodies is exhausted.
+    fn record_memory_rejection(&self, problem: &Problem) {
+        if problem.code == ProblemCode::Overloaded {
+            self.metrics.record_rejection(RejectionReason::Memory);
         }
     }
 
-    /// Answers a request that came at `started`. Not an `async fn`, which would carry its arguments twice: there is one of these for each request under way.
+    /// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
+    /// arguments twice; there is one such future per in-flight request.
     fn serve<'a>(
         self: &'a Arc<Self>,
         head: Parts,
-        body: Option<Upload>,
-        activity: &'a Arc<Activity>,
+        body: Option<IncomingBody>,
+        conn_state: &'a Arc<ConnState>,
         started: Instant,
     ) -> impl Future<Output = Response<Body>> + use<'a> {
-        let answering = activity.begin();
-        let mut exchange = Exchange {
-            front: self,
-            id: self.request_ids.name(&head.headers),
+        let response_guard = conn_state.begin_request();
+        let mut ctx = RequestContext {
+            service: self,
+            id: self.request_ids.id_for(&head.headers),
             head,
             body: body.map_or(RequestBody::Read, RequestBody::Unread),
             started,
-            underway: self.metrics.begin(started),
-            principal: Principal::Anyone,
-            spending: None,
-            from: activity.caller().addr,
-            is_last: false,
+            metrics_guard: self.metrics.track_request(started),
+            principal: Principal::Anonymous,
+            quota_guard: None,
+            remote_addr: conn_state.client().addr,
+            close_connection: false,
         };
         async move {
-            let answer = exchange.dispatch(activity).await;
-            exchange.drop_small_body().await;
-            // A short answer is as good as written; with a long one the request lasts until it is.
-            exchange
-                .conclude(answer, activity)
-                .map(|body| body.keeping(answering))
+            let result = ctx.dispatch(conn_state).await;
+            ctx.drain_small_body().await;
+            // A short response counts as written immediately. With a long one, the request stays in
+            // flight until it is written.
+            ctx.finish(result, conn_state)
+                .map(|body| body.with_guard(response_guard))
         }
     }
 }
 
-impl Exchange<'_> {
-    async fn dispatch(&mut self, activity: &Activity) -> Result<Response<Body>, Problem> {
-        let resource = Resource::at(self.head.uri.path());
+impl RequestContext<'_> {
+    async fn dispatch(&mut self, conn_state: &ConnState) -> Result<Response<Body>, Problem> {
+        let resource = Resource::from_path(self.head.uri.path());
         if self.head.method == Method::OPTIONS {
             return resource.options();
         }
-        if !self.head.method.is_safe() && csrf::is_foreign(&self.head.headers, &self.head.uri) {
-            let why = "this request comes from a page of another site";
-            return Err(Problem::new(Code::Forbidden, why));
+        if !self.head.method.is_safe() && csrf::is_cross_site(&self.head.headers, &self.head.uri) {
+            let reason = "cross-site request rejected";
+            return Err(Problem::new(ProblemCode::Forbidden, reason));
         }
         if !resource.is_public() {
-            self.admit(activity).await?;
+            self.admit(conn_state).await?;
         }
-        if self.front.gate.is_misnamed(&self.head.headers, &self.head.uri) {
-            return Err(Problem::new(Code::Forbidden, csrf::misnamed("advertise")));
+        if self
+            .service
+            .authorizer
+            .is_disallowed_host(&self.head.headers, &self.head.uri)
+        {
+            return Err(Problem::new(
+                ProblemCode::Forbidden,
+                csrf::host_not_allowed_message("advertise"),
+            ));
         }
-        self.underway.op = resource.op(&self.head.method);
-        // Headers state conditions on one key alone; bodies have their own.
+        self.metrics_guard.op = resource.op(&self.head.method);
+        // Conditional headers apply only to a single key. Batches and transactions carry their
+        // conditions in the body.
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
-            v1::kv::refuse_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
+            v1::kv::reject_headers(&self.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
         }
         if matches!(resource, Resource::Key(_) | Resource::Batch | Resource::Txn) {
-            self.front.company.note(self.started);
+            self.service.foreground_load.record_request(self.started);
         }
-        // What else waits has a place of its own, so that requests for one key need not carry it.
+        // The other async handlers are boxed to keep the future of single-key requests small.
         match resource {
-            Resource::Key(at) => v1::kv::answer(self, at).await,
-            Resource::Explain(at) => Box::pin(v1::explain::answer(self, at)).await,
-            Resource::Keys => Box::pin(v1::scan::answer(self)).await,
-            Resource::Export => Box::pin(v1::export::answer(self)).await,
-            Resource::Batch => Box::pin(v1::batch::answer(self)).await,
-            Resource::Txn => Box::pin(v1::txn::answer(self)).await,
-            Resource::Watch => Box::pin(v1::watch::answer(self)).await,
+            Resource::Key(key_offset) => v1::kv::handle(self, key_offset).await,
+            Resource::Explain(key_offset) => Box::pin(v1::explain::handle(self, key_offset)).await,
+            Resource::Keys => Box::pin(v1::scan::handle(self)).await,
+            Resource::Export => Box::pin(v1::export::handle(self)).await,
+            Resource::Batch => Box::pin(v1::batch::handle(self)).await,
+            Resource::Txn => Box::pin(v1::txn::handle(self)).await,
+            Resource::Watch => Box::pin(v1::watch::handle(self)).await,
             Resource::Health => health::health(self),
             Resource::Ready => health::ready(self),
             Resource::Metrics => health::metrics(self),
-            Resource::OpenApi => openapi::answer(self),
-            Resource::Seed(route) => Box::pin(compat::answer(self, route)).await,
-            Resource::Nothing => Err(Problem::unknown_path()),
+            Resource::OpenApi => openapi::handle(self),
+            Resource::Compat(route) => Box::pin(compat::handle(self, route)).await,
+            Resource::Unknown => Err(Problem::unknown_path()),
         }
     }
 
-    /// Makes a response of what the resource has said, counts it, and sees to what becomes of the connection.
-    fn conclude(self, answer: Result<Response<Body>, Problem>, activity: &Activity) -> Response<Body> {
-        let mut response = answer.unwrap_or_else(|problem| problem.into_response(&self.id));
-        // Of requests side by side one can end early without the others.
-        let is_alone = self.head.version < Version::HTTP_2;
-        let cut_short = is_alone && !matches!(self.body, RequestBody::Read);
-        if cut_short {
-            activity.cut_short();
+    /// Builds the response from the handler's result, records metrics, and decides whether to close
+    /// the connection.
+    fn finish(
+        self,
+        result: Result<Response<Body>, Problem>,
+        conn_state: &ConnState,
+    ) -> Response<Body> {
+        let mut response = result.unwrap_or_else(|problem| problem.into_response(&self.id));
+        // In HTTP/2, a stream can end early without affecting the others on its connection.
+        let is_http1 = self.head.version < Version::HTTP_2;
+        let has_unread_body = is_http1 && !matches!(self.body, RequestBody::Read);
+        if has_unread_body {
+            conn_state.mark_unread_body();
         }
-        if self.is_last {
-            activity.dismiss();
+        if self.close_connection {
+            conn_state.request_close();
         }
         let headers = response.headers_mut();
-        if cut_short || (self.is_last && is_alone) {
+        if has_unread_body || (self.close_connection && is_http1) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         headers.insert(X_REQUEST_ID, self.id.into_header());
-        if self.head.method == Method::HEAD && !is_alone {
-            leave_body_out(&mut response);
+        if self.head.method == Method::HEAD && !is_http1 {
+            strip_body(&mut response);
         }
         let bytes = response.body().known_len().unwrap_or(0);
-        self.front.metrics.response_bytes(self.underway.op, bytes);
-        self.underway.answered(response.status());
-        match self.spending {
-            Some(spending) => response.map(|body| body.charged_to(spending)),
+        self.service
+            .metrics
+            .record_response_bytes(self.metrics_guard.op, bytes);
+        self.metrics_guard.finish(response.status());
+        match self.quota_guard {
+            Some(quota_guard) => response.map(|body| body.with_quota(quota_guard)),
             None => response,
         }
     }
 
-    /// The client's name for its write.
-    fn once(&self) -> Result<Option<Once>, Problem> {
-        codec::idempotency::name(&self.head.headers, self.front.idempotency_window_ms)
+    /// Returns the request's idempotency key, if it has one.
+    fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, Problem> {
+        codec::idempotency::parse(&self.head.headers, self.service.idempotency_window_ms)
     }
 
-    /// Reads and drops a small body that the answer did not depend on, so that the connection can go on. A large one is
-    /// not worth it, and one that the client waits to be asked for never comes.
-    async fn drop_small_body(&mut self) {
+    /// Reads and discards a small body that the handler did not need, so that the connection can be
+    /// reused. A large body is not worth reading, and one held back by `Expect: 100-continue` never
+    /// arrives.
+    async fn drain_small_body(&mut self) {
         if let RequestBody::Unread(body) = &mut self.body
-            && body.announced.is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
+            && body
+                .declared_len
+                .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
-            && transport::body::read(body, self.front.read_limits, &self.front.budget)
+            && transport::body::read(body, self.service.read_limits, &self.service.budget)
                 .await
                 .is_ok()
         {
@@ -316,29 +338,37 @@ impl Exchange<'_> {
         }
     }
 
-    /// Reads the request's body, at most as large as a value.
-    async fn read_body(&mut self, op: Op) -> Result<Received, Problem> {
-        self.read_body_within(op, self.front.read_limits).await
+    /// Reads the request body, limited to the maximum value size.
+    async fn read_body(&mut self, op: RequestOp) -> Result<ReceivedBody, Problem> {
+        self.read_body_with_limits(op, self.service.read_limits)
+            .await
     }
 
-    /// Reads the request's body, within these bounds.
-    async fn read_body_within(&mut self, op: Op, limits: ReadLimits) -> Result<Received, Problem> {
+    /// Reads the request body within `limits`.
+    async fn read_body_with_limits(
+        &mut self,
+        op: RequestOp,
+        limits: BodyReadLimits,
+    ) -> Result<ReceivedBody, Problem> {
         match &mut self.body {
-            RequestBody::Read | RequestBody::Failed => Ok(Received::nothing()),
+            RequestBody::Read | RequestBody::Failed => Ok(ReceivedBody::empty()),
             RequestBody::Unread(body) => {
-                let received = transport::body::read(body, limits, &self.front.budget).await;
+                let received = transport::body::read(body, limits, &self.service.budget).await;
                 self.body = if received.is_ok() {
                     RequestBody::Read
                 } else {
                     RequestBody::Failed
                 };
-                let received = received.inspect_err(|problem| self.front.note_rejection(problem))?;
-                self.front.metrics.request_bytes(op, received.bytes.len());
-                if let Some(spending) = &self.spending {
-                    spending.bytes(received.bytes.len());
+                let received = received
+                    .inspect_err(|problem| self.service.record_memory_rejection(problem))?;
+                self.service
+                    .metrics
+                    .record_request_bytes(op, received.bytes.len());
+                if let Some(quota_guard) = &self.quota_guard {
+                    quota_guard.charge_bytes(received.bytes.len());
                 }
-                // It may have taken long to arrive.
-                Leave::of(self).holds()?;
+                // The credential may have been revoked while the body was arriving.
+                AccessGrant::for_request(self).revalidate()?;
                 Ok(received)
             }
         }

@@ -1,9 +1,10 @@
-//! The OpenAPI document of this API, made from the types that parse it and the table of its errors. It is served at
-//! `/openapi.json`, and lies in `docs/reference/api/router.json`, which a test holds to be the same.
+//! OpenAPI document of the router's HTTP API, generated from the request types and the table of
+//! error codes. It is served at `/openapi.json`, and a test keeps `docs/reference/api/router.json`
+//! identical to it.
 //!
-//! The functions here are never called, and the types never made: each carries the description of an operation or of what
-//! it answers.
-#![expect(dead_code, reason = "descriptions")]
+//! The stub functions and schema types here are never called or constructed. They only carry the
+//! descriptions of operations and responses.
+#![expect(dead_code, reason = "these items only carry OpenAPI descriptions")]
 
 use std::collections::BTreeMap;
 
@@ -14,63 +15,64 @@ use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{Modify, OpenApi, ToSchema};
 
-use super::Exchange;
-use super::compat::{JustKey, JustValue, Pair};
-use super::problem::{Code, Problem};
+use super::RequestContext;
+use super::compat::{KeyBody, KeyValueBody, ValueBody};
+use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::batch::BatchRequest;
 use super::v1::sse;
 use super::v1::txn::TxnRequest;
 
-/// An error (RFC 9457).
+/// An error response (RFC 9457).
 #[derive(ToSchema)]
 #[schema(as = Problem)]
 struct ProblemDocument {
-    /// `urn:holdfast:problem:` and the code.
+    /// `urn:holdfast:problem:` followed by the code.
     r#type: String,
     title: String,
     status: u16,
     detail: String,
-    /// What went wrong; a closed list.
+    /// Machine-readable error code from a closed list.
     code: String,
-    /// Whether the same request may succeed later.
+    /// True if the same request may succeed later.
     retryable: bool,
     request_id: String,
 }
 
-/// A row of a listing. What is not UTF-8 is base64 under the name with `_base64`.
+/// A row of a listing. A key or value that is not UTF-8 is returned in `key_base64` or
+/// `value_base64`.
 #[derive(ToSchema)]
 struct Item {
     key: Option<String>,
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
-    /// A decimal number.
+    /// Revision of the record, as a decimal string.
     revision: String,
-    /// When the record ceases to exist, milliseconds since the Unix epoch; missing if it does not.
+    /// Expiry time in milliseconds since the Unix epoch. Absent if the record has no TTL.
     expires_ms: Option<u64>,
 }
 
-/// A page of a listing; or, for `count`, `{"count", "next_cursor"}`.
+/// One page of a listing. With `count=true`, it has `count` instead of `items`.
 #[derive(ToSchema)]
 struct Listing {
     items: Option<Vec<Item>>,
     count: Option<u64>,
-    /// Where to go on; null at the end.
+    /// Cursor for the next page, or null after the last page.
     #[schema(required)]
     next_cursor: Option<String>,
 }
 
-/// What was removed.
+/// Result of a range delete.
 #[derive(ToSchema)]
 struct Deleted {
     deleted: u64,
-    /// Where to go on; null at the end.
+    /// Cursor from which to continue, or null if the delete is complete.
     #[schema(required)]
     next_cursor: Option<String>,
 }
 
-/// What became of an operation.
+/// Result of one operation.
 #[derive(ToSchema)]
 struct OperationResult {
     status: u16,
@@ -82,18 +84,19 @@ struct OperationResult {
 }
 
 #[derive(ToSchema)]
-struct BatchAnswer {
-    /// One for each operation, in their order.
+struct BatchResponse {
+    /// One result per operation, in request order.
     results: Vec<OperationResult>,
 }
 
 #[derive(ToSchema)]
-struct TxnAnswer {
-    /// Whether the conditions held.
+struct TxnResponse {
+    /// True if all conditions held.
     succeeded: bool,
-    /// The largest that the transaction has given or seen, if all are known.
+    /// Highest revision that the transaction wrote or observed. Absent unless all of them are
+    /// known.
     revision: Option<String>,
-    /// One for each operation of the branch taken.
+    /// One result per operation of the executed branch.
     results: Vec<OperationResult>,
 }
 
@@ -102,167 +105,220 @@ struct Status {
     status: String,
 }
 
-#[utoipa::path(get, path = "/v1/kv/{key}", tag = "one key", summary = "Read a value", params(
-    ("key" = Option<String>, Query, description = "The key, where the path ends before it: for . and .., which libraries take out of a path"),
+#[utoipa::path(get, path = "/v1/kv/{key}", tag = "Single key", summary = "Read a value", params(
+    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
+        this for . and .., which HTTP libraries remove from paths"),
     ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Bound on a stale read, milliseconds"),
-    ("explain" = Option<bool>, Query, description = "Tell in x-explain how the read was carried out"),
-    ("If-None-Match" = Option<String>, Header, description = "Revisions that the client has, as entity tags"),
+    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Maximum staleness \
+        of a stale read, in milliseconds"),
+    ("explain" = Option<bool>, Query, description = "Describe the routing and timing of the read \
+        in the x-explain header"),
+    ("If-None-Match" = Option<String>, Header, description = "Revisions that the client already \
+        has, as entity tags"),
 ), responses(
     (status = 200, description = "The value", body = Vec<u8>, content_type = "application/octet-stream"),
-    (status = 304, description = "The record has a revision that the client has"),
+    (status = 304, description = "The record's revision matches If-None-Match"),
 ))]
 fn get_key() {}
 
-#[utoipa::path(head, path = "/v1/kv/{key}", tag = "one key", summary = "Read all but the value", params(
-    ("key" = Option<String>, Query, description = "The key, where the path ends before it: for . and .., which libraries take out of a path"),
+#[utoipa::path(head, path = "/v1/kv/{key}", tag = "Single key", summary = "Read a key's metadata \
+    without its value", params(
+    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
+        this for . and .., which HTTP libraries remove from paths"),
     ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Bound on a stale read, milliseconds"),
-    ("If-None-Match" = Option<String>, Header, description = "Revisions that the client has, as entity tags"),
+    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Maximum staleness \
+        of a stale read, in milliseconds"),
+    ("If-None-Match" = Option<String>, Header, description = "Revisions that the client already \
+        has, as entity tags"),
 ), responses(
     (status = 200, description = "The record exists"),
-    (status = 304, description = "The record has a revision that the client has"),
+    (status = 304, description = "The record's revision matches If-None-Match"),
 ))]
 fn head_key() {}
 
-#[utoipa::path(put, path = "/v1/kv/{key}", tag = "one key", summary = "Write a value", params(
-    ("key" = Option<String>, Query, description = "The key, where the path ends before it: for . and .., which libraries take out of a path"),
-    ("ttl" = Option<u64>, Query, minimum = 1, maximum = 3_153_600_000_i64, description = "Seconds after which the record ceases to exist"),
-    ("explain" = Option<bool>, Query, description = "Tell in x-explain how the write was carried out"),
-    ("If-Match" = Option<String>, Header, description = "The revision that the record must have, as an entity tag; * for any"),
-    ("If-None-Match" = Option<String>, Header, description = "*: only if there is no record"),
-    ("Idempotency-Key" = Option<String>, Header, description = "Applied at most once under this name"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "Of a key that ends in a slash and a number: nothing below this number is sent again"),
+#[utoipa::path(put, path = "/v1/kv/{key}", tag = "Single key", summary = "Write a value", params(
+    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
+        this for . and .., which HTTP libraries remove from paths"),
+    ("ttl" = Option<u64>, Query, minimum = 1, maximum = 3_153_600_000_i64, description = "Time to \
+        live (TTL), in seconds"),
+    ("explain" = Option<bool>, Query, description = "Describe the routing and timing of the write \
+        in the x-explain header"),
+    ("If-Match" = Option<String>, Header, description = "Required revision of the record, as an \
+        entity tag; * matches any existing record"),
+    ("If-None-Match" = Option<String>, Header, description = "Set to * to write only if the key \
+        does not exist"),
+    ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency \
+        key are applied at most once"),
+    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
+        PREFIX/NUMBER: the client will not retry any number below this one"),
 ), request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value"), responses(
-    (status = 201, description = "The record did not exist and does now; ETag has its revision"),
-    (status = 204, description = "The record was replaced; ETag has its revision"),
+    (status = 201, description = "The record was created; ETag contains its revision"),
+    (status = 204, description = "The record was replaced; ETag contains its revision"),
 ))]
 fn put_key() {}
 
-#[utoipa::path(delete, path = "/v1/kv/{key}", tag = "one key", summary = "Remove a record", params(
-    ("key" = Option<String>, Query, description = "The key, where the path ends before it: for . and .., which libraries take out of a path"),
-    ("explain" = Option<bool>, Query, description = "Tell in x-explain how the write was carried out"),
-    ("If-Match" = Option<String>, Header, description = "The revision that the record must have, as an entity tag; * for any"),
-    ("Idempotency-Key" = Option<String>, Header, description = "Applied at most once under this name"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "Of a key that ends in a slash and a number: nothing below this number is sent again"),
-), responses((status = 204, description = "There is no record any more")))]
+#[utoipa::path(delete, path = "/v1/kv/{key}", tag = "Single key", summary = "Delete a key", params(
+    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
+        this for . and .., which HTTP libraries remove from paths"),
+    ("explain" = Option<bool>, Query, description = "Describe the routing and timing of the write \
+        in the x-explain header"),
+    ("If-Match" = Option<String>, Header, description = "Required revision of the record, as an \
+        entity tag; * matches any existing record"),
+    ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency \
+        key are applied at most once"),
+    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
+        PREFIX/NUMBER: the client will not retry any number below this one"),
+), responses((status = 204, description = "The key was deleted or did not exist")))]
 fn delete_key() {}
 
-#[utoipa::path(get, path = "/v1/explain/{key}", tag = "one key", summary = "Tell how a key is read", params(
+#[utoipa::path(get, path = "/v1/explain/{key}", tag = "Single key", summary = "Explain how a read \
+    of a key is executed", params(
     ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-), responses((status = 200, description = "Range, replicas, attempts, and where the time went", body = Object)))]
+), responses((status = 200, description = "Range, replicas, attempts and latency breakdown", body = Object)))]
 fn explain() {}
 
-#[utoipa::path(get, path = "/v1/kv", tag = "many keys", summary = "List or count keys in order", params(
-    ("prefix" = Option<String>, Query, description = "Keys that begin with this; not with start or end"),
-    ("start" = Option<String>, Query, description = "From this key on"),
-    ("end" = Option<String>, Query, description = "Up to this key, which is left out"),
-    ("limit" = Option<u64>, Query, minimum = 1, maximum = 1_000_000, description = "Most rows"),
-    ("reverse" = Option<bool>, Query, description = "From the last to the first"),
-    ("keys_only" = Option<bool>, Query, description = "Leave the values out"),
-    ("count" = Option<bool>, Query, description = "Tell only how many there are"),
-    ("cursor" = Option<String>, Query, description = "Where an earlier listing ended"),
+#[utoipa::path(get, path = "/v1/kv", tag = "Key ranges", summary = "List or count keys in \
+    order", params(
+    ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
+        end"),
+    ("start" = Option<String>, Query, description = "Start key (inclusive)"),
+    ("end" = Option<String>, Query, description = "End key (exclusive)"),
+    ("limit" = Option<u64>, Query, minimum = 1, maximum = 1_000_000, description = "Maximum number \
+        of rows"),
+    ("reverse" = Option<bool>, Query, description = "Scan in descending key order"),
+    ("keys_only" = Option<bool>, Query, description = "Omit the values"),
+    ("count" = Option<bool>, Query, description = "Return only the number of keys"),
+    ("cursor" = Option<String>, Query, description = "The next_cursor of the previous page"),
     ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Bound on a stale read, milliseconds"),
-), responses((status = 200, description = "A page; or, with Accept: application/x-ndjson, a stream of items whose last line is {\"next_cursor\"} or {\"error\"}",
+    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Maximum staleness \
+        of a stale read, in milliseconds"),
+), responses((status = 200, description = "One page of items. With Accept: application/x-ndjson, a \
+    stream of items whose last line is {\"next_cursor\"} or {\"error\"}",
     content((Listing = "application/json"), (String = "application/x-ndjson")))))]
 fn list() {}
 
-#[utoipa::path(delete, path = "/v1/kv", tag = "many keys", summary = "Remove keys", params(
-    ("prefix" = Option<String>, Query, description = "Keys that begin with this; not with start or end"),
-    ("start" = Option<String>, Query, description = "From this key on"),
-    ("end" = Option<String>, Query, description = "Up to this key, which is left out"),
-    ("limit" = Option<u64>, Query, minimum = 1, maximum = 1_000_000, description = "Most rows"),
-    ("cursor" = Option<String>, Query, description = "Where an earlier request ended"),
-), responses((status = 200, description = "How many are gone; or a stream with a line after each page",
+#[utoipa::path(delete, path = "/v1/kv", tag = "Key ranges", summary = "Delete a range of \
+    keys", params(
+    ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
+        end"),
+    ("start" = Option<String>, Query, description = "Start key (inclusive)"),
+    ("end" = Option<String>, Query, description = "End key (exclusive)"),
+    ("limit" = Option<u64>, Query, minimum = 1, maximum = 1_000_000, description = "Maximum number \
+        of rows"),
+    ("cursor" = Option<String>, Query, description = "The next_cursor of the previous request"),
+), responses((status = 200, description = "Number of keys deleted. With Accept: \
+    application/x-ndjson, a stream with a progress line after each page",
     content((Deleted = "application/json"), (String = "application/x-ndjson")))))]
 fn delete_many() {}
 
-#[utoipa::path(get, path = "/v1/export", tag = "many keys", summary = "Read the rows of one moment", params(
-    ("prefix" = Option<String>, Query, description = "Keys that begin with this; not with start or end"),
-    ("start" = Option<String>, Query, description = "From this key on"),
-    ("end" = Option<String>, Query, description = "Up to this key, which is left out"),
-), responses((status = 200, description = "An item without its revision a line, in order. The connection breaks if there can't be more before the end",
+#[utoipa::path(get, path = "/v1/export", tag = "Key ranges", summary = "Export a consistent \
+    snapshot", params(
+    ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
+        end"),
+    ("start" = Option<String>, Query, description = "Start key (inclusive)"),
+    ("end" = Option<String>, Query, description = "End key (exclusive)"),
+), responses((status = 200, description = "One item per line, in key order and without revisions. \
+    If the export fails midway, the connection is aborted",
     body = String, content_type = "application/x-ndjson")))]
 fn export() {}
 
-#[utoipa::path(post, path = "/v1/batch", tag = "several operations", summary = "Carry out operations, each by itself", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "Each operation is applied at most once under this name"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "Of a key that ends in a slash and a number: nothing below this number is sent again"),
-), request_body = BatchRequest, responses((status = 200, description = "What became of each", body = BatchAnswer)))]
+#[utoipa::path(post, path = "/v1/batch", tag = "Batches and transactions", summary = "Execute independent operations", params(
+    ("Idempotency-Key" = Option<String>, Header, description = "Across requests with the same \
+        idempotency key, each operation is applied at most once"),
+    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
+        PREFIX/NUMBER: the client will not retry any number below this one"),
+), request_body = BatchRequest, responses((status = 200, description = "The result of each \
+    operation", body = BatchResponse)))]
 fn batch() {}
 
-#[utoipa::path(post, path = "/v1/txn", tag = "several operations", summary = "Read and write several keys at one moment", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "Carried out at most once under this name"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "Of a key that ends in a slash and a number: nothing below this number is sent again"),
-), request_body = TxnRequest, responses((status = 200, description = "What was done", body = TxnAnswer)))]
+#[utoipa::path(post, path = "/v1/txn", tag = "Batches and transactions", summary = "Read and write \
+    several keys atomically", params(
+    ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency \
+        key are executed at most once"),
+    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
+        PREFIX/NUMBER: the client will not retry any number below this one"),
+), request_body = TxnRequest, responses((status = 200, description = "The result of the transaction", body = TxnResponse)))]
 fn txn() {}
 
-#[utoipa::path(get, path = "/v1/watch", tag = "many keys", summary = "Be told what changes, as it changes", params(
-    ("prefix" = Option<String>, Query, description = "Keys that begin with this; not with start or end"),
-    ("start" = Option<String>, Query, description = "From this key on"),
-    ("end" = Option<String>, Query, description = "Up to this key, which is left out"),
-    ("keys_only" = Option<bool>, Query, description = "Leave the values out"),
-    ("after" = Option<String>, Query, description = "The last id that came: goes on behind it"),
-    ("Last-Event-ID" = Option<String>, Header, description = "The same, as browsers send it"),
-), responses((status = 200, description = "Events without end: put, delete and expire, each with an item as its data; and end, with a Problem, when there can't be more",
+#[utoipa::path(get, path = "/v1/watch", tag = "Key ranges", summary = "Watch keys for \
+    changes", params(
+    ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
+        end"),
+    ("start" = Option<String>, Query, description = "Start key (inclusive)"),
+    ("end" = Option<String>, Query, description = "End key (exclusive)"),
+    ("keys_only" = Option<bool>, Query, description = "Omit the values"),
+    ("after" = Option<String>, Query, description = "Resume after this event ID"),
+    ("Last-Event-ID" = Option<String>, Header, description = "Same as after; sent by browsers when \
+        they reconnect"),
+), responses((status = 200, description = "An unbounded stream of put, delete and expire events, \
+    each with an item as its data. If the watch cannot continue, a final end event carries a \
+    Problem",
     body = String, content_type = "text/event-stream", example = json!(sse::EXAMPLE))))]
 fn watch() {}
 
-#[utoipa::path(get, path = "/health", tag = "process", summary = "The process runs", responses((status = 200, description = "It does", body = Status)))]
+#[utoipa::path(get, path = "/health", tag = "Operations", summary = "Liveness probe", responses((status = 200, description = "The \
+    process is running", body = Status)))]
 fn health() {}
 
-#[utoipa::path(get, path = "/ready", tag = "process", summary = "Requests can be served", responses((status = 200, description = "They can", body = Status)))]
+#[utoipa::path(get, path = "/ready", tag = "Operations", summary = "Readiness probe", responses((status = 200, description = "The \
+    router can serve requests", body = Status)))]
 fn ready() {}
 
-#[utoipa::path(get, path = "/metrics", tag = "process", summary = "Every metric, for Prometheus", responses((status = 200, description = "Metrics", body = String, content_type = "text/plain")))]
+#[utoipa::path(get, path = "/metrics", tag = "Operations", summary = "Prometheus metrics", responses((status = 200, description = "Metrics", body = String, content_type = "text/plain")))]
 fn metrics() {}
 
-#[utoipa::path(get, path = "/openapi.json", tag = "process", summary = "This document", responses((status = 200, description = "It", body = Object)))]
+#[utoipa::path(get, path = "/openapi.json", tag = "Operations", summary = "This document", responses((status = 200, description = "The OpenAPI document", body = Object)))]
 fn document() {}
 
-#[utoipa::path(get, path = "/kv/{key}", tag = "earlier systems", responses((status = 200, description = "The pair", body = Item)))]
-fn seed_get() {}
+#[utoipa::path(get, path = "/kv/{key}", tag = "Compatibility", responses((status = 200, description = "The key-value pair", body = Item)))]
+fn compat_get() {}
 
-#[utoipa::path(put, path = "/kv/{key}", tag = "earlier systems", request_body = JustValue, responses((status = 200, description = "The pair", body = Item)))]
-fn seed_put() {}
+#[utoipa::path(put, path = "/kv/{key}", tag = "Compatibility", request_body = ValueBody, responses((status = 200, description = "The key-value pair", body = Item)))]
+fn compat_put() {}
 
-#[utoipa::path(delete, path = "/kv/{key}", tag = "earlier systems", responses((status = 200, description = "Whether there was one", body = Object)))]
-fn seed_delete_key() {}
+#[utoipa::path(delete, path = "/kv/{key}", tag = "Compatibility", responses((status = 200, description = "`deleted` \
+    is true if the key existed", body = Object)))]
+fn compat_delete_key() {}
 
-#[utoipa::path(get, path = "/kv", tag = "earlier systems", responses((status = 200, description = "All pairs, streamed; \"error\" in the place of the cursor if it breaks off", body = Listing)))]
-fn seed_all() {}
+#[utoipa::path(get, path = "/kv", tag = "Compatibility", responses((status = 200, description = "All \
+    key-value pairs, streamed. If the scan fails midway, \"error\" replaces the cursor", body = Listing)))]
+fn compat_all() {}
 
-#[utoipa::path(post, path = "/set", tag = "earlier systems", request_body = Pair, responses((status = 200, description = "The pair", body = Item)))]
-fn seed_set() {}
+#[utoipa::path(post, path = "/set", tag = "Compatibility", request_body = KeyValueBody, responses((status = 200, description = "The key-value pair", body = Item)))]
+fn compat_set() {}
 
-#[utoipa::path(get, path = "/get", tag = "earlier systems", params(("key" = String, Query, description = "The key")),
-    responses((status = 200, description = "The bare value", body = String, content_type = "text/plain")))]
-fn seed_read() {}
+#[utoipa::path(get, path = "/get", tag = "Compatibility", params(("key" = String, Query, description = "The key")),
+    responses((status = 200, description = "The raw value", body = String, content_type = "text/plain")))]
+fn compat_read() {}
 
-#[utoipa::path(post, path = "/delete", tag = "earlier systems", request_body = JustKey, responses((status = 200, description = "Whether there was one", body = Object)))]
-fn seed_delete() {}
+#[utoipa::path(post, path = "/delete", tag = "Compatibility", request_body = KeyBody, responses((status = 200, description = "`deleted` \
+    is true if the key existed", body = Object)))]
+fn compat_delete() {}
 
-#[utoipa::path(get, path = "/status", tag = "earlier systems", responses((status = 200, description = "The cluster, as this router knows it", body = Object)))]
-fn seed_status() {}
+#[utoipa::path(get, path = "/status", tag = "Compatibility", responses((status = 200, description = "This \
+    router's view of the cluster", body = Object)))]
+fn compat_status() {}
 
-#[utoipa::path(get, path = "/join", tag = "earlier systems", params(("peerAddress" = String, Query, description = "Who is to join")),
-    responses((status = 200, description = "How a store joins", body = Object)))]
-fn seed_join() {}
+#[utoipa::path(get, path = "/join", tag = "Compatibility", params(("peerAddress" = String, Query, description = "Address \
+    of the joining node")),
+    responses((status = 200, description = "Instructions for adding a store", body = Object)))]
+fn compat_join() {}
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Holdfast", version = "1", description = "A router of a Holdfast cluster: the data API. Errors are application/problem+json; 503 means not applied, 504 that a write may or may not have been applied."),
+    info(title = "Holdfast", version = "1", description = "The data API served by Holdfast \
+        routers. Errors are application/problem+json. 503 means that the request was not applied; \
+        504 means that a write may or may not have been applied."),
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch, txn, health, ready, metrics, document,
-        seed_get, seed_put, seed_delete_key, seed_all, seed_set, seed_read, seed_delete, seed_status, seed_join
+        compat_get, compat_put, compat_delete_key, compat_all, compat_set, compat_read, compat_delete, compat_status, compat_join
     ),
     components(schemas(ProblemDocument)),
-    modifiers(&Common)
+    modifiers(&CommonFields)
 )]
 struct Document;
 
-/// Bodies that can be sent as they are, by their paths.
+/// Example request bodies by path. Each is valid as it stands.
 const EXAMPLES: [(&str, &str); 5] = [
     (
         "/v1/batch",
@@ -286,22 +342,25 @@ const EXAMPLES: [(&str, &str); 5] = [
     ("/delete", r#"{"key": "greeting"}"#),
 ];
 
-/// Adds what operations have in common: the key of a path, the time that a request may take, and the errors; and examples.
-struct Common;
+/// Adds the parts that operations share (the path key, `timeout_ms` and the error responses) and
+/// the examples.
+struct CommonFields;
 
-impl Modify for Common {
+impl Modify for CommonFields {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
         for (path, item) in &mut document.paths.paths {
             for (method, operation) in operations(item) {
-                complete(path, &method, operation);
-                exemplify(path, operation);
+                add_common_fields(path, &method, operation);
+                add_example(path, operation);
             }
         }
     }
 }
 
-fn exemplify(path: &str, operation: &mut Operation) {
-    let example = EXAMPLES.iter().find(|(of, _)| *of == path);
+fn add_example(path: &str, operation: &mut Operation) {
+    let example = EXAMPLES
+        .iter()
+        .find(|(example_path, _)| *example_path == path);
     if let (Some((_, example)), Some(body)) = (example, &mut operation.request_body) {
         for content in body.content.values_mut() {
             content.example = serde_json::from_str(example).ok();
@@ -329,9 +388,9 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = (Method, &mut Operati
     .filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
-fn complete(path: &str, method: &Method, operation: &mut Operation) {
+fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
     let parameters = operation.parameters.get_or_insert_default();
-    let text = || {
+    let string_schema = || {
         RefOr::T(
             utoipa::openapi::ObjectBuilder::new()
                 .schema_type(utoipa::openapi::Type::String)
@@ -343,8 +402,10 @@ fn complete(path: &str, method: &Method, operation: &mut Operation) {
             .name("key")
             .parameter_in(ParameterIn::Path)
             .required(Required::True)
-            .description(Some("Any bytes, percent-encoded; a slash may stand as it is"))
-            .schema(Some(text()));
+            .description(Some(
+                "Arbitrary bytes, percent-encoded; slashes need no encoding",
+            ))
+            .schema(Some(string_schema()));
         parameters.insert(0, key.build());
     }
     if path.starts_with("/v1/") {
@@ -356,17 +417,22 @@ fn complete(path: &str, method: &Method, operation: &mut Operation) {
             .name("timeout_ms")
             .parameter_in(ParameterIn::Query)
             .required(Required::False)
-            .description(Some("How long the router may try; 10,000 if not given"))
+            .description(Some(
+                "Request timeout in milliseconds, including retries; default 10,000",
+            ))
             .schema(Some(number));
         parameters.push(timeout.build());
     }
     let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
-    for code in Code::ALL
+    for code in ProblemCode::ALL
         .into_iter()
-        .filter(|code| may_answer(path, method, *code))
+        .filter(|code| may_return(path, method, *code))
     {
         let line = format!("`{}`: {}", code.name(), code.title());
-        by_status.entry(code.status().as_u16()).or_default().push(line);
+        by_status
+            .entry(code.status().as_u16())
+            .or_default()
+            .push(line);
     }
     for (status, codes) in by_status {
         let mut response = ResponseBuilder::new().description(codes.join("; "));
@@ -381,48 +447,56 @@ fn complete(path: &str, method: &Method, operation: &mut Operation) {
     }
 }
 
-/// Whether an operation may end with this error.
-fn may_answer(path: &str, method: &Method, code: Code) -> bool {
-    let is_process = matches!(
+/// Returns true if an operation can fail with `code`.
+fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
+    let is_operational = matches!(
         path,
         "/health" | "/ready" | "/metrics" | "/openapi.json" | "/status"
     );
-    let names_key = path.ends_with("{key}");
+    let has_key_in_path = path.ends_with("{key}");
     let has_body = matches!(*method, Method::PUT | Method::POST);
-    let writes = matches!(*method, Method::PUT | Method::POST | Method::DELETE);
-    let is_one_of_many = path == "/v1/batch";
+    let is_write = matches!(*method, Method::PUT | Method::POST | Method::DELETE);
+    let is_batch = path == "/v1/batch";
     match code {
-        Code::MethodNotAllowed | Code::UnknownPath => false,
-        Code::Unavailable => !is_process || path == "/ready",
-        Code::InvalidParameter => path != "/health" && path != "/ready" && path != "/metrics",
-        _ if is_process => false,
-        Code::InvalidKey | Code::KeyTooLong => names_key || has_body || path == "/get",
-        Code::InvalidHeader => true,
-        Code::InvalidBody | Code::RequestTimeout | Code::ValueTooLarge => has_body,
-        Code::NotFound => matches!(*method, Method::GET | Method::HEAD) && (names_key || path == "/get"),
-        Code::PreconditionFailed => names_key && writes && path.starts_with("/v1"),
-        Code::Overloaded | Code::Internal => true,
-        Code::Unauthenticated | Code::LimitExceeded => !is_process,
-        Code::Forbidden => !is_process && path != "/status" && path != "/join",
-        Code::NotImplemented => {
-            (path == "/v1/kv" && writes) || matches!(path, "/v1/export" | "/v1/watch" | "/v1/txn")
+        ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath => false,
+        ProblemCode::Unavailable => !is_operational || path == "/ready",
+        ProblemCode::InvalidParameter => {
+            path != "/health" && path != "/ready" && path != "/metrics"
         }
-        Code::Compacted => path == "/v1/watch",
-        Code::OutcomeUnknown | Code::DiskFull => writes && !is_one_of_many,
-        Code::IdempotencyKeyReused => writes && path != "/v1/kv" && !is_one_of_many,
-        Code::AnswerTooLarge => path == "/v1/txn",
+        _ if is_operational => false,
+        ProblemCode::InvalidKey | ProblemCode::KeyTooLong => {
+            has_key_in_path || has_body || path == "/get"
+        }
+        ProblemCode::InvalidHeader => true,
+        ProblemCode::InvalidBody | ProblemCode::RequestTimeout | ProblemCode::ValueTooLarge => {
+            has_body
+        }
+        ProblemCode::NotFound => {
+            matches!(*method, Method::GET | Method::HEAD) && (has_key_in_path || path == "/get")
+        }
+        ProblemCode::PreconditionFailed => has_key_in_path && is_write && path.starts_with("/v1"),
+        ProblemCode::Overloaded | ProblemCode::Internal => true,
+        ProblemCode::Unauthenticated | ProblemCode::LimitExceeded => !is_operational,
+        ProblemCode::Forbidden => !is_operational && path != "/status" && path != "/join",
+        ProblemCode::NotImplemented => {
+            (path == "/v1/kv" && is_write) || matches!(path, "/v1/export" | "/v1/watch" | "/v1/txn")
+        }
+        ProblemCode::Compacted => path == "/v1/watch",
+        ProblemCode::OutcomeUnknown | ProblemCode::DiskFull => is_write && !is_batch,
+        ProblemCode::IdempotencyKeyReused => is_write && path != "/v1/kv" && !is_batch,
+        ProblemCode::ResponseTooLarge => path == "/v1/txn",
     }
 }
 
-/// The document.
+/// Returns the document as pretty-printed JSON.
 pub(crate) fn json() -> String {
-    // Strings, numbers and maps always serialize.
+    // Serializing strings, numbers and maps cannot fail.
     Document::openapi().to_pretty_json().unwrap_or_default() + "\n"
 }
 
-/// Answers with the document.
-pub(super) fn answer(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    if !matches!(exchange.head.method, Method::GET | Method::HEAD) {
+/// Handles `GET /openapi.json`.
+pub(super) fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    if !matches!(ctx.head.method, Method::GET | Method::HEAD) {
         return Err(Problem::method_not_allowed("GET, HEAD"));
     }
     let mut response = Response::new(Body::full(Bytes::from(json())));
@@ -437,41 +511,53 @@ mod tests {
     use super::*;
     use crate::http::v1::{operations, txn};
 
-    const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/api/router.json");
+    const COMMITTED_PATH: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/reference/api/router.json"
+    );
 
     #[test]
-    fn the_committed_document_is_the_present_one() {
+    fn committed_document_is_up_to_date() {
         if std::env::var_os("HOLDFAST_BLESS").is_some() {
-            std::fs::create_dir_all(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/api"))
-                .expect("a folder");
-            std::fs::write(COMMITTED, json()).expect("a file");
+            std::fs::create_dir_all(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../docs/reference/api"
+            ))
+            .expect("create the directory");
+            std::fs::write(COMMITTED_PATH, json()).expect("write the document");
         }
-        let committed = std::fs::read_to_string(COMMITTED).unwrap_or_default();
+        let committed = std::fs::read_to_string(COMMITTED_PATH).unwrap_or_default();
         assert!(
             committed == json(),
-            "docs/reference/api/router.json is out of date: run `just openapi` and commit it"
+            "docs/reference/api/router.json is out of date: run `just reference` and commit it"
         );
     }
 
     #[test]
-    fn examples_are_what_they_are_examples_of() {
-        let document: serde_json::Value = serde_json::from_str(&json()).expect("JSON");
+    fn examples_are_valid_requests() {
+        let document: serde_json::Value = serde_json::from_str(&json()).expect("valid JSON");
         let example = |method: &str, path: &str| {
             let body = &document["paths"][path][method]["requestBody"];
             body["content"]["application/json"]["example"].to_string()
         };
         let batch = operations::parse::<BatchRequest>(example("post", "/v1/batch").as_bytes());
-        assert_eq!(batch.and_then(BatchRequest::check).map(|ops| ops.len()), Ok(4));
+        assert_eq!(
+            batch.and_then(BatchRequest::validate).map(|ops| ops.len()),
+            Ok(4)
+        );
         let txn = operations::parse::<TxnRequest>(example("post", "/v1/txn").as_bytes());
-        assert_eq!(txn.and_then(txn::check).map(|txn| txn.conditions.len()), Ok(2));
-        assert!(serde_json::from_str::<JustValue>(&example("put", "/kv/{key}")).is_ok());
-        assert!(serde_json::from_str::<Pair>(&example("post", "/set")).is_ok());
-        assert!(serde_json::from_str::<JustKey>(&example("post", "/delete")).is_ok());
+        assert_eq!(
+            txn.and_then(txn::validate).map(|txn| txn.conditions.len()),
+            Ok(2)
+        );
+        assert!(serde_json::from_str::<ValueBody>(&example("put", "/kv/{key}")).is_ok());
+        assert!(serde_json::from_str::<KeyValueBody>(&example("post", "/set")).is_ok());
+        assert!(serde_json::from_str::<KeyBody>(&example("post", "/delete")).is_ok());
     }
 
     #[test]
-    fn every_operation_is_described_whole() {
-        let document: serde_json::Value = serde_json::from_str(&json()).expect("JSON");
+    fn every_operation_has_success_and_error_responses() {
+        let document: serde_json::Value = serde_json::from_str(&json()).expect("valid JSON");
         assert_eq!(document["openapi"], "3.1.0");
         let paths = document["paths"].as_object().expect("paths");
         for (path, item) in paths {

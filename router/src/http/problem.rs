@@ -1,4 +1,4 @@
-//! Errors as clients see them: `application/problem+json` (RFC 9457) with a code from a closed list.
+//! Client-facing errors: `application/problem+json` (RFC 9457) with a code from a closed list.
 
 use std::borrow::Cow;
 
@@ -12,64 +12,64 @@ use super::codec::etag;
 use super::codec::request_id::RequestId;
 use super::transport::body::Body;
 use crate::dispatch::retry;
-use crate::dispatch::sender::Failed;
+use crate::dispatch::sender::RequestError;
 
-/// Seconds after which a client may try again what was turned away for the moment.
+/// Default `Retry-After` for temporary rejections, in seconds.
 const RETRY_AFTER_SECONDS: u64 = 1;
 
-/// What went wrong. Clients tell errors apart by this, and it is never renamed.
+/// Error code. Clients match on its wire name, which must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
-    /// The key is empty, or its escapes are malformed.
+pub(crate) enum ProblemCode {
+    /// The key is empty or its percent-encoding is malformed.
     InvalidKey,
     /// A query parameter is unknown, repeated, malformed or out of bounds.
     InvalidParameter,
-    /// A header is malformed or does not fit the request.
+    /// A header is malformed or not supported for this request.
     InvalidHeader,
-    /// The body could not be read.
+    /// The body is unreadable or malformed.
     InvalidBody,
     /// The key does not exist.
     NotFound,
-    /// Nothing is served at this path.
+    /// No route matches the path.
     UnknownPath,
-    /// The path does not take this method.
+    /// The path does not support this method.
     MethodNotAllowed,
     /// The body did not arrive in time.
     RequestTimeout,
-    /// The condition does not hold; nothing changed.
+    /// The precondition failed; nothing changed.
     PreconditionFailed,
-    /// The value is longer than allowed.
+    /// The value exceeds the size limit.
     ValueTooLarge,
-    /// The key is longer than allowed.
+    /// The key exceeds the length limit.
     KeyTooLong,
-    /// Not applied: there is too much to do.
+    /// Not applied: the router or a store is overloaded.
     Overloaded,
-    /// Not applied: a fault of this service.
+    /// Not applied: internal error.
     Internal,
-    /// The request asks for what this build can't do, and must not be served without it.
+    /// The request needs a feature that this build lacks, and must not be served without it.
     NotImplemented,
-    /// Not applied: the range or the cluster can't serve at the moment.
+    /// Not applied: the range or the cluster is temporarily unavailable.
     Unavailable,
     /// The write may or may not have been applied.
     OutcomeUnknown,
-    /// Not applied: the disks are nearly full.
+    /// Not applied: the disks are almost full.
     DiskFull,
-    /// Not applied: the Idempotency-Key belongs to another write of the key.
+    /// Not applied: the `Idempotency-Key` was already used for a different write to this key.
     IdempotencyKeyReused,
-    /// What is read is more than one answer holds; nothing was applied.
-    AnswerTooLarge,
-    /// Who makes the request is not known.
+    /// Not applied: the values read exceed the response size limit.
+    ResponseTooLarge,
+    /// The credential is missing or invalid.
     Unauthenticated,
-    /// Whoever makes the request may not do that.
+    /// The principal is not allowed to perform this request.
     Forbidden,
-    /// Not applied: whoever makes the request has used up what they may use.
+    /// Not applied: the principal has exceeded its quota.
     LimitExceeded,
-    /// What has changed since the watcher was here is not remembered any more.
+    /// The changes after the watch's resume position are no longer retained.
     Compacted,
 }
 
-impl Code {
-    /// Every code.
+impl ProblemCode {
+    /// All codes.
     pub(crate) const ALL: [Self; 23] = [
         Self::InvalidKey,
         Self::InvalidParameter,
@@ -89,29 +89,29 @@ impl Code {
         Self::OutcomeUnknown,
         Self::DiskFull,
         Self::IdempotencyKeyReused,
-        Self::AnswerTooLarge,
+        Self::ResponseTooLarge,
         Self::Unauthenticated,
         Self::Forbidden,
         Self::LimitExceeded,
         Self::Compacted,
     ];
 
-    /// Status, name, title, and whether the same request may succeed later: the one place where they are decided.
+    /// Returns the HTTP status, wire name, title and retryable flag. This is their only definition.
     fn describe(self) -> (u16, &'static str, &'static str, bool) {
         match self {
-            Self::InvalidKey => (400, "invalid_key", "The key is not valid", false),
-            Self::InvalidParameter => (400, "invalid_parameter", "A query parameter is not valid", false),
-            Self::InvalidHeader => (400, "invalid_header", "A header is not valid", false),
-            Self::InvalidBody => (400, "invalid_body", "The body is not valid", false),
-            Self::NotFound => (404, "not_found", "The key does not exist", false),
-            Self::UnknownPath => (404, "unknown_path", "Nothing is served here", false),
-            Self::MethodNotAllowed => (405, "method_not_allowed", "The method is not allowed here", false),
-            Self::RequestTimeout => (408, "request_timeout", "The body did not arrive in time", true),
-            Self::PreconditionFailed => (412, "precondition_failed", "The condition does not hold", false),
-            Self::ValueTooLarge => (413, "value_too_large", "The value is too large", false),
-            Self::KeyTooLong => (414, "key_too_long", "The key is too long", false),
-            Self::Overloaded => (429, "overloaded", "There is too much to do", true),
-            Self::Internal => (500, "internal", "Something is wrong with this service", false),
+            Self::InvalidKey => (400, "invalid_key", "Invalid key", false),
+            Self::InvalidParameter => (400, "invalid_parameter", "Invalid query parameter", false),
+            Self::InvalidHeader => (400, "invalid_header", "Invalid header", false),
+            Self::InvalidBody => (400, "invalid_body", "Invalid request body", false),
+            Self::NotFound => (404, "not_found", "Key not found", false),
+            Self::UnknownPath => (404, "unknown_path", "Unknown path", false),
+            Self::MethodNotAllowed => (405, "method_not_allowed", "Method not allowed", false),
+            Self::RequestTimeout => (408, "request_timeout", "Request body timed out", true),
+            Self::PreconditionFailed => (412, "precondition_failed", "Precondition failed", false),
+            Self::ValueTooLarge => (413, "value_too_large", "Value too large", false),
+            Self::KeyTooLong => (414, "key_too_long", "Key too long", false),
+            Self::Overloaded => (429, "overloaded", "Overloaded", true),
+            Self::Internal => (500, "internal", "Internal error", false),
             Self::NotImplemented => (501, "not_implemented", "Not implemented", false),
             Self::Unavailable => (503, "unavailable", "Unavailable; nothing was applied", true),
             Self::OutcomeUnknown => (
@@ -120,52 +120,42 @@ impl Code {
                 "The write may or may not have been applied",
                 false,
             ),
-            Self::DiskFull => (507, "disk_full", "The disks are nearly full", true),
+            Self::DiskFull => (507, "disk_full", "Disk almost full", true),
             Self::IdempotencyKeyReused => (
                 422,
                 "idempotency_key_reused",
-                "The Idempotency-Key was used for another write",
+                "Idempotency-Key reused for a different write",
                 false,
             ),
-            Self::AnswerTooLarge => (413, "answer_too_large", "The answer would be too large", false),
-            Self::Unauthenticated => (
-                401,
-                "unauthenticated",
-                "Who makes the request is not known",
-                false,
-            ),
-            Self::Forbidden => (403, "forbidden", "The credential does not allow this", false),
-            Self::LimitExceeded => (
-                429,
-                "limit_exceeded",
-                "A limit of the credential is reached",
-                true,
-            ),
+            Self::ResponseTooLarge => (413, "response_too_large", "Response too large", false),
+            Self::Unauthenticated => (401, "unauthenticated", "Authentication required", false),
+            Self::Forbidden => (403, "forbidden", "Permission denied", false),
+            Self::LimitExceeded => (429, "limit_exceeded", "Credential limit exceeded", true),
             Self::Compacted => (
                 410,
                 "compacted",
-                "What has changed since then is not remembered any more",
+                "Requested history has been compacted",
                 false,
             ),
         }
     }
 
-    /// Its name.
+    /// Returns the wire name.
     pub(crate) fn name(self) -> &'static str {
         self.describe().1
     }
 
-    /// What it means in general.
+    /// Returns a short, request-independent description.
     pub(crate) fn title(self) -> &'static str {
         self.describe().2
     }
 
-    /// The HTTP status.
+    /// Returns the HTTP status.
     pub(crate) fn status(self) -> StatusCode {
         StatusCode::from_u16(self.describe().0).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    /// Whether the client is told when to come back.
+    /// Returns true if the response carries `Retry-After`.
     fn has_retry_after(self) -> bool {
         matches!(
             self,
@@ -174,87 +164,95 @@ impl Code {
     }
 }
 
-impl From<retry::Code> for Code {
-    fn from(code: retry::Code) -> Self {
+impl From<retry::FailureCode> for ProblemCode {
+    fn from(code: retry::FailureCode) -> Self {
         match code {
-            retry::Code::Unavailable => Self::Unavailable,
-            retry::Code::OutcomeUnknown => Self::OutcomeUnknown,
-            retry::Code::Overloaded => Self::Overloaded,
-            retry::Code::DiskFull => Self::DiskFull,
-            // That a transaction's keys lie in several ranges is dealt with before anybody is told.
-            retry::Code::Internal | retry::Code::CrossRange => Self::Internal,
-            retry::Code::TokenReused => Self::IdempotencyKeyReused,
-            retry::Code::AnswerTooLarge => Self::AnswerTooLarge,
-            retry::Code::Unsupported => Self::NotImplemented,
-            retry::Code::Forgotten => Self::Compacted,
+            retry::FailureCode::Unavailable => Self::Unavailable,
+            retry::FailureCode::OutcomeUnknown => Self::OutcomeUnknown,
+            retry::FailureCode::Overloaded => Self::Overloaded,
+            retry::FailureCode::DiskFull => Self::DiskFull,
+            // The transaction coordinator handles `CrossRange`, so it should never reach a client.
+            retry::FailureCode::Internal | retry::FailureCode::CrossRange => Self::Internal,
+            retry::FailureCode::IdempotencyKeyReused => Self::IdempotencyKeyReused,
+            retry::FailureCode::ResponseTooLarge => Self::ResponseTooLarge,
+            retry::FailureCode::Unsupported => Self::NotImplemented,
+            retry::FailureCode::Compacted => Self::Compacted,
         }
     }
 }
 
-/// An answer that tells of an error.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
-    /// What went wrong.
-    pub code: Code,
-    /// What went wrong with this request, for people.
+    /// Error code.
+    pub code: ProblemCode,
+    /// Human-readable explanation for this request.
     pub detail: Cow<'static, str>,
-    /// The methods that the path takes, for [`Code::MethodNotAllowed`].
+    /// Methods that the path supports, for [`ProblemCode::MethodNotAllowed`].
     pub allow: Option<&'static str>,
-    /// The revision that the key has, for [`Code::PreconditionFailed`].
-    pub present: Option<Revision>,
-    /// Seconds after which to come back, where the code says that one may.
+    /// Current revision of the key, for [`ProblemCode::PreconditionFailed`].
+    pub current_revision: Option<Revision>,
+    /// Value of `Retry-After` in seconds, for the codes that carry it.
     pub retry_after_seconds: u64,
 }
 
 impl Problem {
-    /// A problem.
-    pub(crate) fn new(code: Code, detail: impl Into<Cow<'static, str>>) -> Self {
+    /// Creates a problem with the default `Retry-After`.
+    pub(crate) fn new(code: ProblemCode, detail: impl Into<Cow<'static, str>>) -> Self {
         Self {
             code,
             detail: detail.into(),
             allow: None,
-            present: None,
+            current_revision: None,
             retry_after_seconds: RETRY_AFTER_SECONDS,
         }
     }
 
-    /// The path takes only these methods.
+    /// Returns a 405 for a path that supports only the methods in `allow`.
     pub(crate) fn method_not_allowed(allow: &'static str) -> Self {
         Self {
             allow: Some(allow),
-            ..Self::new(Code::MethodNotAllowed, format!("allowed: {allow}"))
+            ..Self::new(
+                ProblemCode::MethodNotAllowed,
+                format!("allowed methods: {allow}"),
+            )
         }
     }
 
-    /// Nothing is served at the path.
+    /// Returns a 404 for a path without a route.
     pub(crate) fn unknown_path() -> Self {
-        Self::new(Code::UnknownPath, "nothing is served at this path")
+        Self::new(ProblemCode::UnknownPath, "no route matches this path")
     }
 
-    /// The bodies under way take all the memory that they may.
-    pub(crate) fn no_room() -> Self {
+    /// Returns a 429 for a request that does not fit the memory budget for bodies.
+    pub(crate) fn memory_exhausted() -> Self {
         Self::new(
-            Code::Overloaded,
-            "too many bytes of values are on their way through this router",
+            ProblemCode::Overloaded,
+            "router memory for request and response bodies is exhausted \
+             (limits.max_body_bytes_in_flight); retry later",
         )
     }
 
-    /// The condition does not hold for the record that is there.
-    pub(crate) fn precondition_failed(present: Option<Revision>) -> Self {
-        let detail = match present {
-            Some(revision) => format!("the key has revision {revision}").into(),
-            None => Cow::Borrowed("the key does not exist, or has another revision"),
+    /// Returns a 412 with the key's current revision, if known.
+    pub(crate) fn precondition_failed(current_revision: Option<Revision>) -> Self {
+        let detail = match current_revision {
+            Some(revision) => {
+                format!("precondition failed: the key's current revision is {revision}").into()
+            }
+            None => Cow::Borrowed(
+                "precondition failed: the key does not exist or has a different revision",
+            ),
         };
         Self {
-            present,
-            ..Self::new(Code::PreconditionFailed, detail)
+            current_revision,
+            ..Self::new(ProblemCode::PreconditionFailed, detail)
         }
     }
 
-    /// The JSON object, as in the body of an answer.
+    /// Serializes the problem as a JSON object.
     pub(crate) fn to_json(&self, request_id: &RequestId) -> Vec<u8> {
         let (status, code, title, retryable) = self.code.describe();
-        let object = Object {
+        let object = ProblemJson {
             kind: format_args!("urn:holdfast:problem:{code}"),
             title,
             status,
@@ -263,40 +261,43 @@ impl Problem {
             retryable,
             request_id: request_id.as_str(),
         };
-        // Strings and numbers always serialize.
+        // Serializing strings and numbers cannot fail.
         serde_json::to_vec(&object).unwrap_or_default()
     }
 
-    /// The answer.
+    /// Converts the problem into an HTTP response.
     pub(crate) fn into_response(self, request_id: &RequestId) -> Response<Body> {
         let mut response = Response::new(Body::full(Bytes::from(self.to_json(request_id))));
         *response.status_mut() = self.code.status();
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         if self.code.has_retry_after() {
             headers.insert(RETRY_AFTER, HeaderValue::from(self.retry_after_seconds));
         }
-        if self.code == Code::Unauthenticated {
+        if self.code == ProblemCode::Unauthenticated {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if let Some(allow) = self.allow {
             headers.insert(ALLOW, HeaderValue::from_static(allow));
         }
-        if let Some(revision) = self.present {
+        if let Some(revision) = self.current_revision {
             headers.insert(ETAG, etag::header(revision));
         }
         response
     }
 }
 
-impl From<Failed> for Problem {
-    fn from(failed: Failed) -> Self {
-        Self::new(failed.code.into(), failed.to_string())
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        Self::new(error.code.into(), error.to_string())
     }
 }
 
 #[derive(Serialize)]
-struct Object<'a> {
+struct ProblemJson<'a> {
     #[serde(rename = "type")]
     kind: std::fmt::Arguments<'a>,
     title: &'a str,
@@ -310,41 +311,46 @@ struct Object<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::retry::Failure;
+    use crate::dispatch::retry::AttemptFailure;
 
     #[test]
-    fn names_are_distinct_and_statuses_fit() {
-        let mut names: Vec<_> = Code::ALL.iter().map(|code| code.describe().1).collect();
+    fn names_are_distinct_and_statuses_are_valid() {
+        let mut names: Vec<_> = ProblemCode::ALL
+            .iter()
+            .map(|code| code.describe().1)
+            .collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), Code::ALL.len());
-        for code in Code::ALL {
+        assert_eq!(names.len(), ProblemCode::ALL.len());
+        for code in ProblemCode::ALL {
             assert_eq!(code.status().as_u16(), code.describe().0);
         }
     }
 
     #[test]
-    fn not_applied_and_unknown_are_kept_apart() {
-        let problem = |code| Problem::from(Failed::new(code, Failure::NotReady));
-        let unavailable = problem(retry::Code::Unavailable).into_response(&RequestId::from_static("r-1"));
+    fn unavailable_and_outcome_unknown_are_distinct() {
+        let problem = |code| Problem::from(RequestError::new(code, AttemptFailure::NotReady));
+        let unavailable =
+            problem(retry::FailureCode::Unavailable).into_response(&RequestId::from_static("r-1"));
         assert_eq!(unavailable.status(), 503);
         assert_eq!(unavailable.headers()[RETRY_AFTER], "1");
-        let unknown = problem(retry::Code::OutcomeUnknown).into_response(&RequestId::from_static("r-1"));
+        let unknown = problem(retry::FailureCode::OutcomeUnknown)
+            .into_response(&RequestId::from_static("r-1"));
         assert_eq!(unknown.status(), 504);
         assert!(!unknown.headers().contains_key(RETRY_AFTER));
-        assert_eq!(problem(retry::Code::Overloaded).code.status(), 429);
-        assert_eq!(problem(retry::Code::DiskFull).code.status(), 507);
-        assert_eq!(problem(retry::Code::Internal).code.status(), 500);
+        assert_eq!(problem(retry::FailureCode::Overloaded).code.status(), 429);
+        assert_eq!(problem(retry::FailureCode::DiskFull).code.status(), 507);
+        assert_eq!(problem(retry::FailureCode::Internal).code.status(), 500);
     }
 
     #[test]
-    fn the_object_has_the_members_of_the_rfc_and_ours() {
-        let json =
-            Problem::new(Code::InvalidKey, "a \"quoted\" word").to_json(&RequestId::from_static("r-1"));
-        let json: serde_json::Value = serde_json::from_slice(&json).expect("JSON");
+    fn json_has_rfc_9457_and_extension_members() {
+        let json = Problem::new(ProblemCode::InvalidKey, "a \"quoted\" word")
+            .to_json(&RequestId::from_static("r-1"));
+        let json: serde_json::Value = serde_json::from_slice(&json).expect("valid JSON");
         let expected = serde_json::json!({
             "type": "urn:holdfast:problem:invalid_key",
-            "title": "The key is not valid",
+            "title": "Invalid key",
             "status": 400,
             "detail": "a \"quoted\" word",
             "code": "invalid_key",
@@ -355,11 +361,14 @@ mod tests {
     }
 
     #[test]
-    fn answers_carry_what_their_status_calls_for() {
+    fn responses_carry_status_specific_headers() {
         let id = RequestId::from_static("r-1");
         let not_allowed = Problem::method_not_allowed("GET, PUT").into_response(&id);
         assert_eq!(not_allowed.headers()[ALLOW], "GET, PUT");
-        assert_eq!(not_allowed.headers()[CONTENT_TYPE], "application/problem+json");
+        assert_eq!(
+            not_allowed.headers()[CONTENT_TYPE],
+            "application/problem+json"
+        );
         let failed = Problem::precondition_failed(Some(Revision(7))).into_response(&id);
         assert_eq!(
             (failed.status().as_u16(), &failed.headers()[ETAG]),

@@ -1,4 +1,4 @@
-//! What a path names, and what may be asked of it.
+//! Routing of request paths to resources, and the methods that each resource allows.
 
 use http::header::{ALLOW, HeaderValue};
 use http::{Method, Response, StatusCode};
@@ -7,37 +7,37 @@ use super::compat;
 use super::problem::Problem;
 use super::transport::body::Body;
 use super::v1::{explain, export, kv, scan, watch};
-use crate::metrics::Op;
+use crate::metrics::RequestOp;
 
-/// What a path names.
+/// The resource that a path addresses.
 pub(super) enum Resource {
-    /// One key; the offset in the path at which it begins, still encoded.
+    /// A single key. Holds the offset of the still encoded key in the path.
     Key(usize),
-    /// How a key is read; the offset in the path at which the key begins.
+    /// Explanation of a read. Holds the offset of the key in the path.
     Explain(usize),
-    /// All keys.
+    /// The key collection: scan, count and range delete.
     Keys,
-    /// The same, at one moment.
+    /// Export of a consistent snapshot.
     Export,
     Batch,
     Txn,
-    /// What changes.
+    /// Stream of changes.
     Watch,
     Health,
     Ready,
     Metrics,
     OpenApi,
-    /// A route of the systems before.
-    Seed(compat::Route),
-    Nothing,
+    /// A compatibility route.
+    Compat(compat::CompatRoute),
+    Unknown,
 }
 
 const KEY_PREFIX: &str = "/v1/kv/";
 const EXPLAIN_PREFIX: &str = "/v1/explain/";
 
 impl Resource {
-    /// What is at a path.
-    pub(super) fn at(path: &str) -> Self {
+    /// Returns the resource for a raw path.
+    pub(super) fn from_path(path: &str) -> Self {
         match path {
             "/v1/kv" => Self::Keys,
             "/v1/export" => Self::Export,
@@ -50,11 +50,11 @@ impl Resource {
             "/openapi.json" => Self::OpenApi,
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
-            path => compat::Route::at(path).map_or(Self::Nothing, Self::Seed),
+            path => compat::CompatRoute::from_path(path).map_or(Self::Unknown, Self::Compat),
         }
     }
 
-    /// The methods that it takes.
+    /// Returns the allowed methods, or `None` for an unknown path.
     fn allow(&self) -> Option<&'static str> {
         Some(match self {
             Self::Key(_) => kv::ALLOW,
@@ -64,44 +64,47 @@ impl Resource {
             Self::Batch | Self::Txn => "POST",
             Self::Health | Self::Ready | Self::Metrics | Self::OpenApi => "GET, HEAD",
             Self::Watch => watch::ALLOW,
-            Self::Seed(route) => route.allow(),
-            Self::Nothing => return None,
+            Self::Compat(route) => route.allow(),
+            Self::Unknown => return None,
         })
     }
 
-    /// What a request for it does.
-    pub(super) fn op(&self, method: &Method) -> Op {
+    /// Returns the operation under which a request is counted in metrics.
+    pub(super) fn op(&self, method: &Method) -> RequestOp {
         match self {
             Self::Key(_) => match *method {
-                Method::GET | Method::HEAD => Op::Get,
-                Method::PUT => Op::Put,
-                Method::DELETE => Op::Delete,
-                _ => Op::Other,
+                Method::GET | Method::HEAD => RequestOp::Get,
+                Method::PUT => RequestOp::Put,
+                Method::DELETE => RequestOp::Delete,
+                _ => RequestOp::Other,
             },
-            Self::Explain(_) => Op::Get,
-            Self::Keys | Self::Export => Op::Scan,
-            Self::Batch => Op::Batch,
-            Self::Txn => Op::Txn,
-            Self::Watch => Op::Watch,
-            Self::Seed(route) => route.op(method),
-            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Nothing => Op::Other,
+            Self::Explain(_) => RequestOp::Get,
+            Self::Keys | Self::Export => RequestOp::Scan,
+            Self::Batch => RequestOp::Batch,
+            Self::Txn => RequestOp::Txn,
+            Self::Watch => RequestOp::Watch,
+            Self::Compat(route) => route.op(method),
+            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Unknown => {
+                RequestOp::Other
+            }
         }
     }
 
-    /// Whether it is for everyone: it tells of no key, and an operator's tools have no token.
+    /// Returns true if the resource needs no credential: it reveals no keys, and monitoring tools
+    /// have no token.
     pub(super) fn is_public(&self) -> bool {
         matches!(
             self,
-            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Nothing
+            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Unknown
         )
     }
 
-    /// Answers `OPTIONS`.
+    /// Handles `OPTIONS`.
     pub(super) fn options(&self) -> Result<Response<Body>, Problem> {
         let allow = self.allow().ok_or_else(Problem::unknown_path)?;
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::NO_CONTENT;
-        // Names of methods make a valid header.
+        // Method names are always a valid header value.
         let allow = HeaderValue::from_str(&format!("{allow}, OPTIONS"));
         response
             .headers_mut()

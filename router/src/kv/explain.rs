@@ -1,168 +1,174 @@
-//! Operations that tell how they were carried out: where they went, what failed, and where the time was spent.
+//! Explained operations: reads and writes that report their route, their failed attempts and where
+//! the time went.
 //!
-//! They are the operations of [`crate::kv::point`] under methods whose answers carry the store's part of the story; nobody
-//! else pays for it.
+//! They wrap the operations of [`crate::kv::point`] and use separate RPC methods whose responses
+//! include the store's own trace, so ordinary requests have no overhead.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::{ExplainWriteRequest, ExplainedGet, ExplainedWrite};
+use holdfast_common::proto::kv::{ExplainGetResponse, ExplainWriteRequest, ExplainWriteResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
-use super::point::{Get, Write};
-use crate::dispatch::retry::Failure;
-use crate::dispatch::sender::{Attempt, Operation};
-use crate::routing::directory::{Ask, Place};
+use super::point::{GetOp, WriteOp};
+use crate::dispatch::retry::AttemptFailure;
+use crate::dispatch::sender::{AttemptInfo, Operation};
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
-/// Attempts that are told; further ones are only counted.
-const MAX_TOLD: usize = 32;
+/// Maximum number of attempts recorded in detail. Further attempts are only counted.
+const MAX_TRACED_ATTEMPTS: usize = 32;
 
-/// What became of the attempts of an operation.
+/// Trace of the attempts of one operation.
 #[derive(Debug, Default)]
-pub(crate) struct Trail {
-    /// The first ones, in order.
-    pub attempts: Vec<Told>,
-    /// How many there were.
+pub(crate) struct AttemptTrace {
+    /// The first attempts, in order.
+    pub attempts: Vec<AttemptRecord>,
+    /// Total number of attempts.
     pub count: usize,
-    /// The route of the last one.
+    /// Route used by the last attempt that had one.
     pub route: Option<Route>,
 }
 
-/// An attempt.
+/// One recorded attempt.
 #[derive(Debug)]
-pub(crate) struct Told {
-    /// The store that was asked; none if there was nowhere to go.
+pub(crate) struct AttemptRecord {
+    /// Store that received the attempt, or `None` if routing failed.
     pub store: Option<StoreId>,
-    /// Why it failed, if it did.
-    pub failure: Option<Failure>,
-    /// How long it took.
-    pub took: Duration,
+    /// Failure, or `None` on success.
+    pub failure: Option<AttemptFailure>,
+    /// Duration of the attempt.
+    pub elapsed: Duration,
 }
 
-impl Trail {
-    fn add(&mut self, attempt: &Attempt<'_>) {
+impl AttemptTrace {
+    fn record(&mut self, attempt: &AttemptInfo<'_>) {
         self.count += 1;
-        if let Some(choice) = attempt.choice {
-            self.route = Some(Route::clone(&choice.route));
+        if let Some(destination) = attempt.destination {
+            self.route = Some(Route::clone(&destination.route));
         }
-        if self.attempts.len() < MAX_TOLD {
-            self.attempts.push(Told {
-                store: attempt.choice.map(|choice| choice.store),
+        if self.attempts.len() < MAX_TRACED_ATTEMPTS {
+            self.attempts.push(AttemptRecord {
+                store: attempt.destination.map(|destination| destination.store),
                 failure: attempt.failure,
-                took: attempt.took,
+                elapsed: attempt.elapsed,
             });
         }
     }
 
-    /// Whether the first attempt knew where to go.
-    pub(crate) fn was_hit(&self) -> bool {
-        self.attempts.first().is_some_and(|first| first.store.is_some())
+    /// Returns true if the first attempt found a cached route.
+    pub(crate) fn was_cache_hit(&self) -> bool {
+        self.attempts
+            .first()
+            .is_some_and(|first| first.store.is_some())
     }
 }
 
-/// A read that is explained.
+/// A read that records a trace.
 pub(crate) struct ExplainGet {
-    get: Get,
-    /// What became of its attempts.
-    pub trail: Trail,
+    get: GetOp,
+    /// Trace of the attempts.
+    pub trace: AttemptTrace,
 }
 
 impl ExplainGet {
-    /// Explains a read.
-    pub(crate) fn new(get: Get) -> Self {
+    /// Wraps a read.
+    pub(crate) fn new(get: GetOp) -> Self {
         Self {
             get,
-            trail: Trail::default(),
+            trace: AttemptTrace::default(),
         }
     }
 }
 
 impl Operation for ExplainGet {
-    type Answer = ExplainedGet;
-    const WRITES: bool = false;
+    type Response = ExplainGetResponse;
+    const IS_WRITE: bool = false;
     const TRACED: bool = true;
 
-    fn place(&self) -> Place<'_> {
-        self.get.place()
+    fn route_key(&self) -> RouteKey<'_> {
+        self.get.route_key()
     }
 
     fn method(&self) -> u16 {
         method::KV_EXPLAIN_GET
     }
 
-    fn ask(&self) -> Ask {
-        self.get.ask()
+    fn selector(&self) -> ReplicaSelector {
+        self.get.selector()
     }
 
     fn lane(&self) -> Lane {
         self.get.lane()
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
-        self.get.request(route)
+    fn encode_request(&mut self, route: &Route) -> Bytes {
+        self.get.encode_request(route)
     }
 
-    fn attempted(&mut self, attempt: Attempt<'_>) {
-        self.trail.add(&attempt);
+    fn on_attempt(&mut self, attempt: AttemptInfo<'_>) {
+        self.trace.record(&attempt);
     }
 }
 
-/// A write that is explained.
+/// A write that records a trace.
 pub(crate) struct ExplainWrite<'a> {
-    write: Write<'a>,
-    /// What became of its attempts.
-    pub trail: Trail,
+    write: WriteOp<'a>,
+    /// Trace of the attempts.
+    pub trace: AttemptTrace,
 }
 
 impl<'a> ExplainWrite<'a> {
-    /// Explains a write.
-    pub(crate) fn new(write: Write<'a>) -> Self {
+    /// Wraps a write.
+    pub(crate) fn new(write: WriteOp<'a>) -> Self {
         Self {
             write,
-            trail: Trail::default(),
+            trace: AttemptTrace::default(),
         }
     }
 }
 
 impl Operation for ExplainWrite<'_> {
-    type Answer = ExplainedWrite;
-    const WRITES: bool = true;
+    type Response = ExplainWriteResponse;
+    const IS_WRITE: bool = true;
     const TRACED: bool = true;
 
-    fn place(&self) -> Place<'_> {
-        self.write.place()
+    fn route_key(&self) -> RouteKey<'_> {
+        self.write.route_key()
     }
 
     fn method(&self) -> u16 {
         method::KV_EXPLAIN_WRITE
     }
 
-    fn ask(&self) -> Ask {
-        self.write.ask()
+    fn selector(&self) -> ReplicaSelector {
+        self.write.selector()
     }
 
     fn lane(&self) -> Lane {
         self.write.lane()
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &Route) -> Bytes {
         let write = self.write.write_request(route);
-        let once = self.write.once().cloned();
-        proto::encode(&ExplainWriteRequest { write, once })
+        let idempotency_key = self.write.idempotency_key().cloned();
+        proto::encode(&ExplainWriteRequest {
+            write,
+            idempotency_key,
+        })
     }
 
-    fn renumber(&mut self) {
-        self.write.renumber();
+    fn reset_sequence(&mut self) {
+        self.write.reset_sequence();
     }
 
-    fn attempted(&mut self, attempt: Attempt<'_>) {
-        self.trail.add(&attempt);
+    fn on_attempt(&mut self, attempt: AttemptInfo<'_>) {
+        self.trace.record(&attempt);
     }
 
-    fn accepts(&self, answer: &ExplainedWrite) -> bool {
-        self.write.accepts(&answer.outcome)
+    fn is_valid_response(&self, response: &ExplainWriteResponse) -> bool {
+        self.write.is_valid_response(&response.outcome)
     }
 }

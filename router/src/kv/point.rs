@@ -1,9 +1,10 @@
-//! Operations that go by one key: reading it, writing or removing it, and what the range of a transaction's smallest key does of it.
+//! Point operations, which are routed by a single key: get, put, delete, and the commit of a
+//! transaction at its anchor (its smallest key).
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{
-    Act, Condition, Consistency, GetAnswer, GetRequest, Mutation, Once, OnceRequest, Target, Txn,
-    WriteOutcome, WriteRequest,
+    ActionKind, Condition, Consistency, GetRequest, GetResponse, IdempotencyKey,
+    IdempotentWriteRequest, Mutation, TargetRange, Txn, WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::proto::{self, method};
@@ -11,47 +12,50 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
 
-use crate::dispatch::sender::{Operation, Sender};
-use crate::dispatch::sessions::{Sessions, Ticket};
-use crate::routing::directory::{Ask, Place};
+use crate::dispatch::sender::{Operation, RequestSender};
+use crate::dispatch::sessions::{SequenceGuard, SessionPool};
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
-/// A value from this size on, bytes, takes the bulk lane, so that small requests do not wait behind it.
-const BULK_BYTES: usize = 64 * 1024;
+/// Values of at least this many bytes use the bulk lane, so that small requests do not queue behind
+/// them.
+const BULK_LANE_MIN_BYTES: usize = 64 * 1024;
 
-/// What a reader asks for.
+/// Consistency requirements of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Freshness {
-    /// What the read must see.
+pub(crate) struct ReadConsistency {
+    /// Consistency level.
     pub consistency: Consistency,
-    /// How far a stale answer may lag behind at most, milliseconds. Beyond it the leader is asked.
+    /// Maximum staleness of a stale read, in milliseconds. If a response exceeds it, the read is
+    /// repeated on the leader.
     pub max_staleness_ms: Option<u64>,
 }
 
-impl Freshness {
-    /// Everything that was acknowledged.
+impl ReadConsistency {
+    /// Observes every acknowledged write.
     pub(crate) const LINEARIZABLE: Self = Self {
         consistency: Consistency::Linearizable,
         max_staleness_ms: None,
     };
 
-    /// Whether an answer lags behind too far.
+    /// Returns true if `staleness_ms` exceeds the bound.
     pub(crate) fn is_exceeded_by(self, staleness_ms: u64) -> bool {
-        self.max_staleness_ms.is_some_and(|most| staleness_ms > most)
+        self.max_staleness_ms
+            .is_some_and(|max_ms| staleness_ms > max_ms)
     }
 }
 
-/// Reads a key.
-pub(crate) struct Get {
-    /// Its target is that of the last attempt.
+/// A read of one key.
+pub(crate) struct GetOp {
+    /// Each attempt overwrites the target.
     request: GetRequest,
-    ask: Ask,
+    selector: ReplicaSelector,
 }
 
-impl Get {
-    /// A read of `key` through `sender`.
-    pub(crate) fn new(sender: &Sender, key: Key, consistency: Consistency) -> Self {
-        let target = Target {
+impl GetOp {
+    /// Creates a read of `key` to be sent through `sender`.
+    pub(crate) fn new(sender: &RequestSender, key: Key, consistency: Consistency) -> Self {
+        let target = TargetRange {
             range: RangeId(0),
             bounds: 0,
         };
@@ -61,90 +65,97 @@ impl Get {
                 consistency,
                 key,
             },
-            ask: sender.ask_for(consistency),
+            selector: sender.selector_for(consistency),
         }
     }
 
-    /// The same read, of the leader: for when a replica has turned out to be too stale.
+    /// Turns this into a linearizable read on the leader. Used when a replica was too stale.
     pub(crate) fn make_linearizable(&mut self) {
-        (self.request.consistency, self.ask) = (Consistency::Linearizable, Ask::Leader);
+        (self.request.consistency, self.selector) =
+            (Consistency::Linearizable, ReplicaSelector::Leader);
     }
 }
 
-impl Operation for Get {
-    type Answer = GetAnswer;
-    const WRITES: bool = false;
+impl Operation for GetOp {
+    type Response = GetResponse;
+    const IS_WRITE: bool = false;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(self.request.key.as_bytes())
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.request.key.as_bytes())
     }
 
     fn method(&self) -> u16 {
         method::KV_GET
     }
 
-    fn ask(&self) -> Ask {
-        self.ask
+    fn selector(&self) -> ReplicaSelector {
+        self.selector
     }
 
     fn lane(&self) -> Lane {
         Lane::Fast
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &Route) -> Bytes {
         self.request.target = route.target();
         proto::encode(&self.request)
     }
 }
 
-/// Writes or removes a key.
-pub(crate) struct Write<'a> {
-    sessions: &'a Sessions,
-    /// The write's name, from its first attempt on. It is finished when the write is dropped.
-    ticket: Option<Ticket<'a>>,
+/// A write or deletion of one key.
+pub(crate) struct WriteOp<'a> {
+    sessions: &'a SessionPool,
+    /// Sequence number, assigned at the first attempt. Dropping the write marks it finished.
+    sequence_guard: Option<SequenceGuard<'a>>,
     key: Key,
     condition: Condition,
     mutation: Mutation,
-    /// The client's name for it.
-    once: Option<Once>,
+    /// Idempotency key supplied by the client.
+    idempotency_key: Option<IdempotencyKey>,
 }
 
-impl<'a> Write<'a> {
-    /// A write through `sender`.
-    pub(crate) fn new(sender: &'a Sender, key: Key, condition: Condition, mutation: Mutation) -> Self {
+impl<'a> WriteOp<'a> {
+    /// Creates a write to be sent through `sender`.
+    pub(crate) fn new(
+        sender: &'a RequestSender,
+        key: Key,
+        condition: Condition,
+        mutation: Mutation,
+    ) -> Self {
         Self {
             sessions: sender.sessions(),
-            ticket: None,
+            sequence_guard: None,
             key,
             condition,
             mutation,
-            once: None,
+            idempotency_key: None,
         }
     }
 
-    /// The same write under a client's name, if it gave one.
-    pub(crate) fn under(mut self, once: Option<Once>) -> Self {
-        self.once = once;
+    /// Attaches the client's idempotency key, if there is one.
+    pub(crate) fn with_idempotency_key(mut self, idempotency_key: Option<IdempotencyKey>) -> Self {
+        self.idempotency_key = idempotency_key;
         self
     }
 
-    /// The client's name for it.
-    pub(crate) fn once(&self) -> Option<&Once> {
-        self.once.as_ref()
+    /// Returns the client's idempotency key.
+    pub(crate) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
+        self.idempotency_key.as_ref()
     }
 
-    /// The write, as it is put to the range of `route`.
+    /// Builds the request for the range of `route`, assigning a sequence number if the write has
+    /// none.
     pub(crate) fn write_request(&mut self, route: &Route) -> WriteRequest {
         let sessions = self.sessions;
-        let name = self
-            .ticket
+        let id = self
+            .sequence_guard
             .get_or_insert_with(|| sessions.begin(route.target().range))
-            .name();
+            .id();
         WriteRequest {
             target: route.target(),
-            session: name.session,
-            sequence: name.sequence,
-            finished_below: name.finished_below,
+            session: id.session,
+            sequence: id.sequence,
+            finished_below: id.finished_below,
             key: self.key.clone(),
             condition: self.condition.clone(),
             mutation: self.mutation.clone(),
@@ -161,62 +172,72 @@ impl<'a> Write<'a> {
     }
 }
 
-impl Operation for Write<'_> {
-    type Answer = WriteOutcome;
-    const WRITES: bool = true;
+impl Operation for WriteOp<'_> {
+    type Response = WriteOutcome;
+    const IS_WRITE: bool = true;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(self.key.as_bytes())
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.key.as_bytes())
     }
 
     fn method(&self) -> u16 {
-        if self.once.is_some() {
-            method::KV_WRITE_ONCE
+        if self.idempotency_key.is_some() {
+            method::KV_WRITE_IDEMPOTENT
         } else {
             method::KV_WRITE
         }
     }
 
-    fn ask(&self) -> Ask {
-        Ask::Leader
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {
-        lane_of(self.value_len())
+        lane_for_size(self.value_len())
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &Route) -> Bytes {
         let request = self.write_request(route);
-        match &self.once {
+        match &self.idempotency_key {
             None => proto::encode(&request),
-            Some(once) => {
-                let (write, once) = (request, once.clone());
-                proto::encode(&OnceRequest { write, once })
+            Some(idempotency_key) => {
+                let (write, idempotency_key) = (request, idempotency_key.clone());
+                proto::encode(&IdempotentWriteRequest {
+                    write,
+                    idempotency_key,
+                })
             }
         }
     }
 
-    fn renumber(&mut self) {
-        self.ticket = None;
+    fn reset_sequence(&mut self) {
+        self.sequence_guard = None;
     }
 
-    fn accepts(&self, outcome: &WriteOutcome) -> bool {
+    fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         match outcome {
             WriteOutcome::Created(_) | WriteOutcome::Replaced(_) => {
                 matches!(self.mutation, Mutation::Put { .. })
             }
             WriteOutcome::Deleted(_) => self.mutation == Mutation::Delete,
             WriteOutcome::WasAbsent => {
-                matches!(self.mutation, Mutation::Delete | Mutation::Step(TxnStep::Keep))
+                matches!(
+                    self.mutation,
+                    Mutation::Delete | Mutation::Step(TxnStep::Unlock)
+                )
             }
             WriteOutcome::ConditionFailed(_) => {
                 !matches!(self.condition, Condition::None | Condition::Prepared(_))
             }
             WriteOutcome::Committed(committed) => match &self.mutation {
-                // What it reads elsewhere was told with the locks.
+                // Reads of keys in other ranges were returned by the lock requests.
                 Mutation::Txn(txn) => {
-                    let own = txn.own(&self.condition, committed.held);
-                    own.filter(|action| !action.act.writes()).count() == committed.reads.len()
+                    let anchor_actions =
+                        txn.local_actions(&self.condition, committed.conditions_met);
+                    anchor_actions
+                        .filter(|action| !action.kind.is_write())
+                        .count()
+                        == committed.reads.len()
                 }
                 Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => false,
             },
@@ -225,9 +246,9 @@ impl Operation for Write<'_> {
     }
 }
 
-/// The lane of a request with so many bytes of values.
-pub(crate) fn lane_of(bytes: usize) -> Lane {
-    if bytes < BULK_BYTES {
+/// Returns the lane for a request with `bytes` bytes of values.
+pub(crate) fn lane_for_size(bytes: usize) -> Lane {
+    if bytes < BULK_LANE_MIN_BYTES {
         Lane::Fast
     } else {
         Lane::Bulk
@@ -237,7 +258,7 @@ pub(crate) fn lane_of(bytes: usize) -> Lane {
 fn condition_len(condition: &Condition) -> usize {
     match condition {
         Condition::Value(value) => value.len(),
-        Condition::Prepared(prepared) => prepared.from.as_bytes().len(),
+        Condition::Prepared(prepared) => prepared.first_locked_key.as_bytes().len(),
         Condition::None
         | Condition::Absent
         | Condition::Exists
@@ -246,16 +267,19 @@ fn condition_len(condition: &Condition) -> usize {
     }
 }
 
-/// Bytes of a transaction on the wire, about.
+/// Returns the approximate encoded size of a transaction in bytes.
 fn txn_len(txn: &Txn) -> usize {
-    let keys = txn.keys().map(|key| key.as_bytes().len() + 24).sum::<usize>();
+    let keys = txn
+        .keys()
+        .map(|key| key.as_bytes().len() + 24)
+        .sum::<usize>();
     let conditions = txn
         .conditions
         .iter()
         .map(|(_, condition)| condition_len(condition));
-    let values = txn.actions().map(|action| match &action.act {
-        Act::Put { value, .. } => value.len(),
-        Act::Delete | Act::Get => 0,
+    let values = txn.actions().map(|action| match &action.kind {
+        ActionKind::Put { value, .. } => value.len(),
+        ActionKind::Delete | ActionKind::Get => 0,
     });
     keys + conditions.sum::<usize>() + values.sum::<usize>()
 }

@@ -1,88 +1,100 @@
-//! What a router measures.
+//! Catalogue of the router's metrics, with their labels and help texts.
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
-use super::{ACCESS_VERSION, ACROSS, CODES, LOOKUPS, OPS, OUTCOMES, REJECTIONS, RESOLVED, RETRY_REASONS};
+use super::{
+    ACCESS_VERSION, CODES, LOCK_RESOLUTIONS, LOOKUPS, OPS, OUTCOMES, REJECTIONS, RETRY_REASONS,
+    TXN_RESULTS,
+};
 
 const OP: Label = Label::one_of("op", &OPS);
 
-/// The metrics.
+/// All router-specific metrics.
 pub const METRICS: &[Metric] = &[
     Metric::counter(
         "holdfast_router_requests_total",
         &[OP, Label::one_of("code", &CODES)],
-        "Requests that were answered, by what they asked for and the status of the answer. `op=\"other\"`: health, metrics, and \
-         what is not served; `code=\"499\"`: the client left before there was an answer. A stream that breaks off with an error is \
-         counted once more, by the status of that error.",
+        "Requests by operation and response status. `op=\"other\"`: health checks, metrics and \
+         unknown paths. `code=\"499\"`: the client disconnected before the response. A stream that \
+         ends with an error is counted again with the status of that error.",
     ),
     Metric::histogram(
         "holdfast_router_request_duration_seconds",
         &[OP, Label::one_of("outcome", &OUTCOMES)],
-        "Time from the head of a request to the head of its answer, or until its client left, which is a `client_error`.",
+        "Request latency, from the request headers to the response headers or until the client \
+         disconnected, which counts as `client_error`.",
     ),
     Metric::gauge(
         "holdfast_router_requests_in_flight",
         &[],
-        "Requests being served.",
+        "Requests in flight.",
     ),
-    Metric::gauge("holdfast_router_connections", &[], "Clients connected."),
-    Metric::counter(
-        "holdfast_router_writes_in_waves_total",
+    Metric::gauge(
+        "holdfast_router_connections",
         &[],
-        "Attempts to write that waited to leave with others: nearly all while that has writes answered sooner, else only those of trials.",
+        "Open client connections.",
     ),
-    Metric::gauge("holdfast_router_watches", &[], "Watches that go on."),
     Metric::counter(
-        "holdfast_router_watched_changes_total",
+        "holdfast_router_batched_writes_total",
         &[],
-        "Changes that were told to watchers, each as often as it was.",
+        "Write attempts that were delayed for batching: nearly all while batching lowers latency, \
+         otherwise only those in trials.",
+    ),
+    Metric::gauge("holdfast_router_watches", &[], "Active watches."),
+    Metric::counter(
+        "holdfast_router_watch_events_total",
+        &[],
+        "Change events sent to watchers, counted once per delivery.",
     ),
     Metric::gauge(
         ACCESS_VERSION,
         &[],
-        "Version of the rules of who may do what that the router goes by; 0 until it has heard of them.",
+        "Version of the access rules in force on this router; 0 until they have been received.",
     ),
     Metric::counter(
         "holdfast_router_request_bytes_total",
         &[OP],
-        "Bytes of the bodies of requests.",
+        "Bytes of request bodies.",
     ),
     Metric::counter(
         "holdfast_router_response_bytes_total",
         &[OP],
-        "Bytes of the bodies of answers.",
+        "Bytes of response bodies.",
     ),
     Metric::counter(
         "holdfast_router_retries_total",
         &[Label::one_of("reason", &RETRY_REASONS)],
-        "Attempts at a store that failed and were followed by another, by why.",
+        "Failed attempts at a store that were retried, by reason.",
     ),
     Metric::counter(
         "holdfast_router_transactions_total",
-        &[Label::one_of("result", &ACROSS)],
-        "Attempts at transactions whose keys lie in several ranges, by how they ended. `given_up`: another one followed, because the \
-         transaction had taken too long for others, others were in its way, or an answer was lost.",
+        &[Label::one_of("result", &TXN_RESULTS)],
+        "Attempts at cross-range (2PC) transactions, by result. `restarted`: the attempt was \
+         aborted and retried because it held locks for too long, conflicted with another \
+         transaction, or lost a response.",
     ),
     Metric::counter(
         "holdfast_router_locks_resolved_total",
-        &[Label::one_of("outcome", &RESOLVED)],
-        "Keys that were held for too long by transactions that were not done, because their router had died, say. `finished`: the \
-         transaction had committed, and what it had left to do was done; `released`: it had not, and the key was let go.",
+        &[Label::one_of("outcome", &LOCK_RESOLUTIONS)],
+        "Locks resolved because an unfinished transaction held them for too long, for example \
+         after its router crashed. `finished`: the transaction had committed, and its pending \
+         action was applied. `released`: it had not committed, and the lock was released.",
     ),
     Metric::gauge(
         "holdfast_router_range_cache_entries",
         &[],
-        "Ranges to which the router knows the way.",
+        "Ranges in the router's range cache.",
     ),
     Metric::counter(
         "holdfast_router_range_cache_lookups_total",
         &[Label::one_of("result", &LOOKUPS)],
-        "Looks into the range cache. `stale`: there was a route, and the store that it led to knew better.",
+        "Range cache lookups, by result. `stale`: the cached route turned out to be outdated at \
+         the store.",
     ),
     Metric::counter(
         "holdfast_router_admission_rejections_total",
         &[Label::one_of("reason", &REJECTIONS)],
-        "Requests and connections that were turned away before they began: too many connections, bytes of bodies in memory, \
-         scans, or watches.",
+        "Requests and connections rejected by admission control, by the limit reached: \
+         connections, memory for bodies, scans or watches.",
     ),
 ];

@@ -1,5 +1,5 @@
-//! Every metric of the router. Handles are made once, at start, so that each series exists from the beginning and a
-//! request looks nothing up.
+//! Router metrics. Handles are registered once at startup, so that every series exists from the
+//! start and requests need no registry lookup.
 
 use std::time::Duration;
 
@@ -9,39 +9,39 @@ use holdfast_common::telemetry::catalogue::describe;
 use http::StatusCode;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-use crate::dispatch::retry::Failure;
+use crate::dispatch::retry::AttemptFailure;
 
 mod catalogue;
 
 pub use catalogue::METRICS;
 
-/// What a request does.
+/// Operation type of a request: the `op` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Op {
+pub(crate) enum RequestOp {
     /// Reads a key.
     Get,
     /// Writes a key.
     Put,
-    /// Removes a key.
+    /// Deletes a key.
     Delete,
-    /// Reads many keys.
+    /// Reads a range of keys.
     Scan,
-    /// Several operations, each for itself.
+    /// Executes independent operations.
     Batch,
-    /// Several operations at one moment.
+    /// Executes operations atomically.
     Txn,
-    /// Is told what changes.
+    /// Streams changes.
     Watch,
-    /// Health, metrics, and what is not served at all.
+    /// Health checks, metrics and unknown paths.
     Other,
 }
 
-/// Why a request was turned away before it began.
+/// Reason why admission control rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rejection {
+pub(crate) enum RejectionReason {
     /// Too many connections.
     Connections,
-    /// Too many bytes of bodies in memory.
+    /// The memory budget for bodies is exhausted.
     Memory,
     /// Too many scans.
     Scans,
@@ -49,59 +49,85 @@ pub(crate) enum Rejection {
     Watches,
 }
 
-/// How a look into the range cache ended.
+/// Result of a range cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lookup {
-    /// There was a route.
+pub(crate) enum CacheLookup {
+    /// A route was cached.
     Hit,
-    /// There was none.
+    /// No route was cached.
     Miss,
-    /// There was one, and the store that it led to knew better.
+    /// The cached route turned out to be outdated at the store.
     Stale,
 }
 
-/// What became of an attempt to carry a transaction out over several ranges.
+/// Result of one attempt at a cross-range (2PC) transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Across {
-    /// It has committed.
+pub(crate) enum CrossRangeTxnResult {
+    /// The attempt committed.
     Committed,
-    /// It was given up, and another one followed.
-    GivenUp,
-    /// It failed, and none followed.
+    /// The attempt was aborted and followed by another.
+    Restarted,
+    /// The attempt failed and was not retried.
     Failed,
 }
 
-/// What became of a key whose transaction took too long.
+/// Result of resolving a lock that a transaction held for too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Resolved {
-    /// The transaction had committed, and was finished.
+pub(crate) enum LockResolution {
+    /// The transaction had committed, and its pending action was applied.
     Finished,
-    /// It had not, and never will: the key was let go.
+    /// The transaction had not committed and never will, so the lock was released.
     Released,
 }
 
-/// In the order of [`Op`].
-const OPS: [&str; 8] = ["get", "put", "delete", "scan", "batch", "txn", "watch", "other"];
-/// In the order of [`Rejection`].
+/// Label values, indexed by [`RequestOp`].
+const OPS: [&str; 8] = [
+    "get", "put", "delete", "scan", "batch", "txn", "watch", "other",
+];
+/// Label values, indexed by [`RejectionReason`].
 const REJECTIONS: [&str; 4] = ["connections", "memory", "scans", "watches"];
-/// In the order of [`Lookup`].
+/// Label values, indexed by [`CacheLookup`].
 const LOOKUPS: [&str; 3] = ["hit", "miss", "stale"];
 
-/// In the order of [`Across`].
-const ACROSS: [&str; 3] = ["committed", "given_up", "failed"];
-/// In the order of [`Resolved`].
-const RESOLVED: [&str; 2] = ["finished", "released"];
+/// Label values, indexed by [`CrossRangeTxnResult`].
+const TXN_RESULTS: [&str; 3] = ["committed", "restarted", "failed"];
+/// Label values, indexed by [`LockResolution`].
+const LOCK_RESOLUTIONS: [&str; 2] = ["finished", "released"];
 
-/// The statuses that the router answers with, and [`GIVEN_UP`]; any other is counted as the last.
+/// HTTP statuses that the router returns, plus [`CLIENT_CLOSED`]. Any other status is counted as
+/// `other`.
 const CODES: [&str; 24] = [
-    "200", "201", "204", "304", "400", "401", "403", "404", "405", "408", "410", "412", "413", "414", "422",
-    "429", "431", GIVEN_UP, "500", "501", "503", "504", "507", "other",
+    "200",
+    "201",
+    "204",
+    "304",
+    "400",
+    "401",
+    "403",
+    "404",
+    "405",
+    "408",
+    "410",
+    "412",
+    "413",
+    "414",
+    "422",
+    "429",
+    "431",
+    CLIENT_CLOSED,
+    "500",
+    "501",
+    "503",
+    "504",
+    "507",
+    "other",
 ];
 
-/// In the place of a status: the client left before there was an answer. No client ever sees it.
-const GIVEN_UP: &str = "499";
+/// Pseudo-status, as in nginx, for a client that disconnected before the response. It is never
+/// sent.
+const CLIENT_CLOSED: &str = "499";
 
-/// Which rules of access are gone by: see [`crate::auth::authorizer`].
+/// Gauge for the version of the access rules in force. See [`crate::auth::authorizer`].
 pub(crate) const ACCESS_VERSION: &str = "holdfast_router_access_version";
 
 const OUTCOMES: [&str; 3] = ["ok", "client_error", "server_error"];
@@ -111,22 +137,22 @@ const RETRY_REASONS: [&str; 9] = [
     "epoch_stale",
     "unreachable",
     "busy",
-    "no_answer",
+    "no_response",
     "not_ready",
     "no_route",
     "locked",
     "other",
 ];
 
-/// The handles.
-pub(crate) struct Metrics {
+/// Handles of the router's metrics.
+pub(crate) struct RouterMetrics {
     ops: Vec<OpMetrics>,
     in_flight: Gauge,
     cache_entries: Gauge,
     connections: Gauge,
     watches: Gauge,
-    watched_changes: Counter,
-    writes_in_waves: Counter,
+    watch_events: Counter,
+    batched_writes: Counter,
     retries: Vec<Counter>,
     lookups: Vec<Counter>,
     rejections: Vec<Counter>,
@@ -136,151 +162,153 @@ pub(crate) struct Metrics {
 
 struct OpMetrics {
     requests: Vec<Counter>,
-    /// By the index of the outcome.
+    /// Indexed like `OUTCOMES`.
     durations: Vec<Histogram>,
     request_bytes: Counter,
     response_bytes: Counter,
 }
 
-impl Metrics {
-    /// Makes the handles with the recorder that is installed.
+impl RouterMetrics {
+    /// Registers all metrics with the installed recorder.
     pub(crate) fn new() -> Self {
         describe(METRICS);
         gauge!(ACCESS_VERSION).set(0.0);
-        let retry = |reason: &'static str| counter!("holdfast_router_retries_total", "reason" => reason);
-        let lookup =
-            |result: &'static str| counter!("holdfast_router_range_cache_lookups_total", "result" => result);
-        let rejection =
-            |reason: &'static str| counter!("holdfast_router_admission_rejections_total", "reason" => reason);
-        let across =
-            |result: &'static str| counter!("holdfast_router_transactions_total", "result" => result);
-        let resolved =
-            |outcome: &'static str| counter!("holdfast_router_locks_resolved_total", "outcome" => outcome);
+        let retry =
+            |reason: &'static str| counter!("holdfast_router_retries_total", "reason" => reason);
+        let lookup = |result: &'static str| counter!("holdfast_router_range_cache_lookups_total", "result" => result);
+        let rejection = |reason: &'static str| counter!("holdfast_router_admission_rejections_total", "reason" => reason);
+        let txn_result = |result: &'static str| counter!("holdfast_router_transactions_total", "result" => result);
+        let resolved = |outcome: &'static str| counter!("holdfast_router_locks_resolved_total", "outcome" => outcome);
         Self {
             ops: OPS.into_iter().map(OpMetrics::new).collect(),
             in_flight: gauge!("holdfast_router_requests_in_flight"),
             cache_entries: gauge!("holdfast_router_range_cache_entries"),
             connections: gauge!("holdfast_router_connections"),
             watches: gauge!("holdfast_router_watches"),
-            watched_changes: counter!("holdfast_router_watched_changes_total"),
-            writes_in_waves: counter!("holdfast_router_writes_in_waves_total"),
+            watch_events: counter!("holdfast_router_watch_events_total"),
+            batched_writes: counter!("holdfast_router_batched_writes_total"),
             retries: RETRY_REASONS.into_iter().map(retry).collect(),
             lookups: LOOKUPS.into_iter().map(lookup).collect(),
             rejections: REJECTIONS.into_iter().map(rejection).collect(),
-            transactions: ACROSS.into_iter().map(across).collect(),
-            locks_resolved: RESOLVED.into_iter().map(resolved).collect(),
+            transactions: TXN_RESULTS.into_iter().map(txn_result).collect(),
+            locks_resolved: LOCK_RESOLUTIONS.into_iter().map(resolved).collect(),
         }
     }
 
-    /// A request began. It ends when the guard is dropped, whatever becomes of it.
-    pub(crate) fn begin(&self, began: Instant) -> Underway<'_> {
-        Underway {
+    /// Starts tracking a request. It is recorded when the guard is dropped, whatever its outcome.
+    pub(crate) fn track_request(&self, started: Instant) -> RequestMetricsGuard<'_> {
+        RequestMetricsGuard {
             metrics: self,
-            _present: Present::new(&self.in_flight),
-            began,
-            op: Op::Other,
+            _in_flight: GaugeGuard::new(&self.in_flight),
+            started,
+            op: RequestOp::Other,
             status: None,
         }
     }
 
-    /// A request ended: with an answer, or without one because its client left.
-    fn ended(&self, op: Op, status: Option<StatusCode>, took: Duration) {
-        self.count(op, status.as_ref().map_or(GIVEN_UP, StatusCode::as_str));
+    /// Records a finished request. `status` is `None` if the client disconnected before the
+    /// response.
+    fn record_request(&self, op: RequestOp, status: Option<StatusCode>, duration: Duration) {
+        self.count_status(
+            op,
+            status.as_ref().map_or(CLIENT_CLOSED, StatusCode::as_str),
+        );
         let outcome = match status {
             Some(status) if status.is_server_error() => 2,
             Some(status) if !status.is_client_error() => 0,
             _ => 1,
         };
-        self.ops[op as usize].durations[outcome].record(took.as_secs_f64());
+        self.ops[op as usize].durations[outcome].record(duration.as_secs_f64());
     }
 
-    /// An answer that had begun well broke off with an error of this status.
-    pub(crate) fn broke_off(&self, op: Op, status: StatusCode) {
-        self.count(op, status.as_str());
+    /// Records an error that ended a streamed response after its headers were sent.
+    pub(crate) fn record_stream_error(&self, op: RequestOp, status: StatusCode) {
+        self.count_status(op, status.as_str());
     }
 
-    fn count(&self, op: Op, code: &str) {
-        let known = CODES.iter().position(|known| *known == code);
-        self.ops[op as usize].requests[known.unwrap_or(CODES.len() - 1)].increment(1);
+    fn count_status(&self, op: RequestOp, code: &str) {
+        let index = CODES.iter().position(|index| *index == code);
+        self.ops[op as usize].requests[index.unwrap_or(CODES.len() - 1)].increment(1);
     }
 
-    /// A request's body was read.
-    pub(crate) fn request_bytes(&self, op: Op, bytes: usize) {
+    /// Records the size of a request body.
+    pub(crate) fn record_request_bytes(&self, op: RequestOp, bytes: usize) {
         self.ops[op as usize].request_bytes.increment(bytes as u64);
     }
 
-    /// A body, or a part of one, is about to be sent.
-    pub(crate) fn response_bytes(&self, op: Op, bytes: usize) {
+    /// Records a response body, or a chunk of one, that is about to be sent.
+    pub(crate) fn record_response_bytes(&self, op: RequestOp, bytes: usize) {
         self.ops[op as usize].response_bytes.increment(bytes as u64);
     }
 
-    /// An attempt failed and is followed by another.
-    pub(crate) fn retried(&self, failure: Failure) {
+    /// Records a failed attempt that is retried.
+    pub(crate) fn record_retry(&self, failure: AttemptFailure) {
         let reason = match failure {
-            Failure::NotLeader => 0,
-            Failure::StaleEpoch => 1,
-            Failure::Unreachable | Failure::NotSentInTime => 2,
-            Failure::Busy { .. } | Failure::Congested => 3,
-            Failure::NoAnswerInTime | Failure::Lost | Failure::OutcomeUnknown => 4,
-            Failure::NotReady | Failure::NoSuchRange => 5,
-            Failure::NoRoute | Failure::NoAddress => 6,
-            Failure::Locked => 7,
+            AttemptFailure::NotLeader => 0,
+            AttemptFailure::StaleEpoch => 1,
+            AttemptFailure::Unreachable | AttemptFailure::SendTimeout => 2,
+            AttemptFailure::Busy { .. } | AttemptFailure::StoreQueueFull => 3,
+            AttemptFailure::ResponseTimeout
+            | AttemptFailure::ConnectionLost
+            | AttemptFailure::OutcomeUnknown => 4,
+            AttemptFailure::NotReady | AttemptFailure::NoSuchRange => 5,
+            AttemptFailure::NoRoute | AttemptFailure::NoAddress => 6,
+            AttemptFailure::Locked => 7,
             _ => 8,
         };
         self.retries[reason].increment(1);
     }
 
-    /// The range cache was asked.
-    pub(crate) fn looked_up(&self, result: Lookup) {
+    /// Records a range cache lookup.
+    pub(crate) fn record_cache_lookup(&self, result: CacheLookup) {
         self.lookups[result as usize].increment(1);
     }
 
-    /// A request was turned away.
-    pub(crate) fn rejected(&self, reason: Rejection) {
+    /// Records a rejection by admission control.
+    pub(crate) fn record_rejection(&self, reason: RejectionReason) {
         self.rejections[reason as usize].increment(1);
     }
 
-    /// An attempt at a transaction over several ranges has ended.
-    pub(crate) fn went_across(&self, result: Across) {
+    /// Records the result of an attempt at a cross-range transaction.
+    pub(crate) fn record_cross_range_txn(&self, result: CrossRangeTxnResult) {
         self.transactions[result as usize].increment(1);
     }
 
-    /// What held a key for too long was dealt with.
-    pub(crate) fn lock_resolved(&self, outcome: Resolved) {
+    /// Records the resolution of a lock that was held for too long.
+    pub(crate) fn record_lock_resolution(&self, outcome: LockResolution) {
         self.locks_resolved[outcome as usize].increment(1);
     }
 
-    /// The range cache holds this many routes.
-    pub(crate) fn cache_entries(&self, routes: usize) {
+    /// Sets the number of routes in the range cache.
+    pub(crate) fn set_cache_entries(&self, routes: usize) {
         self.cache_entries.set(routes as f64);
     }
 
-    /// A client connected. It leaves when the guard is dropped.
-    pub(crate) fn connected(&self) -> Present<'_> {
-        Present::new(&self.connections)
+    /// Counts a client connection until the guard is dropped.
+    pub(crate) fn track_connection(&self) -> GaugeGuard<'_> {
+        GaugeGuard::new(&self.connections)
     }
 
-    /// A watch has begun. It ends when the guard is dropped.
-    pub(crate) fn watching(&self) -> Watching {
+    /// Counts a watch until the guard is dropped.
+    pub(crate) fn track_watch(&self) -> WatchGaugeGuard {
         self.watches.increment(1.0);
-        Watching(self.watches.clone())
+        WatchGaugeGuard(self.watches.clone())
     }
 
-    /// A write is to leave with others.
-    pub(crate) fn joined_wave(&self) {
-        self.writes_in_waves.increment(1);
+    /// Records a write that is delayed for batching.
+    pub(crate) fn record_batched_write(&self) {
+        self.batched_writes.increment(1);
     }
 
-    /// So many changes are about to be told to a watcher.
-    pub(crate) fn told(&self, changes: u64) {
-        self.watched_changes.increment(changes);
+    /// Records events that are about to be sent to a watcher.
+    pub(crate) fn record_watch_events(&self, changes: u64) {
+        self.watch_events.increment(changes);
     }
 }
 
 impl OpMetrics {
     fn new(op: &'static str) -> Self {
-        let requests =
-            |code: &'static str| counter!("holdfast_router_requests_total", "op" => op, "code" => code);
+        let requests = |code: &'static str| counter!("holdfast_router_requests_total", "op" => op, "code" => code);
         let duration = |outcome: &'static str| histogram!("holdfast_router_request_duration_seconds", "op" => op, "outcome" => outcome);
         Self {
             requests: CODES.into_iter().map(requests).collect(),
@@ -291,50 +319,51 @@ impl OpMetrics {
     }
 }
 
-/// A request that is being served. Dropped before it was answered, it counts as [`GIVEN_UP`].
-pub(crate) struct Underway<'a> {
-    metrics: &'a Metrics,
-    _present: Present<'a>,
-    began: Instant,
-    /// What it does, once that is known.
-    pub op: Op,
+/// Tracks an in-flight request. If dropped without a response, the request counts as
+/// [`CLIENT_CLOSED`].
+pub(crate) struct RequestMetricsGuard<'a> {
+    metrics: &'a RouterMetrics,
+    _in_flight: GaugeGuard<'a>,
+    started: Instant,
+    /// Operation type; `Other` until it is known.
+    pub op: RequestOp,
     status: Option<StatusCode>,
 }
 
-impl Underway<'_> {
-    /// It was answered.
-    pub(crate) fn answered(mut self, status: StatusCode) {
+impl RequestMetricsGuard<'_> {
+    /// Records the request with its response status.
+    pub(crate) fn finish(mut self, status: StatusCode) {
         self.status = Some(status);
     }
 }
 
-impl Drop for Underway<'_> {
+impl Drop for RequestMetricsGuard<'_> {
     fn drop(&mut self) {
         self.metrics
-            .ended(self.op, self.status, clock::now() - self.began);
+            .record_request(self.op, self.status, clock::now() - self.started);
     }
 }
 
-/// One more in a gauge, until it is dropped.
-pub(crate) struct Present<'a>(&'a Gauge);
+/// Increments a gauge until dropped.
+pub(crate) struct GaugeGuard<'a>(&'a Gauge);
 
-impl<'a> Present<'a> {
+impl<'a> GaugeGuard<'a> {
     fn new(gauge: &'a Gauge) -> Self {
         gauge.increment(1.0);
         Self(gauge)
     }
 }
 
-impl Drop for Present<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
 }
 
-/// A watch, while it goes on.
-pub(crate) struct Watching(Gauge);
+/// Decrements the watch gauge on drop.
+pub(crate) struct WatchGaugeGuard(Gauge);
 
-impl Drop for Watching {
+impl Drop for WatchGaugeGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -351,18 +380,18 @@ mod tests {
 
     use super::*;
 
-    /// The counters, by their names and the values of their labels.
+    /// Records counters by name and label values.
     #[derive(Default)]
-    struct Counters(Mutex<HashMap<String, Arc<AtomicU64>>>);
+    struct CounterRecorder(Mutex<HashMap<String, Arc<AtomicU64>>>);
 
-    impl Counters {
+    impl CounterRecorder {
         fn requests(&self, op: &str, code: &str) -> u64 {
             let series = format!("holdfast_router_requests_total {op} {code}");
             self.0.lock()[&series].load(Ordering::Relaxed)
         }
     }
 
-    impl Recorder for Counters {
+    impl Recorder for CounterRecorder {
         fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -385,35 +414,38 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_its_client_gave_up_is_counted_as_such() {
-        let counters = Counters::default();
-        let metrics = metrics::with_local_recorder(&counters, Metrics::new);
+    fn cancelled_request_is_counted_as_499() {
+        let counters = CounterRecorder::default();
+        let metrics = metrics::with_local_recorder(&counters, RouterMetrics::new);
         let begin = || {
-            let mut underway = metrics.begin(clock::now());
-            underway.op = Op::Put;
-            underway
+            let mut guard = metrics.track_request(clock::now());
+            guard.op = RequestOp::Put;
+            guard
         };
-        begin().answered(StatusCode::CREATED);
+        begin().finish(StatusCode::CREATED);
         drop(begin());
         assert_eq!(counters.requests("put", "201"), 1);
         assert_eq!(counters.requests("put", "499"), 1);
-        metrics.broke_off(Op::Scan, StatusCode::SERVICE_UNAVAILABLE);
+        metrics.record_stream_error(RequestOp::Scan, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(counters.requests("scan", "503"), 1);
     }
 
     #[test]
-    fn every_label_stands_at_its_own_index() {
-        assert_eq!(OPS[Op::Get as usize], "get");
-        assert_eq!(OPS[Op::Batch as usize], "batch");
-        assert_eq!(OPS[Op::Other as usize], "other");
-        assert_eq!(REJECTIONS[Rejection::Watches as usize], "watches");
-        assert_eq!(LOOKUPS[Lookup::Stale as usize], "stale");
-        assert_eq!(ACROSS[Across::Failed as usize], "failed");
-        assert_eq!(RESOLVED[Resolved::Released as usize], "released");
+    fn label_arrays_match_enum_order() {
+        assert_eq!(OPS[RequestOp::Get as usize], "get");
+        assert_eq!(OPS[RequestOp::Batch as usize], "batch");
+        assert_eq!(OPS[RequestOp::Other as usize], "other");
+        assert_eq!(REJECTIONS[RejectionReason::Watches as usize], "watches");
+        assert_eq!(LOOKUPS[CacheLookup::Stale as usize], "stale");
+        assert_eq!(TXN_RESULTS[CrossRangeTxnResult::Failed as usize], "failed");
+        assert_eq!(
+            LOCK_RESOLUTIONS[LockResolution::Released as usize],
+            "released"
+        );
     }
 
     #[test]
-    fn a_status_that_is_not_expected_is_counted_too() {
+    fn unexpected_status_is_counted_as_other() {
         assert_eq!(CODES.last(), Some(&"other"));
         assert!(
             CODES

@@ -1,37 +1,41 @@
-//! What connects a router with its cluster: who it is, how it calls others, and the map as it changes.
+//! The router's link to its cluster: its identity, its RPC client and the range map stream.
 
 use futures::stream::BoxStream;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::security::tls;
-use holdfast_common::security::tls::{Files, Tls};
+use holdfast_common::security::tls::{Tls, TlsFiles};
 
 use super::map_feed;
 
-/// See the module.
-pub(crate) struct Uplink {
-    /// Calls placement members, and stores once the cluster is known.
+/// RPC clients and range map stream of one router.
+pub(crate) struct ClusterClient {
+    /// RPC client for placement members and, once the cluster ID is known, for stores.
     pub client: Client,
-    /// Asks the placement driver, and knows as many of its members as `events` has learnt of.
+    /// Placement driver client. Shares the member list that `events` discovers.
     pub placement: PlacementClient,
-    /// The router's certificate, where the cluster has TLS.
+    /// Router certificate, if the cluster uses TLS.
     pub tls: Option<Tls>,
-    /// The map, then its changes. Never ends.
+    /// Endless stream of the full range map followed by its updates.
     pub events: BoxStream<'static, MapEvent>,
 }
 
-impl Uplink {
-    /// For a router of this name, unless its certificate has another, of the cluster with these placement members. Nothing is
-    /// dialed before the first event is asked for.
+impl ClusterClient {
+    /// Creates the clients for the cluster with the given placement members. A name in the
+    /// certificate overrides `name`. No connection is opened until `events` is first polled.
     ///
     /// # Errors
-    /// The certificate is not a router's.
-    pub(crate) fn new(placement: &[String], name: &str, files: Option<Files>) -> Result<Self, tls::Error> {
+    /// The certificate is not a router certificate.
+    pub(crate) fn new(
+        placement: &[String],
+        name: &str,
+        files: Option<TlsFiles>,
+    ) -> Result<Self, tls::Error> {
         let cluster = ClusterIdCell::default();
-        let tls = Tls::of_process(files, Role::Router, None)?;
-        let certified = tls.as_ref().map(|tls| tls.identity().name);
-        let name = certified.unwrap_or_else(|| name.to_owned());
+        let tls = Tls::load_for_process(files, Role::Router, None)?;
+        let cert_name = tls.as_ref().map(|tls| tls.identity().name);
+        let name = cert_name.unwrap_or_else(|| name.to_owned());
         let identity = PeerInfo::new(Role::Router, 0, name);
         let config = ClientConfig {
             tls: tls.clone(),

@@ -1,6 +1,7 @@
-//! Where to send a request: the range cache, the addresses of the stores, and the connections to them.
+//! The routing table: the range cache, the store addresses and the connections to the stores.
 //!
-//! Requests read it, the map feed and the answers of stores teach it. Whoever finds no route can wait for the next change.
+//! Requests read it. The placement driver's map stream and the stores' responses update it. A
+//! request that finds no route can wait for the next change.
 
 use std::collections::{BTreeSet, HashMap};
 use std::iter;
@@ -17,64 +18,65 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::range_cache::{RangeCache, Route};
-use crate::metrics::Metrics;
+use crate::metrics::RouterMetrics;
 
-/// Which keys a request is about, as far as finding its range goes.
+/// Key by which a request is routed to a range.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Place<'a> {
-    /// The range that holds this key.
+pub(crate) enum RouteKey<'a> {
+    /// The range that contains this key.
     At(&'a [u8]),
-    /// The range that holds the keys just before this bound; empty for the end of the key space.
+    /// The range that contains the keys just before this exclusive bound. Empty means the end of
+    /// the key space.
     Before(&'a [u8]),
 }
 
-/// Which replica of the range is wanted.
+/// Policy for choosing a replica of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
-    /// The leader, or failing that whoever may know it.
+pub(crate) enum ReplicaSelector {
+    /// The leader or, failing that, another replica that may know the leader.
     Leader,
-    /// Any replica: a different one for each number.
+    /// Any replica. The number rotates the choice among the replicas.
     Any(usize),
 }
 
-/// A store to ask.
+/// Range and store to which an attempt is sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Choice {
-    /// The range.
+pub(crate) struct Destination {
+    /// Cached route of the range.
     pub route: Arc<Route>,
-    /// The store.
+    /// Selected store.
     pub store: StoreId,
-    /// The way to it.
-    pub peers: Arc<Peers>,
+    /// Connections to that store.
+    pub connections: Arc<StoreConnections>,
 }
 
-/// Why there is no store to ask.
+/// Reason why no store could be selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Missing {
-    /// The range is not known.
-    Route,
-    /// The range is known; no store that holds it, and was not tried yet, has a known address.
-    Store,
+pub(crate) enum RouteError {
+    /// The range is not in the cache.
+    NoRoute,
+    /// The range is cached, but none of its untried stores has a known address.
+    NoAddress,
 }
 
-/// The connections to one store.
+/// All workers' connections to one store.
 #[derive(Debug)]
-pub(crate) struct Peers {
+pub(crate) struct StoreConnections {
     address: String,
-    of_workers: Vec<Lanes>,
+    per_worker: Vec<WorkerConnections>,
 }
 
 /// One worker's connections to one store.
 #[derive(Debug)]
-struct Lanes {
+struct WorkerConnections {
     fast: Peer,
     bulk: Peer,
 }
 
-impl Peers {
-    /// The connection of the worker with this number, for what takes this lane.
-    pub(crate) fn of(&self, worker: usize, lane: Lane) -> &Peer {
-        let lanes = &self.of_workers[worker];
+impl StoreConnections {
+    /// Returns the given worker's connection for `lane`.
+    pub(crate) fn peer(&self, worker: usize, lane: Lane) -> &Peer {
+        let lanes = &self.per_worker[worker];
         match lane {
             Lane::Fast => &lanes.fast,
             Lane::Bulk => &lanes.bulk,
@@ -82,293 +84,327 @@ impl Peers {
     }
 }
 
-/// A store that has replicas, and one worker's way to it.
+/// A store that has replicas, with one worker's connections to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Host {
-    /// Its id.
+pub(crate) struct StoreClient {
+    /// Store ID.
     pub id: StoreId,
-    peers: Arc<Peers>,
+    connections: Arc<StoreConnections>,
     worker: usize,
 }
 
-impl Host {
-    /// The connection for what takes this lane.
+impl StoreClient {
+    /// Returns the connection for `lane`.
     pub(crate) fn peer(&self, lane: Lane) -> &Peer {
-        self.peers.of(self.worker, lane)
+        self.connections.peer(self.worker, lane)
     }
 }
 
-/// The cluster, as far as a router knows it.
+/// Summary of the router's view of the cluster.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Overview {
-    /// Ranges.
+pub(crate) struct RoutingOverview {
+    /// Number of cached ranges.
     pub ranges: usize,
-    /// Ranges of which no leader is known.
+    /// Number of ranges with no known leader.
     pub ranges_without_leader: usize,
-    /// Stores, by id.
+    /// Stores, ordered by ID.
     pub stores: Vec<StoreOverview>,
 }
 
-/// A store, as far as a router knows it.
+/// The router's view of one store.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct StoreOverview {
-    /// Its id.
+    /// Store ID.
     pub id: StoreId,
-    /// What is dialed for RPC.
+    /// RPC address.
     pub address: String,
-    /// Ranges that it leads.
+    /// Number of ranges that the store leads.
     pub leaders: usize,
 }
 
-/// See the module.
-pub(crate) struct Directory {
-    /// One for each worker.
+/// Range cache and store connections, shared by all workers.
+pub(crate) struct RoutingTable {
+    /// One RPC client per worker.
     clients: Vec<Client>,
-    known: RwLock<Known>,
-    /// Changes whenever anything is learned that may give a route to someone without.
+    state: RwLock<RoutingState>,
+    /// Signaled on every update that may give a waiting request a route.
     changed: watch::Sender<()>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<RouterMetrics>,
 }
 
 #[derive(Default)]
-struct Known {
+struct RoutingState {
     ranges: RangeCache,
-    stores: HashMap<StoreId, Arc<Peers>, IdHash>,
+    stores: HashMap<StoreId, Arc<StoreConnections>, IdHash>,
 }
 
-impl Directory {
-    /// Knows nothing yet; each worker dials with its own of the `clients`.
-    pub(crate) fn new(clients: Vec<Client>, metrics: Arc<Metrics>) -> Self {
+impl RoutingTable {
+    /// Creates an empty table. Each worker connects through its own entry of `clients`.
+    pub(crate) fn new(clients: Vec<Client>, metrics: Arc<RouterMetrics>) -> Self {
         Self {
             clients,
-            known: RwLock::default(),
+            state: RwLock::default(),
             changed: watch::Sender::new(()),
             metrics,
         }
     }
 
-    /// Whether any route is known.
+    /// Returns true if at least one route is known.
     pub(crate) fn is_ready(&self) -> bool {
-        !self.known.read().ranges.is_empty()
+        !self.state.read().ranges.is_empty()
     }
 
-    /// Whether the range is known.
-    pub(crate) fn has_route(&self, place: Place<'_>) -> bool {
-        self.known.read().route(place).is_some()
+    /// Returns true if a route for `route_key` is cached.
+    pub(crate) fn has_route(&self, route_key: RouteKey<'_>) -> bool {
+        self.state.read().route(route_key).is_some()
     }
 
-    /// Whether one range has both keys, the smaller `first`, as far as is known: so also where nothing is.
-    pub(crate) fn lie_together(&self, first: &[u8], last: &[u8]) -> bool {
-        let known = self.known.read();
-        let route = known.route(Place::At(first));
+    /// Returns true if the cache places both keys in one range, or has no route for `first`.
+    /// Requires `first <= last`.
+    pub(crate) fn in_same_range(&self, first: &[u8], last: &[u8]) -> bool {
+        let state = self.state.read();
+        let route = state.route(RouteKey::At(first));
         route.is_none_or(|route| route.span.contains(last))
     }
 
-    /// The first parts into which ranges cut a span, on the way from its near end, as far as they are known.
-    pub(crate) fn parts(&self, span: &Span, reverse: bool, most: usize) -> Vec<Span> {
-        let known = self.known.read();
-        let (mut parts, mut rest) = (Vec::new(), Some(span.clone()));
-        while let Some(left) = rest.filter(|_| parts.len() < most) {
-            let place = match reverse {
-                false => Place::At(left.start()),
-                true => Place::Before(left.end()),
+    /// Splits `span` at cached range boundaries and returns up to `max_parts` parts in scan order.
+    /// Stops at the first key that has no route.
+    pub(crate) fn split_by_range(&self, span: &Span, reverse: bool, max_parts: usize) -> Vec<Span> {
+        let state = self.state.read();
+        let (mut parts, mut remaining) = (Vec::new(), Some(span.clone()));
+        while let Some(span_left) = remaining.filter(|_| parts.len() < max_parts) {
+            let route_key = match reverse {
+                false => RouteKey::At(span_left.start()),
+                true => RouteKey::Before(span_left.end()),
             };
-            let route = known.route(place);
-            let Some(part) = route.and_then(|route| left.intersection(&route.span)) else {
+            let route = state.route(route_key);
+            let Some(part) = route.and_then(|route| span_left.intersection(&route.span)) else {
                 break;
             };
-            rest = beyond(&left, &part, reverse);
+            remaining = remaining_span(&span_left, &part, reverse);
             parts.push(part);
         }
         parts
     }
 
-    /// The stores that have replicas, by id, for the worker with this number; without those whose address is not known.
-    pub(crate) fn hosts(&self, worker: usize) -> Vec<Host> {
-        let known = self.known.read();
-        let replicas = known.ranges.routes().flat_map(|route| &route.descriptor.replicas);
+    /// Returns the given worker's clients for all stores that have replicas, ordered by ID. Omits
+    /// stores with no known address.
+    pub(crate) fn store_clients(&self, worker: usize) -> Vec<StoreClient> {
+        let state = self.state.read();
+        let replicas = state
+            .ranges
+            .routes()
+            .flat_map(|route| &route.descriptor.replicas);
         let stores: BTreeSet<StoreId> = replicas.map(|replica| replica.store).collect();
-        let host = |id: StoreId| {
-            let peers = known.stores.get(&id)?.clone();
-            Some(Host { id, peers, worker })
+        let store_client = |id: StoreId| {
+            let connections = state.stores.get(&id)?.clone();
+            Some(StoreClient {
+                id,
+                connections,
+                worker,
+            })
         };
-        stores.into_iter().filter_map(host).collect()
+        stores.into_iter().filter_map(store_client).collect()
     }
 
-    /// What is known of the cluster, for people.
-    pub(crate) fn overview(&self) -> Overview {
-        let known = self.known.read();
-        let mut overview = Overview {
-            ranges: known.ranges.len(),
+    /// Returns a summary of the table for status output.
+    pub(crate) fn overview(&self) -> RoutingOverview {
+        let state = self.state.read();
+        let mut overview = RoutingOverview {
+            ranges: state.ranges.len(),
             ranges_without_leader: 0,
             stores: Vec::new(),
         };
         let mut leaders: HashMap<StoreId, usize> = HashMap::new();
-        for route in known.ranges.routes() {
+        for route in state.ranges.routes() {
             match route.leader {
                 Some(leader) => *leaders.entry(leader).or_default() += 1,
                 None => overview.ranges_without_leader += 1,
             }
         }
-        let store = |(id, peers): (&StoreId, &Arc<Peers>)| StoreOverview {
+        let store = |(id, connections): (&StoreId, &Arc<StoreConnections>)| StoreOverview {
             id: *id,
-            address: peers.address.clone(),
+            address: connections.address.clone(),
             leaders: leaders.get(id).copied().unwrap_or(0),
         };
-        overview.stores = known.stores.iter().map(store).collect();
+        overview.stores = state.stores.iter().map(store).collect();
         overview.stores.sort_by_key(|store| store.id);
         overview
     }
 
-    /// Finds the range and a store to ask, other than those in `tried`.
-    pub(crate) fn choose(&self, place: Place<'_>, ask: Ask, tried: &[StoreId]) -> Result<Choice, Missing> {
-        let known = self.known.read();
-        let route = known.route(place).ok_or(Missing::Route)?;
-        let peers_of = |store: StoreId| known.stores.get(&store).filter(|_| !tried.contains(&store));
-        candidates(route, ask)
-            .find_map(|store| Some((store, peers_of(store)?.clone())))
-            .map(|(store, peers)| Choice {
+    /// Finds the range for `route_key` and selects one of its stores that is not in `tried`.
+    pub(crate) fn select(
+        &self,
+        route_key: RouteKey<'_>,
+        selector: ReplicaSelector,
+        tried: &[StoreId],
+    ) -> Result<Destination, RouteError> {
+        let state = self.state.read();
+        let route = state.route(route_key).ok_or(RouteError::NoRoute)?;
+        let connections_to =
+            |store: StoreId| state.stores.get(&store).filter(|_| !tried.contains(&store));
+        candidates(route, selector)
+            .find_map(|store| Some((store, connections_to(store)?.clone())))
+            .map(|(store, connections)| Destination {
                 route: route.clone(),
                 store,
-                peers,
+                connections,
             })
-            .ok_or(Missing::Store)
+            .ok_or(RouteError::NoAddress)
     }
 
-    /// Notifies of every later change of what is known.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    /// Returns a receiver that is notified of later updates to the table.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Takes in an event of the placement driver's stream.
+    /// Applies an event from the placement driver's map stream.
     ///
-    /// That a range is gone, or missing in a whole map, is no reason to forget the way to it. The driver says so of ranges that it has not heard
-    /// of yet, as after a split; and a large map comes in parts, of which the last may never come.
-    pub(crate) fn learn_map(&self, event: MapEvent) {
-        let mut known = self.known.write();
+    /// A route is never dropped because its range is reported as removed or is missing from a full
+    /// map. The placement driver reports the same for ranges that it has not learned of yet, such
+    /// as after a split. Also, a large map arrives in chunks, and the last chunk may never arrive.
+    pub(crate) fn apply_map_event(&self, event: MapEvent) {
+        let mut state = self.state.write();
         for StoreRoute { id, rpc_address } in event.stores {
-            self.set_address(&mut known, id, &rpc_address);
+            self.set_address(&mut state, id, &rpc_address);
         }
         for RangeRoute { descriptor, leader } in event.ranges {
-            known.ranges.insert(descriptor, leader);
+            state.ranges.insert(descriptor, leader);
         }
-        self.tell(&known);
+        self.notify_change(&state);
     }
 
-    /// Takes in what a store told when it refused a request.
-    pub(crate) fn learn_refusal(&self, choice: &Choice, error: &kv::Error) {
+    /// Updates the table from the leader hint and descriptors in a store's rejection.
+    pub(crate) fn on_rejection(&self, destination: &Destination, error: &kv::Error) {
         match error {
             kv::Error::NotLeader { leader, descriptor } => {
-                let mut known = self.known.write();
+                let mut state = self.state.write();
                 let range = descriptor.id;
-                known.ranges.insert((**descriptor).clone(), None);
+                state.ranges.insert((**descriptor).clone(), None);
                 match leader {
-                    Some(hint) if hint.store != choice.store => {
+                    Some(hint) if hint.store != destination.store => {
                         if let Some(address) = &hint.address {
-                            self.set_address(&mut known, hint.store, address);
+                            self.set_address(&mut state, hint.store, address);
                         }
-                        known.ranges.set_leader(range, &choice.route.span, hint.store);
+                        state
+                            .ranges
+                            .set_leader(range, &destination.route.span, hint.store);
                     }
                     _ => {
-                        known.ranges.clear_leader(range, &choice.route.span, choice.store);
+                        state.ranges.clear_leader(
+                            range,
+                            &destination.route.span,
+                            destination.store,
+                        );
                     }
                 }
-                self.tell(&known);
+                self.notify_change(&state);
             }
             kv::Error::StaleEpoch { current } => {
-                let mut known = self.known.write();
+                let mut state = self.state.write();
                 for descriptor in current {
-                    known.ranges.insert(descriptor.clone(), None);
+                    state.ranges.insert(descriptor.clone(), None);
                 }
-                self.tell(&known);
+                self.notify_change(&state);
             }
             _ => {}
         }
     }
 
-    /// Notes that who was asked leads, if that was not known: it did not answer somebody in time, perhaps.
-    pub(crate) fn learn_leader(&self, choice: &Choice) {
-        if choice.route.leader != Some(choice.store) {
-            let range = choice.route.descriptor.id;
-            let mut known = self.known.write();
-            known.ranges.set_leader(range, &choice.route.span, choice.store);
-        }
-    }
-
-    /// Notes that a presumed leader does not answer, so that others do not go there first.
-    pub(crate) fn suspect(&self, choice: &Choice) {
-        let range: RangeId = choice.route.descriptor.id;
-        if choice.route.leader == Some(choice.store) {
-            self.known
-                .write()
+    /// Records that the destination store is the leader, unless that is cached already. An earlier
+    /// timeout may have cleared the cached leader.
+    pub(crate) fn confirm_leader(&self, destination: &Destination) {
+        if destination.route.leader != Some(destination.store) {
+            let range = destination.route.descriptor.id;
+            let mut state = self.state.write();
+            state
                 .ranges
-                .clear_leader(range, &choice.route.span, choice.store);
+                .set_leader(range, &destination.route.span, destination.store);
         }
     }
 
-    fn set_address(&self, known: &mut Known, store: StoreId, address: &str) {
-        let present = known.stores.get(&store).map(|peers| &peers.address);
-        if present.is_some_and(|present| present == address) {
+    /// Clears a cached leader that is not responding, so that other requests do not try it first.
+    pub(crate) fn invalidate_leader(&self, destination: &Destination) {
+        let range: RangeId = destination.route.descriptor.id;
+        if destination.route.leader == Some(destination.store) {
+            self.state.write().ranges.clear_leader(
+                range,
+                &destination.route.span,
+                destination.store,
+            );
+        }
+    }
+
+    fn set_address(&self, state: &mut RoutingState, store: StoreId, address: &str) {
+        let current = state
+            .stores
+            .get(&store)
+            .map(|connections| &connections.address);
+        if current.is_some_and(|current| current == address) {
             return;
         }
-        let gone = present.cloned();
-        let lanes = |client: &Client| Lanes {
+        let old_address = current.cloned();
+        let lanes = |client: &Client| WorkerConnections {
             fast: client.peer(address, Lane::Fast),
             bulk: client.peer(address, Lane::Bulk),
         };
-        let peers = Peers {
+        let connections = StoreConnections {
             address: address.to_owned(),
-            of_workers: self.clients.iter().map(lanes).collect(),
+            per_worker: self.clients.iter().map(lanes).collect(),
         };
-        known.stores.insert(store, Arc::new(peers));
-        // Another store may have taken the address over.
-        if let Some(gone) = gone
-            && known.stores.values().all(|peers| peers.address != gone)
+        state.stores.insert(store, Arc::new(connections));
+        // Another store may now be using the old address.
+        if let Some(old_address) = old_address
+            && state
+                .stores
+                .values()
+                .all(|connections| connections.address != old_address)
         {
             for client in &self.clients {
-                client.forget(&gone);
+                client.disconnect(&old_address);
             }
         }
     }
 
-    fn tell(&self, known: &Known) {
-        self.metrics.cache_entries(known.ranges.len());
+    fn notify_change(&self, state: &RoutingState) {
+        self.metrics.set_cache_entries(state.ranges.len());
         self.changed.send_replace(());
     }
 }
 
-impl Known {
-    fn route(&self, place: Place<'_>) -> Option<&Arc<Route>> {
-        match place {
-            Place::At(key) => self.ranges.lookup(key),
-            Place::Before(end) => self.ranges.lookup_before(end),
+impl RoutingState {
+    fn route(&self, route_key: RouteKey<'_>) -> Option<&Arc<Route>> {
+        match route_key {
+            RouteKey::At(key) => self.ranges.lookup(key),
+            RouteKey::Before(end) => self.ranges.lookup_before(end),
         }
     }
 }
 
-/// The stores to ask, best first. A learner is asked only for what any replica can answer.
-fn candidates(route: &Route, ask: Ask) -> impl Iterator<Item = StoreId> + '_ {
-    let first = route.leader.filter(|_| ask == Ask::Leader);
-    // Mostly the first will do, and the descriptor is not looked at.
+/// Returns the stores to try, best first. Learners are included only if any replica may serve the
+/// request.
+fn candidates(route: &Route, selector: ReplicaSelector) -> impl Iterator<Item = StoreId> + '_ {
+    let first = route.leader.filter(|_| selector == ReplicaSelector::Leader);
+    // Lazy: the first candidate usually suffices, and then the descriptor is not read.
     let rotated = iter::once_with(move || {
         let replicas = &route.descriptor.replicas;
-        let offset = match ask {
-            Ask::Leader => 0,
-            Ask::Any(number) => number % replicas.len().max(1),
+        let offset = match selector {
+            ReplicaSelector::Leader => 0,
+            ReplicaSelector::Any(number) => number % replicas.len().max(1),
         };
         replicas[offset..].iter().chain(&replicas[..offset])
     });
     let others = rotated
         .flatten()
-        .filter(move |replica| ask != Ask::Leader || replica.role != Role::Learner)
+        .filter(move |replica| selector != ReplicaSelector::Leader || replica.role != Role::Learner)
         .map(|replica| replica.store)
         .filter(move |store| Some(*store) != first);
     first.into_iter().chain(others)
 }
 
-/// What is left of a span behind a part of it, on the way from its near end.
-pub(crate) fn beyond(span: &Span, part: &Span, reverse: bool) -> Option<Span> {
-    let (left, is_over) = match reverse {
+/// Returns the rest of `span` after `part` in scan order, or `None` if `part` reaches the end.
+pub(crate) fn remaining_span(span: &Span, part: &Span, reverse: bool) -> Option<Span> {
+    let (remaining, is_last) = match reverse {
         false => (
             Span::new(part.end().clone(), span.end().clone()),
             part.end() == span.end(),
@@ -378,5 +414,5 @@ pub(crate) fn beyond(span: &Span, part: &Span, reverse: bool) -> Option<Span> {
             part.start() == span.start(),
         ),
     };
-    left.ok().filter(|_| !is_over)
+    remaining.ok().filter(|_| !is_last)
 }

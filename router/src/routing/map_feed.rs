@@ -1,8 +1,8 @@
-//! The placement driver's map, as it changes, into the directory.
+//! Streams the placement driver's range map into the routing table.
 //!
-//! A router begins with nothing but the addresses of placement members. From the first of them that answers it learns which
-//! cluster it serves, without which no store would talk to it; then it follows the driver's stream. While there is no
-//! driver, requests go on with what is known and with what stores tell.
+//! A router starts with only the addresses of the placement members. It learns the cluster ID,
+//! which stores require, from the first member that responds, and then subscribes to the map. While
+//! the placement driver is unavailable, requests use cached routes and hints from stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,102 +10,116 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::proto::placement::{MapEvent, WatchMap};
+use holdfast_common::proto::placement::{MapEvent, WatchMapRequest};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
 use holdfast_common::types::ids::ClusterId;
 
-use super::directory::Directory;
+use super::directory::RoutingTable;
 
-/// How long one member is given to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for a response from one member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause after a first round of members in vain; it doubles up to [`MAX_PAUSE`], and is jittered.
-const MIN_PAUSE: Duration = Duration::from_millis(25);
+/// Backoff after the first failed round over all members. Doubles up to [`MAX_BACKOFF`] and is
+/// jittered.
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
 
-/// When it is first said that no member answers, and how often after that.
-const FIRST_COMPLAINT: Duration = Duration::from_secs(3);
-const NEXT_COMPLAINT: Duration = Duration::from_secs(15);
+/// Delay before the first warning that no member responds, and the interval between later warnings.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(3);
+const WARNING_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The longest pause, before jitter.
-const MAX_PAUSE: Duration = Duration::from_millis(800);
+/// Maximum backoff, before jitter.
+const MAX_BACKOFF: Duration = Duration::from_millis(800);
 
-/// The map of the cluster that these members drive: all of it, then its changes. The cluster is put into `cluster` before the
-/// first event. The stream never ends.
+/// Returns an endless stream of the cluster's range map: the full map, then incremental updates.
+/// Stores the cluster ID in `cluster` before the first event.
 pub(crate) fn events(
     placement: PlacementClient,
     client: Client,
     members: Vec<String>,
     cluster: ClusterIdCell,
 ) -> BoxStream<'static, MapEvent> {
-    let found = async move {
-        let id = find_cluster(&client, &members).await;
+    let discovery = async move {
+        let id = discover_cluster_id(&client, &members).await;
         match cluster.set(id) {
-            Ok(()) => tracing::info!(cluster = %id, "serving this cluster"),
-            Err(known) => {
-                tracing::error!(cluster = %known, theirs = %id, "the members are of another cluster")
+            Ok(()) => tracing::info!(cluster = %id, "discovered cluster ID"),
+            Err(cluster_id) => {
+                tracing::error!(cluster = %cluster_id, member_cluster = %id, "placement members \
+                    belong to a different cluster")
             }
         }
         placement
     };
-    stream::once(found)
+    stream::once(discovery)
         .flat_map(|placement| placement.watch_map())
         .boxed()
 }
 
-/// Takes in events until the stream ends.
-pub(crate) async fn follow(mut events: BoxStream<'static, MapEvent>, directory: Arc<Directory>) {
+/// Applies events to the routing table until the stream ends.
+pub(crate) async fn apply_events(
+    mut events: BoxStream<'static, MapEvent>,
+    routing: Arc<RoutingTable>,
+) {
     while let Some(event) = events.next().await {
         tracing::debug!(
             full = event.full,
             ranges = event.ranges.len(),
-            gone = event.gone.len(),
+            removed = event.removed_ranges.len(),
             stores = event.stores.len(),
-            "the map has changed"
+            "range map updated"
         );
-        directory.learn_map(event);
+        routing.apply_map_event(event);
     }
 }
 
-/// Asks one member after the other until one tells its cluster.
-async fn find_cluster(client: &Client, members: &[String]) -> ClusterId {
-    let (mut pause, mut complaint) = (MIN_PAUSE, clock::now() + FIRST_COMPLAINT);
+/// Queries the members one at a time until one returns its cluster ID.
+async fn discover_cluster_id(client: &Client, members: &[String]) -> ClusterId {
+    let (mut backoff, mut next_warning) = (MIN_BACKOFF, clock::now() + FIRST_WARNING_DELAY);
     loop {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for member in members {
-            match cluster_of(client, member).await {
+            match fetch_cluster_id(client, member).await {
                 Ok(cluster) => return cluster,
-                Err(why) => last = format!("{member}: {why}"),
+                Err(reason) => last_error = format!("{member}: {reason}"),
             }
         }
-        if clock::now() >= complaint {
-            complaint = clock::now() + NEXT_COMPLAINT;
+        if clock::now() >= next_warning {
+            next_warning = clock::now() + WARNING_INTERVAL;
             tracing::warn!(
-                last,
-                "no placement member tells which cluster this is: nothing can be served yet"
+                last_error,
+                "cannot get the cluster ID from any placement member; not serving requests yet"
             );
         }
-        clock::sleep(clock::jittered(pause)).await;
-        pause = (pause * 2).min(MAX_PAUSE);
+        clock::sleep(clock::jittered(backoff)).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-/// The cluster of one member: whatever it answers to the request, it named its cluster when it took the connection.
+/// Returns the cluster ID of one member. The ID comes from the connection handshake, so the
+/// response to the request is irrelevant.
 ///
 /// # Errors
-/// Why it is not known, for people.
-async fn cluster_of(client: &Client, member: &str) -> Result<ClusterId, String> {
+/// A human-readable reason why the ID is unavailable.
+async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, String> {
     let peer = client.peer(member, Lane::Fast);
-    let body = proto::encode(&WatchMap::default());
-    let asked = peer.stream(method::PLACEMENT_WATCH_MAP, body, clock::now() + PATIENCE);
-    let answered = asked.await.map(drop);
+    let body = proto::encode(&WatchMapRequest::default());
+    let call = peer.stream(
+        method::PLACEMENT_WATCH_MAP,
+        body,
+        clock::now() + MEMBER_TIMEOUT,
+    );
+    let result = call.await.map(drop);
     let Some(info) = peer.info() else {
-        return Err(answered.map_or_else(|error| error.to_string(), |()| "it has gone".to_owned()));
+        return Err(result.map_or_else(
+            |error| error.to_string(),
+            |()| "connection closed".to_owned(),
+        ));
     };
     if !info.cluster_id.is_some() {
-        // It may be bootstrapped by the next time, which only a new connection tells.
-        client.forget(member);
-        return Err("its cluster is not bootstrapped".to_owned());
+        // The cluster may be bootstrapped before the next try, and only a new handshake would show
+        // that.
+        client.disconnect(member);
+        return Err("cluster is not bootstrapped".to_owned());
     }
     Ok(info.cluster_id)
 }

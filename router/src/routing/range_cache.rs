@@ -1,35 +1,39 @@
-//! What the router knows about ranges: which one holds a key, and who leads it. Pure.
+//! The range cache: maps each key to its range and that range's leader. Performs no I/O.
 //!
-//! Descriptions of ranges come from the placement driver's stream and from stores that refuse a request, in any order and
-//! of any age. The rule that makes sense of them is one sentence: **a key's route is the newest description seen that
-//! covers it.** Bounds versions grow along the history of every key (a split gives both halves a larger version than the
-//! parent, a merge a larger one than either side), so "newest" is well defined wherever two descriptions overlap.
+//! Descriptors arrive from the placement driver's stream and from store rejections, in any order
+//! and of any age. One rule reconciles them: **a key's route is the newest descriptor seen that
+//! covers it.** Bounds versions increase along the history of every key (a split gives both halves
+//! a larger version than the parent, and a merge a larger one than either side), so "newest" is
+//! well defined wherever two descriptors overlap.
 //!
-//! A newer description therefore covers an older one only where they overlap; what the older one held beyond that stays
-//! as a *remnant*. A remnant may be out of date, and that is harmless: the range it names answers with its epoch, from
-//! which the router learns better. Without remnants, hearing of the left half of a split would leave a hole over the
-//! right half, and no way to ask for it while the placement driver is down.
+//! A newer descriptor therefore replaces an older one only where they overlap. The rest of the
+//! older route stays as a *remnant*. A stale remnant is harmless: its range rejects the request
+//! with the current descriptors, which update the cache. Without remnants, learning only the left
+//! half of a split would leave a hole over the right half, and no way to fill it while the
+//! placement driver is down.
 //!
-//! For the same reason nothing is ever taken out: what holds the keys of a range that is no more is newer, and covers it.
+//! For the same reason routes are never evicted. When a range ceases to exist, the range that takes
+//! its keys has a newer descriptor, which replaces it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::Target;
+use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-/// Where requests for the keys of [`Route::span`] go.
+/// Cached range and leader for the keys of [`Route::span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// The store that leads it, if known. Always one that holds a replica.
+    /// Leader's store, if known. Always a store that has a replica of the range.
     pub leader: Option<StoreId>,
-    /// The range, as last heard of.
+    /// Latest known descriptor of the range.
     pub descriptor: Arc<Descriptor>,
-    /// The keys this route is for: all of the descriptor's span, or what newer descriptions left of it.
+    /// Keys covered by this route: the descriptor's span, minus any part that newer descriptors
+    /// replaced.
     pub span: Span,
 }
 
@@ -42,26 +46,26 @@ impl Route {
         }
     }
 
-    /// What a request names to have its epoch checked.
-    pub fn target(&self) -> Target {
-        Target {
+    /// Returns the range ID and bounds version that a request carries for the store's epoch check.
+    pub fn target(&self) -> TargetRange {
+        TargetRange {
             range: self.descriptor.id,
             bounds: self.descriptor.epoch.bounds,
         }
     }
 }
 
-/// The routes of the whole key space, as far as known.
+/// All known routes, ordered by key.
 ///
-/// Invariant (`RangeCache::validate`): routes are keyed by the start of their span, do not overlap, lie within their
-/// descriptor's span, and name as leader only a store with a replica.
+/// Invariant (`RangeCache::validate`): routes are keyed by the start of their span, do not overlap,
+/// are contained in their descriptor's span, and name as leader only a store that has a replica.
 #[derive(Clone, Debug, Default)]
 pub struct RangeCache {
     routes: BTreeMap<Bytes, Arc<Route>>,
 }
 
 impl RangeCache {
-    /// The route for `key`.
+    /// Returns the route for `key`.
     pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let (_, route) = self
             .routes
@@ -70,70 +74,84 @@ impl RangeCache {
         route.span.contains(key).then_some(route)
     }
 
-    /// The route for the keys just before `end`, which is exclusive and empty for the end of the key space: where a
-    /// reverse scan begins.
+    /// Returns the route for the keys just before `end`, where a reverse scan starts. `end` is
+    /// exclusive; empty means the end of the key space.
     pub fn lookup_before(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        let bound = if end.is_empty() { Unbounded } else { Excluded(end) };
-        let (_, route) = self.routes.range::<[u8], _>((Unbounded, bound)).next_back()?;
-        let reaches = route.span.end().is_empty() || (!end.is_empty() && &route.span.end()[..] >= end);
-        reaches.then_some(route)
+        let bound = if end.is_empty() {
+            Unbounded
+        } else {
+            Excluded(end)
+        };
+        let (_, route) = self
+            .routes
+            .range::<[u8], _>((Unbounded, bound))
+            .next_back()?;
+        let covers_end =
+            route.span.end().is_empty() || (!end.is_empty() && &route.span.end()[..] >= end);
+        covers_end.then_some(route)
     }
 
-    /// Number of routes.
+    /// Returns the number of routes.
     pub fn len(&self) -> usize {
         self.routes.len()
     }
 
-    /// All routes, in the order of their keys.
+    /// Returns all routes in key order.
     pub fn routes(&self) -> impl Iterator<Item = &Route> {
         self.routes.values().map(|route| &**route)
     }
 
-    /// Whether nothing is known at all.
+    /// Returns true if the cache has no routes.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()
     }
 
-    /// Takes in a description of a range, and its leader if the teller knows it. Returns whether anything changed.
+    /// Inserts a descriptor and, if known, its leader. Returns true if the cache changed.
     ///
-    /// A range whose leader is not told keeps its present one, and a range born of a split is presumed to be led where
-    /// the parent was.
+    /// If `leader` is `None`, the range keeps its cached leader, and a range created by a split is
+    /// assumed to have its parent's leader.
     pub fn insert(&mut self, descriptor: Descriptor, leader: Option<StoreId>) -> bool {
         let descriptor = Arc::new(descriptor);
         let leader = leader.filter(|store| descriptor.replica_on(*store).is_some());
         let mut changed = false;
-        // The part of the new span that has no newer route begins here; none when all of it is dealt with.
+        // Start of the part of the new span that has not been processed yet. `None` once the end of
+        // the key space is reached.
         let mut uncovered = Some(descriptor.span.start().clone());
         for old in self.overlapping(&descriptor.span) {
-            let age = age(&old.descriptor, &descriptor);
-            if age == Age::Same && leader.is_some() && leader != old.leader {
+            let recency = compare_epochs(&old.descriptor, &descriptor);
+            if recency == Recency::Same && leader.is_some() && leader != old.leader {
                 self.put(Route {
                     leader,
                     ..Route::clone(&old)
                 });
                 changed = true;
             }
-            if age == Age::Older {
+            if recency == Recency::Older {
                 self.keep_remnants(&old, &descriptor.span);
                 let leader = leader
                     .or(old.leader)
                     .filter(|store| descriptor.replica_on(*store).is_some());
-                let piece = old.span.intersection(&descriptor.span);
-                changed |= self.put_piece(piece, &descriptor, leader);
+                let fragment = old.span.intersection(&descriptor.span);
+                changed |= self.put_fragment(fragment, &descriptor, leader);
             }
             let gap = uncovered.and_then(|from| Span::new(from, old.span.start().clone()).ok());
-            changed |= self.put_piece(gap.filter(|_| !old.span.start().is_empty()), &descriptor, leader);
+            changed |= self.put_fragment(
+                gap.filter(|_| !old.span.start().is_empty()),
+                &descriptor,
+                leader,
+            );
             uncovered = (!old.span.end().is_empty()).then(|| old.span.end().clone());
         }
-        let rest = uncovered.and_then(|from| Span::new(from, descriptor.span.end().clone()).ok());
-        changed |= self.put_piece(rest, &descriptor, leader);
+        let tail = uncovered.and_then(|from| Span::new(from, descriptor.span.end().clone()).ok());
+        changed |= self.put_fragment(tail, &descriptor, leader);
         if changed {
-            self.join_pieces(&descriptor);
+            self.merge_fragments(&descriptor);
         }
         changed
     }
 
-    /// Notes that `leader` leads `range`, as far as the routes in `span` go. Returns whether that is news.
+    /// Sets the leader of `range` on its routes that overlap `span`. Returns true if the cache
+    /// changed.
     pub fn set_leader(&mut self, range: RangeId, span: &Span, leader: StoreId) -> bool {
         self.update_leader(range, span, |route| {
             if route.descriptor.replica_on(leader).is_some() {
@@ -144,14 +162,15 @@ impl RangeCache {
         })
     }
 
-    /// Notes that `store` does not lead `range` or does not answer. Returns whether that is news.
+    /// Clears the cached leader of `range` if it is `store`, which is no longer the leader or is
+    /// not responding. Returns true if the cache changed.
     pub fn clear_leader(&mut self, range: RangeId, span: &Span, store: StoreId) -> bool {
         self.update_leader(range, span, |route| {
             route.leader.filter(|leader| *leader != store)
         })
     }
 
-    /// Checks the invariant, for tests.
+    /// Asserts the invariant.
     #[cfg(test)]
     pub fn validate(&self) {
         let mut last: Option<&Route> = None;
@@ -159,7 +178,7 @@ impl RangeCache {
             assert_eq!(start, route.span.start());
             assert!(
                 route.descriptor.span.covers(&route.span),
-                "a route lies within its range"
+                "a route must be contained in its range"
             );
             assert!(
                 route
@@ -169,14 +188,14 @@ impl RangeCache {
             if let Some(last) = last {
                 assert!(
                     !last.span.end().is_empty() && last.span.end() <= route.span.start(),
-                    "routes do not overlap"
+                    "routes must not overlap"
                 );
             }
             last = Some(route);
         }
     }
 
-    /// The routes that share a key with `span`, in order.
+    /// Returns the routes that overlap `span`, in key order.
     fn overlapping(&self, span: &Span) -> Vec<Arc<Route>> {
         let first = self
             .lookup(span.start())
@@ -209,7 +228,8 @@ impl RangeCache {
         changed
     }
 
-    /// Keeps what a route has on either side of `hole`. If that is nothing on the left, it stays until what fills the hole takes its place.
+    /// Keeps the parts of `old` on either side of `hole`. If nothing remains on the left, the old
+    /// entry stays until the route that fills the hole overwrites it.
     fn keep_remnants(&mut self, old: &Route, hole: &Span) {
         let left = Span::new(old.span.start().clone(), hole.start().clone());
         let right = Span::new(hole.end().clone(), old.span.end().clone());
@@ -225,13 +245,13 @@ impl RangeCache {
         }
     }
 
-    fn put_piece(
+    fn put_fragment(
         &mut self,
-        piece: Option<Span>,
+        fragment: Option<Span>,
         descriptor: &Arc<Descriptor>,
         leader: Option<StoreId>,
     ) -> bool {
-        let Some(span) = piece else { return false };
+        let Some(span) = fragment else { return false };
         self.put(Route::new(span, descriptor.clone(), leader));
         true
     }
@@ -241,46 +261,56 @@ impl RangeCache {
         self.routes.insert(start, Arc::new(route));
     }
 
-    /// Joins the neighbouring pieces of one description into one route, so that a range has one leader.
-    fn join_pieces(&mut self, descriptor: &Arc<Descriptor>) {
-        let mut joined: Option<Route> = None;
-        for piece in self.overlapping(&descriptor.span) {
-            if age(&piece.descriptor, descriptor) != Age::Same {
+    /// Merges adjacent fragments of one descriptor into a single route, so that the range has one
+    /// cached leader.
+    fn merge_fragments(&mut self, descriptor: &Arc<Descriptor>) {
+        let mut merged: Option<Route> = None;
+        for fragment in self.overlapping(&descriptor.span) {
+            if compare_epochs(&fragment.descriptor, descriptor) != Recency::Same {
                 continue;
             }
-            match &mut joined {
-                Some(route) if route.span.end() == piece.span.start() => {
-                    self.routes.remove(&piece.span.start()[..]);
-                    let Ok(span) = Span::new(route.span.start().clone(), piece.span.end().clone()) else {
+            match &mut merged {
+                Some(route) if route.span.end() == fragment.span.start() => {
+                    self.routes.remove(&fragment.span.start()[..]);
+                    let Ok(span) =
+                        Span::new(route.span.start().clone(), fragment.span.end().clone())
+                    else {
                         continue;
                     };
-                    *route = Route::new(span, route.descriptor.clone(), route.leader.or(piece.leader));
+                    *route = Route::new(
+                        span,
+                        route.descriptor.clone(),
+                        route.leader.or(fragment.leader),
+                    );
                     self.put(route.clone());
                 }
-                _ => joined = Some(Route::clone(&piece)),
+                _ => merged = Some(Route::clone(&fragment)),
             }
         }
     }
 }
 
-/// How one description relates to another that covers some of the same keys.
+/// Age of a descriptor relative to another that overlaps it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Age {
+enum Recency {
     Older,
     Same,
     Newer,
 }
 
-/// How old `this` is, compared to `that`. Along a key's history bounds versions grow; within one bounds version it is one
-/// range, whose membership version grows.
-fn age(this: &Descriptor, that: &Descriptor) -> Age {
+/// Compares the age of `this` with that of `that`. Bounds versions increase along a key's history.
+/// Within one bounds version the key belongs to one range, whose membership version increases.
+fn compare_epochs(this: &Descriptor, that: &Descriptor) -> Recency {
     let (this_epoch, that_epoch) = (this.epoch, that.epoch);
-    match (this_epoch.bounds, this_epoch.membership).cmp(&(that_epoch.bounds, that_epoch.membership)) {
-        std::cmp::Ordering::Less => Age::Older,
-        std::cmp::Ordering::Equal if this.id == that.id => Age::Same,
-        // Two ranges can't own a key at one version. If a broken peer says so, the last word counts.
-        std::cmp::Ordering::Equal => Age::Older,
-        std::cmp::Ordering::Greater => Age::Newer,
+    match (this_epoch.bounds, this_epoch.membership)
+        .cmp(&(that_epoch.bounds, that_epoch.membership))
+    {
+        std::cmp::Ordering::Less => Recency::Older,
+        std::cmp::Ordering::Equal if this.id == that.id => Recency::Same,
+        // Two ranges cannot own a key at the same version. If a faulty peer claims that, the latest
+        // report wins.
+        std::cmp::Ordering::Equal => Recency::Older,
+        std::cmp::Ordering::Greater => Recency::Newer,
     }
 }
 
@@ -293,7 +323,7 @@ mod tests {
 
     use super::*;
 
-    /// A range on stores 1 to 3.
+    /// Returns a descriptor with replicas on stores 1 to 3.
     fn descriptor(id: u64, start: &str, end: &str, bounds: u64, membership: u64) -> Descriptor {
         let replica = |store| Replica {
             id: ReplicaId(id * 10 + store),
@@ -309,28 +339,30 @@ mod tests {
     }
 
     fn span(start: &str, end: &str) -> Span {
-        Span::new(start.to_owned(), end.to_owned()).expect("a span")
+        Span::new(start.to_owned(), end.to_owned()).expect("valid span")
     }
 
     fn range_of(cache: &RangeCache, key: &str) -> Option<u64> {
-        cache.lookup(key.as_bytes()).map(|route| route.descriptor.id.0)
+        cache
+            .lookup(key.as_bytes())
+            .map(|route| route.descriptor.id.0)
     }
 
     #[test]
-    fn a_key_is_looked_up_by_the_span_that_holds_it() {
+    fn lookup_finds_containing_range() {
         let mut cache = RangeCache::default();
         assert_eq!(range_of(&cache, "a"), None);
         cache.insert(descriptor(1, "", "g", 2, 1), None);
         cache.insert(descriptor(2, "m", "", 2, 1), None);
         cache.validate();
         assert_eq!(range_of(&cache, "a"), Some(1));
-        assert_eq!(range_of(&cache, "g"), None, "an end is exclusive");
+        assert_eq!(range_of(&cache, "g"), None, "end keys are exclusive");
         assert_eq!(range_of(&cache, "m"), Some(2));
         assert_eq!(range_of(&cache, "zzz"), Some(2));
     }
 
     #[test]
-    fn a_reverse_scan_begins_at_the_route_before_its_end() {
+    fn lookup_before_finds_range_preceding_bound() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(1, "", "g", 2, 1), None);
         cache.insert(descriptor(2, "g", "m", 2, 1), None);
@@ -342,14 +374,14 @@ mod tests {
         };
         assert_eq!(before(""), Some(3));
         assert_eq!(before("q"), Some(3));
-        assert_eq!(before("p"), None, "nothing is known of [m, p)");
+        assert_eq!(before("p"), None, "[m, p) is not cached");
         assert_eq!(before("m"), Some(2));
         assert_eq!(before("g"), Some(1));
         assert_eq!(before("a"), Some(1));
     }
 
     #[test]
-    fn older_news_changes_nothing() {
+    fn older_descriptor_is_ignored() {
         let mut cache = RangeCache::default();
         assert!(cache.insert(descriptor(1, "", "", 3, 7), Some(StoreId(1))));
         for (bounds, membership) in [(2, 9), (3, 6)] {
@@ -363,15 +395,15 @@ mod tests {
     }
 
     #[test]
-    fn the_left_half_of_a_split_leaves_a_way_to_the_right_half() {
+    fn left_half_of_split_leaves_remnant_for_right_half() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(1, "", "", 1, 1), Some(StoreId(2)));
         cache.insert(descriptor(1, "", "m", 2, 1), None);
         cache.validate();
-        let right = cache.lookup(b"z").expect("a remnant");
+        let right = cache.lookup(b"z").expect("remnant route");
         assert_eq!(
             right.target(),
-            Target {
+            TargetRange {
                 range: RangeId(1),
                 bounds: 1
             }
@@ -388,24 +420,27 @@ mod tests {
         assert_eq!(
             (right.descriptor.id, right.leader),
             (RangeId(2), Some(StoreId(2))),
-            "led where the parent was"
+            "inherits the parent's leader"
         );
         assert_eq!(cache.len(), 2);
     }
 
     #[test]
-    fn a_merge_swallows_both_sides() {
+    fn merge_replaces_both_sides() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(1, "", "m", 2, 1), Some(StoreId(1)));
         cache.insert(descriptor(2, "m", "", 2, 1), Some(StoreId(2)));
         cache.insert(descriptor(1, "", "", 3, 1), Some(StoreId(3)));
         cache.validate();
-        assert_eq!(cache.len(), 1, "pieces of one description are joined");
-        assert_eq!(cache.lookup(b"q").expect("a route").leader, Some(StoreId(3)));
+        assert_eq!(cache.len(), 1, "fragments of one descriptor are merged");
+        assert_eq!(
+            cache.lookup(b"q").expect("route exists").leader,
+            Some(StoreId(3))
+        );
     }
 
     #[test]
-    fn a_late_parent_fills_only_what_is_unknown() {
+    fn stale_parent_fills_only_gaps() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(3, "g", "m", 4, 1), None);
         cache.insert(descriptor(1, "", "", 1, 1), None);
@@ -416,61 +451,71 @@ mod tests {
     }
 
     #[test]
-    fn leaders_are_set_and_cleared_for_their_range_only() {
+    fn leader_updates_apply_only_to_their_range() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(1, "", "m", 2, 1), None);
         let all = Span::everything();
         assert!(cache.set_leader(RangeId(1), &all, StoreId(2)));
-        assert!(!cache.set_leader(RangeId(1), &all, StoreId(2)), "no news");
-        assert!(!cache.set_leader(RangeId(9), &all, StoreId(1)), "another range");
+        assert!(!cache.set_leader(RangeId(1), &all, StoreId(2)), "unchanged");
+        assert!(
+            !cache.set_leader(RangeId(9), &all, StoreId(1)),
+            "different range"
+        );
         assert!(
             !cache.set_leader(RangeId(1), &all, StoreId(9)),
-            "a store without a replica"
+            "store has no replica"
         );
         assert!(
             !cache.clear_leader(RangeId(1), &all, StoreId(3)),
-            "not the leader anyway"
+            "store is not the cached leader"
         );
         assert!(cache.clear_leader(RangeId(1), &all, StoreId(2)));
-        assert_eq!(cache.lookup(b"a").expect("a route").leader, None);
+        assert_eq!(cache.lookup(b"a").expect("route exists").leader, None);
     }
 
     #[test]
-    fn the_whole_map_covers_all_but_what_is_newer() {
+    fn full_map_replaces_all_but_newer_routes() {
         let mut cache = RangeCache::default();
         cache.insert(descriptor(1, "", "g", 2, 1), Some(StoreId(1)));
         cache.insert(descriptor(2, "g", "m", 2, 1), Some(StoreId(1)));
-        // A store told of this split; the driver has not heard of it.
+        // A store reported this split, and the placement driver does not know of it yet.
         cache.insert(descriptor(3, "m", "t", 5, 1), Some(StoreId(2)));
         cache.insert(descriptor(1, "", "g", 2, 1), Some(StoreId(3)));
         cache.insert(descriptor(4, "g", "", 4, 1), None);
         cache.validate();
-        assert_eq!(range_of(&cache, "h"), Some(4), "range 2 is no more");
-        assert_eq!(range_of(&cache, "n"), Some(3), "what is newer than the map stays");
+        assert_eq!(range_of(&cache, "h"), Some(4), "range 2 no longer exists");
+        assert_eq!(
+            range_of(&cache, "n"),
+            Some(3),
+            "routes newer than the map are kept"
+        );
         assert_eq!(range_of(&cache, "z"), Some(4));
-        assert_eq!(cache.lookup(b"a").expect("a route").leader, Some(StoreId(3)));
+        assert_eq!(
+            cache.lookup(b"a").expect("route exists").leader,
+            Some(StoreId(3))
+        );
     }
 
     /// One event in the history of a key space.
     #[derive(Clone, Debug)]
-    enum Change {
+    enum RangeChange {
         Split { which: prop::sample::Index, at: u8 },
         Merge { which: prop::sample::Index },
         Membership { which: prop::sample::Index },
     }
 
-    fn changes() -> impl Strategy<Value = Vec<Change>> {
+    fn changes() -> impl Strategy<Value = Vec<RangeChange>> {
         let which = || any::<prop::sample::Index>();
         let change = prop_oneof![
-            3 => (which(), any::<u8>()).prop_map(|(which, at)| Change::Split { which, at }),
-            1 => which().prop_map(|which| Change::Merge { which }),
-            1 => which().prop_map(|which| Change::Membership { which }),
+            3 => (which(), any::<u8>()).prop_map(|(which, at)| RangeChange::Split { which, at }),
+            1 => which().prop_map(|which| RangeChange::Merge { which }),
+            1 => which().prop_map(|which| RangeChange::Membership { which }),
         ];
         prop::collection::vec(change, 0..40)
     }
 
     fn byte_key(byte: u8) -> String {
-        // Two hex digits keep the order of bytes.
+        // Two hex digits preserve byte order.
         if byte == 0 {
             String::new()
         } else {
@@ -478,14 +523,14 @@ mod tests {
         }
     }
 
-    /// Every description that ever was true in a history, oldest first.
-    fn history(changes: &[Change]) -> Vec<Descriptor> {
+    /// Returns every descriptor that existed during a history, oldest first.
+    fn history(changes: &[RangeChange]) -> Vec<Descriptor> {
         let mut live = vec![descriptor(1, "", "", 1, 1)];
-        let mut ever = live.clone();
+        let mut all_descriptors = live.clone();
         let mut next_id = 2;
         for change in changes {
             match change {
-                Change::Split { which, at } => {
+                RangeChange::Split { which, at } => {
                     let at_index = which.index(live.len());
                     let parent = live[at_index].clone();
                     let key = byte_key(*at);
@@ -499,27 +544,27 @@ mod tests {
                     let left = descriptor(parent.id.0, &start, &key, bounds, membership);
                     let right = descriptor(next_id, &key, &end, bounds, 5);
                     next_id += 1;
-                    ever.extend([left.clone(), right.clone()]);
+                    all_descriptors.extend([left.clone(), right.clone()]);
                     live.splice(at_index..=at_index, [left, right]);
                 }
-                Change::Merge { which } if live.len() > 1 => {
+                RangeChange::Merge { which } if live.len() > 1 => {
                     let at = which.index(live.len() - 1);
                     let (left, right) = (live[at].clone(), live[at + 1].clone());
                     let bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
                     let (start, end) = (text(left.span.start()), text(right.span.end()));
                     let merged = descriptor(left.id.0, &start, &end, bounds, left.epoch.membership);
-                    ever.push(merged.clone());
+                    all_descriptors.push(merged.clone());
                     live.splice(at..=at + 1, [merged]);
                 }
-                Change::Merge { .. } => {}
-                Change::Membership { which } => {
+                RangeChange::Merge { .. } => {}
+                RangeChange::Membership { which } => {
                     let at = which.index(live.len());
                     live[at].epoch.membership += 1;
-                    ever.push(live[at].clone());
+                    all_descriptors.push(live[at].clone());
                 }
             }
         }
-        ever
+        all_descriptors
     }
 
     fn text(bytes: &Bytes) -> String {
@@ -527,18 +572,18 @@ mod tests {
     }
 
     proptest! {
-        /// Descriptions of a real history arrive in any order, some twice and some never: a key's route is always the newest
-        /// that has arrived among those covering it.
+        /// Descriptors from a valid history arrive in any order, some twice and some never. A key's
+        /// route is always the newest received descriptor that covers it.
         #[test]
-        fn the_route_of_a_key_is_the_newest_description_of_it(
+        fn route_is_newest_covering_descriptor(
             changes in changes(),
             arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
         ) {
-            let ever = history(&changes);
+            let all_descriptors = history(&changes);
             let mut cache = RangeCache::default();
             let mut arrived: Vec<&Descriptor> = Vec::new();
             for arrival in arrivals {
-                let descriptor = arrival.get(&ever);
+                let descriptor = arrival.get(&all_descriptors);
                 let leader = StoreId(1 + descriptor.epoch.bounds % 4);
                 cache.insert(descriptor.clone(), Some(leader));
                 arrived.push(descriptor);
@@ -555,34 +600,35 @@ mod tests {
             }
         }
 
-        /// Looking up before an end agrees with looking up the keys just below it.
+        /// `lookup_before` agrees with `lookup` of a key just below the bound.
         #[test]
-        fn both_ways_to_look_up_agree(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20)) {
-            let ever = history(&changes);
+        fn lookup_before_agrees_with_lookup(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20)) {
+            let all_descriptors = history(&changes);
             let mut cache = RangeCache::default();
             for arrival in arrivals {
-                cache.insert(arrival.get(&ever).clone(), None);
+                cache.insert(arrival.get(&all_descriptors).clone(), None);
             }
             for byte in 1..=255u8 {
                 let end = format!("{byte:02x}");
-                // The largest key below it among those that end in many 0xff.
+                // A key just below the bound: the previous prefix followed by 0xff bytes.
                 let below = [format!("{:02x}", byte - 1).as_bytes(), &[0xff; 4]].concat();
                 prop_assert_eq!(cache.lookup_before(end.as_bytes()), cache.lookup(&below));
             }
             prop_assert_eq!(cache.lookup_before(b""), cache.lookup(&[0xff; 8]));
         }
 
-        /// Whatever came before, the whole map leaves no hole, and nothing that is older than it.
+        /// Regardless of the cache's earlier contents, a full map leaves no holes and no routes
+        /// older than the map.
         #[test]
-        fn a_whole_map_tiles_the_key_space(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20), known in 0..40usize) {
-            let ever = history(&changes);
-            let map_is_from = history(&changes[..known.min(changes.len())]);
+        fn full_map_covers_key_space(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20), map_len in 0..40usize) {
+            let all_descriptors = history(&changes);
+            let map_history = history(&changes[..map_len.min(changes.len())]);
             let mut cache = RangeCache::default();
             for arrival in arrivals {
-                cache.insert(arrival.get(&ever).clone(), None);
+                cache.insert(arrival.get(&all_descriptors).clone(), None);
             }
             let mut map = RangeCache::default();
-            for descriptor in map_is_from {
+            for descriptor in map_history {
                 map.insert(descriptor, None);
             }
             for route in map.routes() {
@@ -593,7 +639,7 @@ mod tests {
                 let key = format!("{byte:02x}");
                 let (mapped, cached) = (map.lookup(key.as_bytes()), cache.lookup(key.as_bytes()));
                 let (mapped, cached) = (mapped.expect("mapped"), cached.expect("cached"));
-                prop_assert!(age(&cached.descriptor, &mapped.descriptor) != Age::Older);
+                prop_assert!(compare_epochs(&cached.descriptor, &mapped.descriptor) != Recency::Older);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! A router from start to end: everything is wired here, top to bottom, and taken down in the opposite order.
+//! Router startup and shutdown. All components are wired together here and stopped in reverse
+//! order.
 
 pub(crate) mod workers;
 
@@ -10,12 +11,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::Told;
-use holdfast_common::proto::feed::SIGN_OF_LIFE;
+use holdfast_common::proto::access::AccessUpdate;
+use holdfast_common::proto::feed::KEEPALIVE_INTERVAL;
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::Client;
 use holdfast_common::rpc::tcp::TcpListener;
-use holdfast_common::security::csrf::Names;
+use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::security::tls::listener::Listener;
@@ -23,174 +24,195 @@ use tokio_util::sync::CancellationToken;
 
 use self::workers::Workers;
 use crate::RenderMetrics;
-use crate::auth::authorizer::Gate;
+use crate::auth::authorizer::Authorizer;
 use crate::config::{self, Config, Limits};
-use crate::dispatch::sender::Sender;
+use crate::dispatch::sender::RequestSender;
 use crate::http::transport::listener;
-use crate::http::transport::listener::Manners;
-use crate::http::{Bounds, Front, Patience, ReadLimits};
-use crate::metrics::Metrics;
-use crate::routing::cluster_client::Uplink;
-use crate::routing::directory::Directory;
+use crate::http::transport::listener::ConnConfig;
+use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
+use crate::metrics::RouterMetrics;
+use crate::routing::cluster_client::ClusterClient;
+use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
 
-/// Longest time that what a refused client still sends is read and thrown away.
+/// Maximum time spent reading and discarding data from a rejected client.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Why a router did not start.
+/// Router startup error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The configuration can't be run.
+    /// The configuration is invalid.
     #[error(transparent)]
-    Config(#[from] config::Invalid),
-    /// Its certificate.
+    Config(#[from] config::ConfigError),
+    /// The TLS certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] tls::Error),
-    /// The HTTP address can't be bound.
-    #[error("can't serve HTTP at {address}: {source}")]
+    /// The HTTP address cannot be bound.
+    #[error("cannot bind HTTP address {address}: {source}")]
     Bind {
-        /// The address.
+        /// Configured HTTP address.
         address: SocketAddr,
-        /// Why not.
+        /// Underlying I/O error.
         source: io::Error,
     },
-    /// The threads can't be had.
-    #[error("no threads to serve clients with: {0}")]
+    /// The worker threads cannot be started.
+    #[error("cannot start worker threads: {0}")]
     Threads(io::Error),
 }
 
-/// A router that has its port and serves once [`Router::serve`] runs.
+/// A router that has bound its port. It serves requests once [`Router::serve`] runs.
 pub struct Router {
     listener: Listener,
     address: SocketAddr,
     limits: Limits,
     workers: Workers,
     client: Client,
-    directory: Arc<Directory>,
-    metrics: Arc<Metrics>,
+    routing: Arc<RoutingTable>,
+    metrics: Arc<RouterMetrics>,
     render_metrics: RenderMetrics,
     events: BoxStream<'static, MapEvent>,
-    access: BoxStream<'static, Told>,
-    demands_credentials: bool,
-    names: Names,
+    access: BoxStream<'static, AccessUpdate>,
+    requires_auth: bool,
+    names: AllowedHosts,
 }
 
 impl Router {
-    /// Takes the port and the threads, of which the caller's is one.
+    /// Binds the HTTP port and starts the workers. The caller's thread counts as one of `threads`.
     ///
     /// # Errors
-    /// The configuration is not valid, or the port or the threads can't be had.
-    pub async fn bind(config: Config, threads: usize, render_metrics: RenderMetrics) -> Result<Self, Error> {
+    /// The configuration is invalid, the port cannot be bound, or the threads cannot be started.
+    pub async fn bind(
+        config: Config,
+        threads: usize,
+        render_metrics: RenderMetrics,
+    ) -> Result<Self, Error> {
         config.validate()?;
-        let Uplink {
+        let ClusterClient {
             client,
             placement,
             tls,
             events,
-        } = Uplink::new(&config.placement, &config.name, config.tls_files()?)?;
+        } = ClusterClient::new(&config.placement, &config.name, config.tls_files()?)?;
         let access = placement.watch_access();
-        Self::bind_with(config, threads, render_metrics, (client, tls), (events, access)).await
+        Self::bind_with(
+            config,
+            threads,
+            render_metrics,
+            (client, tls),
+            (events, access),
+        )
+        .await
     }
 
-    /// Takes the port and the threads, for a router that calls stores with clients like `client` and hears of the map by `events`.
+    /// Like [`Self::bind`], but derives the workers' RPC clients from `client` and reads map
+    /// updates from `events`.
     pub(crate) async fn bind_with(
         config: Config,
         threads: usize,
         render_metrics: RenderMetrics,
         (client, tls): (Client, Option<Tls>),
-        (events, access): (BoxStream<'static, MapEvent>, BoxStream<'static, Told>),
+        (events, access): (
+            BoxStream<'static, MapEvent>,
+            BoxStream<'static, AccessUpdate>,
+        ),
     ) -> Result<Self, Error> {
-        let failed = |source| Error::Bind {
+        let bind_error = |source| Error::Bind {
             address: config.http,
             source,
         };
-        let listener = TcpListener::bind(config.http).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
-        let metrics = Arc::new(Metrics::new());
+        let listener = TcpListener::bind(config.http).await.map_err(bind_error)?;
+        let address = listener.local_addr().map_err(bind_error)?;
+        let metrics = Arc::new(RouterMetrics::new());
         let workers = Workers::start(threads).map_err(Error::Threads)?;
-        let clients = workers.runtimes().map(|runtime| client.apart(runtime));
-        let directory = Arc::new(Directory::new(clients.collect(), metrics.clone()));
+        let clients = workers.runtimes().map(|runtime| client.on_runtime(runtime));
+        let routing = Arc::new(RoutingTable::new(clients.collect(), metrics.clone()));
         let advertise = config.advertise.as_deref();
-        tracing::info!(%address, advertise, name = config.name, "the router takes HTTP");
-        let demands_credentials = config.demands_credentials();
-        let names = Names::new(address, tls.is_some(), advertise.unwrap_or_default());
+        tracing::info!(%address, advertise, name = config.name, "router listening for HTTP");
+        let requires_auth = config.requires_auth();
+        let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
         Ok(Self {
             listener: Listener::new(listener, tls),
             address,
             limits: config.limits,
             workers,
             client,
-            directory,
+            routing,
             metrics,
             render_metrics,
             events,
             access,
-            demands_credentials,
+            requires_auth,
             names,
         })
     }
 
-    /// Where it listens; tells the port when it was bound to port 0.
+    /// Returns the listen address, including the assigned port if it was bound to port 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves until `shutdown`; then stops listening, finishes the requests in flight within their grace, and what transactions have left to
-    /// do, and closes its connections to the stores.
+    /// Serves until `shutdown` is cancelled. Then stops accepting connections, lets in-flight
+    /// requests and transactions finish within the grace period, and closes the connections to the
+    /// stores.
     pub async fn serve(mut self, shutdown: CancellationToken) {
         let limits = &self.limits;
-        let patience = Duration::from_millis(limits.access_stale_ms);
-        let gate = Gate::new(
-            self.demands_credentials,
-            (!patience.is_zero()).then_some(patience),
+        let stale_after = Duration::from_millis(limits.access_stale_ms);
+        let authorizer = Authorizer::new(
+            self.requires_auth,
+            (!stale_after.is_zero()).then_some(stale_after),
         );
-        let gate = Arc::new(gate.called(self.names));
-        while let Some(Some(told)) = self.access.next().now_or_never() {
-            gate.learn(told);
+        let authorizer = Arc::new(authorizer.with_allowed_hosts(self.names));
+        while let Some(Some(update)) = self.access.next().now_or_never() {
+            authorizer.apply_update(update);
         }
-        let sender = Sender::new(
-            self.directory.clone(),
+        let sender = RequestSender::new(
+            self.routing.clone(),
             self.metrics.clone(),
             Duration::from_millis(limits.attempt_timeout_ms),
-            Duration::from_millis(limits.wave_wait_ms),
+            Duration::from_millis(limits.write_batch_max_delay_ms),
         );
-        let last = sender.another();
-        let front = Front::new(
+        let shutdown_sender = sender.clone_handle();
+        let front = HttpService::new(
             sender,
-            self.directory.clone(),
+            self.routing.clone(),
             self.metrics,
             self.render_metrics,
-            gate.clone(),
-            bounds(limits),
+            authorizer.clone(),
+            request_limits(limits),
             shutdown.clone(),
         );
-        let fronts = (0..).map(|worker| front.of(worker));
+        let fronts = (0..).map(|worker| front.for_worker(worker));
         let workers = self.workers.runtimes().zip(fronts);
-        let rules = tokio::spawn(gate.follow(self.access));
-        let feed = tokio::spawn(map_feed::follow(self.events, self.directory));
+        let access_task = tokio::spawn(authorizer.follow_updates(self.access));
+        let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
         let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
-        let grace_ends = async move {
+        let grace_deadline = async move {
             stopping.cancelled().await;
             clock::now() + grace
         };
-        let serving = listener::serve(self.listener, workers, manners(limits), shutdown);
-        let ((), grace_ends) = tokio::join!(serving, grace_ends);
-        // Their clients may have left, or have their answer: the keys that they hold are others' to wait for.
-        let over = clock::timeout_at(grace_ends, last.transactions().are_over()).await;
-        if over.is_err() {
-            tracing::warn!("transactions that are not done are left to whoever meets their locks");
+        let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
+        let ((), grace_deadline) = tokio::join!(serving, grace_deadline);
+        // Transactions may still hold locks after their clients have disconnected or received a
+        // response, and those locks would block other requests.
+        let drained =
+            clock::timeout_at(grace_deadline, shutdown_sender.txn_manager().wait_idle()).await;
+        if drained.is_err() {
+            tracing::warn!(
+                "grace period ended with unfinished transactions; their locks will be resolved on \
+                 access"
+            );
         }
-        feed.abort();
-        rules.abort();
+        map_task.abort();
+        access_task.abort();
         self.client.close();
-        self.workers.end();
-        tracing::info!("the router has stopped");
+        self.workers.shutdown_and_join();
+        tracing::info!("router stopped");
     }
 }
 
-fn bounds(limits: &Limits) -> Bounds {
-    Bounds {
-        read: ReadLimits {
+fn request_limits(limits: &Limits) -> RequestLimits {
+    RequestLimits {
+        read: BodyReadLimits {
             bytes: limits.max_value_bytes,
             idle: Duration::from_millis(limits.body_idle_timeout_ms),
             total: Duration::from_millis(limits.body_timeout_ms),
@@ -198,17 +220,18 @@ fn bounds(limits: &Limits) -> Bounds {
         body_bytes: limits.max_body_bytes_in_flight,
         scans: limits.max_scans,
         watches: limits.max_watches,
-        // Before an answer counts as one that nobody reads.
-        pulse: SIGN_OF_LIFE.min(Duration::from_millis(limits.idle_timeout_ms) / 3),
+        // Send keepalives before an idle watch response would hit the idle timeout.
+        keepalive_interval: KEEPALIVE_INTERVAL
+            .min(Duration::from_millis(limits.idle_timeout_ms) / 3),
         principal_connections: limits.max_connections_per_principal,
         idempotency_window_ms: limits.idempotency_window_ms,
     }
 }
 
-fn manners(limits: &Limits) -> Manners {
-    Manners {
+fn conn_config(limits: &Limits) -> ConnConfig {
+    ConnConfig {
         max_connections: limits.max_connections,
-        patience: Patience {
+        timeouts: ConnTimeouts {
             idle: Duration::from_millis(limits.idle_timeout_ms),
             headers: Duration::from_millis(limits.header_timeout_ms),
             linger: LINGER,

@@ -1,8 +1,8 @@
-//! The threads that serve clients, each with a runtime of its own.
+//! Worker threads that serve clients, each with its own single-threaded runtime.
 //!
-//! A client's connection stays on one thread, and so does every request that comes over it: a worker has connections of its own
-//! to the stores. With one runtime over all threads a request would wake another thread several times on its way, which takes
-//! about as long as all else that a router does for it (docs/measurements.md has the figures).
+//! A client connection and all its requests stay on one thread, and each worker has its own
+//! connections to the stores. With a shared multi-threaded runtime, a request would wake other
+//! threads several times, which costs about as much as all the router's other work for it.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -10,47 +10,50 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{self, Handle};
 use tokio_util::sync::CancellationToken;
 
-/// See the module. Dropped, the threads end, with whatever they still do.
+/// The worker threads. Dropping this stops them and cancels their remaining tasks.
 pub(crate) struct Workers {
     runtimes: Vec<Handle>,
     threads: Vec<JoinHandle<()>>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Workers {
-    /// As many workers as this, at least one. The first is the runtime in which this is called, the others have a thread each.
+    /// Starts `count` workers, at least one. The first is the caller's runtime, and each of the
+    /// others gets a new thread.
     ///
     /// # Errors
-    /// The operating system gives no more threads or descriptors.
+    /// The OS is out of threads or file descriptors.
     pub(crate) fn start(count: usize) -> io::Result<Self> {
         let mut workers = Self {
             runtimes: vec![Handle::current()],
             threads: Vec::new(),
-            ended: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         };
         for number in 2..=count {
-            let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+            let runtime = runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
             workers.runtimes.push(runtime.handle().clone());
-            let ended = workers.ended.clone();
+            let shutdown = workers.shutdown.clone();
             let thread = thread::Builder::new().name(format!("worker-{number}"));
             workers
                 .threads
-                .push(thread.spawn(move || runtime.block_on(ended.cancelled()))?);
+                .push(thread.spawn(move || runtime.block_on(shutdown.cancelled()))?);
         }
         Ok(workers)
     }
 
-    /// Their runtimes, by number.
+    /// Returns the workers' runtimes in index order.
     pub(crate) fn runtimes(&self) -> impl Iterator<Item = Handle> {
         self.runtimes.iter().cloned()
     }
 
-    /// Ends the threads and waits for that. To be called once they have nothing left to do, for it blocks.
-    pub(crate) fn end(mut self) {
-        self.ended.cancel();
+    /// Stops and joins the threads. This blocks, so call it only once the workers are idle.
+    pub(crate) fn shutdown_and_join(mut self) {
+        self.shutdown.cancel();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a worker's runtime panicked");
+                tracing::error!("worker runtime panicked");
             }
         }
     }
@@ -58,6 +61,6 @@ impl Workers {
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        self.ended.cancel();
+        self.shutdown.cancel();
     }
 }

@@ -1,73 +1,82 @@
-//! Every right, every operation, every place of a key: against an oracle that is written out. What is refused is refused before
-//! anything reaches a store.
+//! Authorization tests. Every combination of permission, operation and key prefix is checked
+//! against an explicit oracle. A denied request must be rejected before it reaches a store.
 
-use holdfast_common::proto::access::{Credential, Limits, Proof, Right};
+use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
 use holdfast_common::security::acl::hash_token;
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
 
-use super::http_client::Answer;
+use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 
-const TOKENS: [(&str, Right, &[&str]); 6] = [
-    ("admin", Right::Admin, &[]),
-    ("writer", Right::ReadWrite, &[]),
-    ("reader", Right::ReadOnly, &[]),
-    ("writer-a", Right::ReadWrite, &["a/"]),
-    ("reader-a", Right::ReadOnly, &["a/"]),
-    ("writer-ab", Right::ReadWrite, &["a/", "b/"]),
+const TOKENS: [(&str, Permission, &[&str]); 6] = [
+    ("admin", Permission::Admin, &[]),
+    ("writer", Permission::ReadWrite, &[]),
+    ("reader", Permission::ReadOnly, &[]),
+    ("writer-a", Permission::ReadWrite, &["a/"]),
+    ("reader-a", Permission::ReadOnly, &["a/"]),
+    ("writer-ab", Permission::ReadWrite, &["a/", "b/"]),
 ];
 
-fn rules(version: u64) -> Rules {
+fn rules(version: u64) -> AccessRules {
     let credentials = TOKENS
         .iter()
         .enumerate()
-        .map(|(at, (name, right, prefixes))| Credential {
-            id: at as u64 + 1,
+        .map(|(index, (name, permission, prefixes))| Credential {
+            id: index as u64 + 1,
             name: (*name).to_owned(),
-            proof: Proof::Token(hash_token(name)),
-            right: *right,
-            prefixes: prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect(),
+            authenticator: Authenticator::Token(hash_token(name)),
+            permission: *permission,
+            prefixes: prefixes
+                .iter()
+                .map(|prefix| prefix.as_bytes().to_vec())
+                .collect(),
             expires_ms: None,
             created_ms: 0,
-            limits: Limits::default(),
+            limits: RateLimits::default(),
         });
-    Rules {
+    AccessRules {
         version,
-        required: true,
+        auth_required: true,
         credentials: credentials.collect(),
     }
 }
 
-/// A request: method, path, body; what it does to which keys, each named by the prefix that holds them all ("" for all keys).
-struct Case {
+/// A request and the accesses it needs. Each access is a write flag and the prefix that covers its
+/// keys ("" for all keys).
+struct AccessCase {
     method: &'static str,
     path: String,
     body: String,
-    does: Vec<(bool, &'static str)>,
+    accesses: Vec<(bool, &'static str)>,
 }
 
-fn case(method: &'static str, path: &str, body: &str, does: &[(bool, &'static str)]) -> Case {
-    Case {
+fn case(
+    method: &'static str,
+    path: &str,
+    body: &str,
+    accesses: &[(bool, &'static str)],
+) -> AccessCase {
+    AccessCase {
         method,
         path: path.to_owned(),
         body: body.to_owned(),
-        does: does.to_vec(),
+        accesses: accesses.to_vec(),
     }
 }
 
 const READ: bool = false;
 const WRITE: bool = true;
 
-/// Every operation, on keys under `place`, which ends with a slash.
-fn operations(place: &'static str) -> Vec<Case> {
-    let key = format!("{place}k");
+/// Returns a case for every operation on keys under `prefix`, which ends with a slash.
+fn cases_for(prefix: &'static str) -> Vec<AccessCase> {
+    let key = format!("{prefix}k");
     let escaped = key.replace('/', "%2F");
-    let end = place.replace('/', "0");
-    let read = [(READ, place)];
-    let write = [(WRITE, place)];
+    let end = prefix.replace('/', "0");
+    let read = [(READ, prefix)];
+    let write = [(WRITE, prefix)];
     let everything = [(READ, "")];
     let put = json!({"key": key, "value": "v"});
     vec![
@@ -81,27 +90,47 @@ fn operations(place: &'static str) -> Vec<Case> {
         case("PUT", &format!("/v1/kv/{escaped}?explain=1"), "v", &write),
         case("DELETE", &format!("/v1/kv/{key}"), "", &write),
         case("DELETE", &format!("/v1/kv/?key={escaped}"), "", &write),
-        case("GET", &format!("/v1/kv?prefix={place}"), "", &read),
-        case("HEAD", &format!("/v1/kv?prefix={place}"), "", &read),
-        case("GET", &format!("/v1/kv?prefix={place}&count=true"), "", &read),
-        case("GET", &format!("/v1/kv?start={place}k&end={place}l"), "", &read),
-        case("GET", &format!("/v1/kv?start={place}&end={end}"), "", &read),
-        case("GET", &format!("/v1/kv?start={place}"), "", &everything),
-        case("GET", &format!("/v1/kv?end={place}k"), "", &everything),
+        case("GET", &format!("/v1/kv?prefix={prefix}"), "", &read),
+        case("HEAD", &format!("/v1/kv?prefix={prefix}"), "", &read),
+        case(
+            "GET",
+            &format!("/v1/kv?prefix={prefix}&count=true"),
+            "",
+            &read,
+        ),
+        case(
+            "GET",
+            &format!("/v1/kv?start={prefix}k&end={prefix}l"),
+            "",
+            &read,
+        ),
+        case(
+            "GET",
+            &format!("/v1/kv?start={prefix}&end={end}"),
+            "",
+            &read,
+        ),
+        case("GET", &format!("/v1/kv?start={prefix}"), "", &everything),
+        case("GET", &format!("/v1/kv?end={prefix}k"), "", &everything),
         case("GET", "/v1/kv", "", &everything),
         case("GET", "/v1/kv?keys_only=true&reverse=true", "", &everything),
-        case("GET", &format!("/v1/export?prefix={place}"), "", &read),
+        case("GET", &format!("/v1/export?prefix={prefix}"), "", &read),
         case("GET", "/v1/export", "", &everything),
-        case("GET", &format!("/v1/watch?prefix={place}"), "", &read),
+        case("GET", &format!("/v1/watch?prefix={prefix}"), "", &read),
         case("GET", "/v1/watch", "", &everything),
-        case("DELETE", &format!("/v1/kv?prefix={place}"), "", &write),
+        case("DELETE", &format!("/v1/kv?prefix={prefix}"), "", &write),
         case(
             "DELETE",
-            &format!("/v1/kv?start={place}k&end={place}l"),
+            &format!("/v1/kv?start={prefix}k&end={prefix}l"),
             "",
             &write,
         ),
-        case("DELETE", &format!("/v1/kv?end={place}k"), "", &[(WRITE, "")]),
+        case(
+            "DELETE",
+            &format!("/v1/kv?end={prefix}k"),
+            "",
+            &[(WRITE, "")],
+        ),
         case("DELETE", "/v1/kv?prefix=", "", &[(WRITE, "")]),
         case(
             "POST",
@@ -118,8 +147,9 @@ fn operations(place: &'static str) -> Vec<Case> {
         case(
             "POST",
             "/v1/txn",
-            &json!({"if": [{"key": key, "exists": false}], "else": [{"delete": {"key": "a/x"}}]}).to_string(),
-            &[(READ, place), (WRITE, "a/")],
+            &json!({"if": [{"key": key, "exists": false}], "else": [{"delete": {"key": "a/x"}}]})
+                .to_string(),
+            &[(READ, prefix), (WRITE, "a/")],
         ),
         case("GET", "/kv", "", &everything),
         case("GET", &format!("/kv/{key}"), "", &read),
@@ -132,37 +162,51 @@ fn operations(place: &'static str) -> Vec<Case> {
     ]
 }
 
-/// Whether a credential allows something for all keys of a place: "" stands for all keys there are.
-fn oracle((_, right, prefixes): (&str, Right, &[&str]), (writes, place): (bool, &str)) -> bool {
-    let by_right = match right {
-        Right::Admin | Right::ReadWrite => true,
-        Right::ReadOnly => !writes,
+/// Returns true if a credential allows an access to all keys under a prefix ("" for all keys).
+fn oracle(
+    (_, permission, prefixes): (&str, Permission, &[&str]),
+    (is_write, prefix): (bool, &str),
+) -> bool {
+    let permission_allows = match permission {
+        Permission::Admin | Permission::ReadWrite => true,
+        Permission::ReadOnly => !is_write,
     };
-    by_right && (prefixes.is_empty() || prefixes.contains(&place))
+    permission_allows && (prefixes.is_empty() || prefixes.contains(&prefix))
 }
 
-/// Sends a request in the name of a token.
-async fn ask_as(client: &mut Client, token: &str, method: &str, path: &str, body: &[u8]) -> Answer {
+/// Sends a request with a bearer token.
+async fn send_as(
+    client: &mut TestClient,
+    token: &str,
+    method: &str,
+    path: &str,
+    body: &[u8],
+) -> TestResponse {
     let header = format!("authorization: Bearer {token}");
     client.request(method, path, &[&header], body).await;
-    // The body of a watch never ends.
+    // A watch body never ends, so read only its headers.
     client
-        .answer(method == "HEAD" || path.starts_with("/v1/watch"))
+        .read_response(method == "HEAD" || path.starts_with("/v1/watch"))
         .await
 }
 
-fn tell(router: &Running, news: Rules) {
-    router.rules.send(Told::Rules(news)).expect("the router listens");
+fn send_rules(router: &TestRouter, rules: AccessRules) {
+    router
+        .rules
+        .send(AccessUpdate::Rules(rules))
+        .expect("the router is receiving rules");
 }
 
-/// A router that lets in only those who have a token, and a client that has not asked for anything yet.
-async fn closed() -> (Cluster, Running, Client) {
-    closed_with(crate::Limits::default()).await
+/// Starts a router that requires a token, and a client that has not sent a request yet.
+async fn start_with_auth() -> (MockCluster, TestRouter, TestClient) {
+    start_with_auth_and_limits(crate::Limits::default()).await
 }
 
-async fn closed_with(limits: crate::Limits) -> (Cluster, Running, Client) {
+async fn start_with_auth_and_limits(
+    limits: crate::Limits,
+) -> (MockCluster, TestRouter, TestClient) {
     let (cluster, router, client) = start_with(limits).await;
-    tell(&router, rules(1));
+    send_rules(&router, rules(1));
     let mut probe = router.client().await;
     while probe.get("/v1/kv/x").await.status != 401 {
         tokio::task::yield_now().await;
@@ -171,32 +215,47 @@ async fn closed_with(limits: crate::Limits) -> (Cluster, Running, Client) {
 }
 
 #[tokio::test]
-async fn every_right_on_every_operation_at_every_place() {
-    let (cluster, router, _) = closed().await;
-    let places = ["a/", "b/", "c/"];
-    for case in places.into_iter().flat_map(operations) {
+async fn every_permission_operation_and_prefix_matches_the_oracle() {
+    let (cluster, router, _) = start_with_auth().await;
+    let prefixes = ["a/", "b/", "c/"];
+    for case in prefixes.into_iter().flat_map(cases_for) {
         for token in TOKENS {
-            // Of a connection each: an answer to a refused body may close it.
+            // Use a new connection each time, because rejecting a request with a body may close it.
             let mut client = router.client().await;
-            let allowed = case.does.iter().all(|does| oracle(token, *does));
+            let allowed = case
+                .accesses
+                .iter()
+                .all(|accesses| oracle(token, *accesses));
             let before = cluster.state.lock().applied;
             let body = case.body.as_bytes();
-            let answer = ask_as(&mut client, token.0, case.method, &case.path, body).await;
-            let what = format!("{} {} {} as {}", case.method, case.path, case.body, token.0);
-            assert_eq!(answer.status != 403, allowed, "{what}: {}", answer.status);
-            assert!(![401, 400, 500].contains(&answer.status), "{what}: {answer:?}");
+            let response = send_as(&mut client, token.0, case.method, &case.path, body).await;
+            let description = format!("{} {} {} as {}", case.method, case.path, case.body, token.0);
+            assert_eq!(
+                response.status != 403,
+                allowed,
+                "{description}: {}",
+                response.status
+            );
+            assert!(
+                ![401, 400, 500].contains(&response.status),
+                "{description}: {response:?}"
+            );
             if !allowed {
-                assert_eq!(cluster.state.lock().applied, before, "{what} changed something");
+                assert_eq!(
+                    cluster.state.lock().applied,
+                    before,
+                    "{description} changed something"
+                );
             }
         }
-        let strangers: [&[&str]; 2] = [&[], &["authorization: Bearer unknown"]];
-        for headers in strangers {
+        let unauthenticated: [&[&str]; 2] = [&[], &["authorization: Bearer unknown"]];
+        for headers in unauthenticated {
             let before = cluster.state.lock().applied;
             let mut client = router.client().await;
             let body = case.body.as_bytes();
-            let answer = client.send(case.method, &case.path, headers, body).await;
-            assert_eq!(answer.status, 401, "{} {}", case.method, case.path);
-            assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+            let response = client.send(case.method, &case.path, headers, body).await;
+            assert_eq!(response.status, 401, "{} {}", case.method, case.path);
+            assert_eq!(response.header("www-authenticate"), Some("Bearer"));
             assert_eq!(cluster.state.lock().applied, before);
         }
     }
@@ -204,8 +263,8 @@ async fn every_right_on_every_operation_at_every_place() {
 }
 
 #[tokio::test]
-async fn each_part_of_a_batch_is_checked_by_itself() {
-    let (_cluster, router, mut client) = closed().await;
+async fn batch_operations_are_authorized_individually() {
+    let (_cluster, router, mut client) = start_with_auth().await;
     let body = json!({"ops": [
         {"put": {"key": "a/1", "value": "v"}},
         {"put": {"key": "b/1", "value": "v"}},
@@ -213,22 +272,36 @@ async fn each_part_of_a_batch_is_checked_by_itself() {
         {"delete": {"key": "c/1"}},
         {"get": {"key": "b/1"}},
     ]});
-    let statuses = async |client: &mut Client, token: &str| {
+    let statuses = async |client: &mut TestClient, token: &str| {
         let body = body.to_string();
-        let answer = ask_as(client, token, "POST", "/v1/batch", body.as_bytes()).await;
-        let results = answer.json()["results"].as_array().expect("a list").clone();
-        let status = |result: &serde_json::Value| result["status"].as_u64().expect("a status");
+        let response = send_as(client, token, "POST", "/v1/batch", body.as_bytes()).await;
+        let results = response.json()["results"]
+            .as_array()
+            .expect("JSON array")
+            .clone();
+        let status =
+            |result: &serde_json::Value| result["status"].as_u64().expect("numeric status");
         results.iter().map(status).collect::<Vec<_>>()
     };
-    assert_eq!(statuses(&mut client, "writer-a").await, [201, 403, 200, 403, 403]);
-    assert_eq!(statuses(&mut client, "reader-a").await, [403, 403, 200, 403, 403]);
-    assert_eq!(statuses(&mut client, "admin").await[1], 201, "b/1 was not there");
+    assert_eq!(
+        statuses(&mut client, "writer-a").await,
+        [201, 403, 200, 403, 403]
+    );
+    assert_eq!(
+        statuses(&mut client, "reader-a").await,
+        [403, 403, 200, 403, 403]
+    );
+    assert_eq!(
+        statuses(&mut client, "admin").await[1],
+        201,
+        "b/1 was not written earlier"
+    );
     router.stop().await;
 }
 
 #[tokio::test]
-async fn operators_see_how_the_process_is_without_a_token() {
-    let (_cluster, router, mut client) = closed().await;
+async fn operational_endpoints_need_no_token() {
+    let (_cluster, router, mut client) = start_with_auth().await;
     for path in ["/health", "/ready", "/metrics", "/openapi.json"] {
         assert_eq!(client.get(path).await.status, 200, "{path}");
     }
@@ -237,199 +310,231 @@ async fn operators_see_how_the_process_is_without_a_token() {
 }
 
 #[tokio::test]
-async fn a_revoked_token_is_worth_nothing_on_connections_that_stand() {
-    let (_cluster, router, mut client) = closed().await;
-    let put = async |client: &mut Client| ask_as(client, "writer", "PUT", "/v1/kv/x", b"v").await.status;
+async fn revoked_token_is_rejected_on_open_connections() {
+    let (_cluster, router, mut client) = start_with_auth().await;
+    let put = async |client: &mut TestClient| {
+        send_as(client, "writer", "PUT", "/v1/kv/x", b"v")
+            .await
+            .status
+    };
     assert_eq!(put(&mut client).await, 201);
-    let mut rest = rules(2);
-    rest.credentials.retain(|credential| credential.name != "writer");
-    tell(&router, rest);
+    let mut remaining = rules(2);
+    remaining
+        .credentials
+        .retain(|credential| credential.name != "writer");
+    send_rules(&router, remaining);
     loop {
         match put(&mut client).await {
             204 => tokio::task::yield_now().await,
             401 => break,
-            other => panic!("a wrong failure: {other}"),
+            other => panic!("unexpected status: {other}"),
         }
     }
-    let admin = ask_as(&mut client, "admin", "GET", "/v1/kv/x", b"").await;
-    assert_eq!(admin.status, 200, "the others are not concerned");
+    let admin = send_as(&mut client, "admin", "GET", "/v1/kv/x", b"").await;
+    assert_eq!(admin.status, 200, "other credentials are unaffected");
     router.stop().await;
 }
 
 #[tokio::test]
-async fn a_principal_over_its_limit_is_told_when_to_come_back() {
-    let (_cluster, router, mut client) = closed().await;
+async fn rate_limited_principal_gets_retry_after() {
+    let (_cluster, router, mut client) = start_with_auth().await;
     let mut limited = rules(2);
     limited.credentials[1].limits.requests_per_second = 1;
-    // A limit changes with the credential, never by itself.
+    // Limits are immutable, so new limits need a new credential ID.
     limited.credentials[1].id = 77;
-    tell(&router, limited);
-    let refused = loop {
-        let answer = ask_as(&mut client, "writer", "GET", "/v1/kv/x", b"").await;
-        if answer.status != 404 {
-            break answer;
+    send_rules(&router, limited);
+    let rejected = loop {
+        let response = send_as(&mut client, "writer", "GET", "/v1/kv/x", b"").await;
+        if response.status != 404 {
+            break response;
         }
     };
     assert_eq!(
-        (refused.status, refused.problem().as_str()),
+        (rejected.status, rejected.problem_code().as_str()),
         (429, "limit_exceeded")
     );
-    let seconds = refused
+    let seconds = rejected
         .header("retry-after")
         .and_then(|text| text.parse::<u64>().ok());
-    assert!(seconds.is_some_and(|seconds| seconds >= 1), "{refused:?}");
-    let other = ask_as(&mut client, "reader", "GET", "/v1/kv/x", b"").await;
-    assert_eq!(other.status, 404, "the others are not concerned");
+    assert!(seconds.is_some_and(|seconds| seconds >= 1), "{rejected:?}");
+    let other = send_as(&mut client, "reader", "GET", "/v1/kv/x", b"").await;
+    assert_eq!(other.status, 404, "other credentials are unaffected");
     router.stop().await;
 }
 
-/// Limits `admin`, and returns once that is known.
-async fn limit_admin(router: &Running, client: &mut Client, limits: Limits) {
+/// Sets the limits of `admin` and waits until the router has applied them.
+async fn limit_admin(router: &TestRouter, client: &mut TestClient, limits: RateLimits) {
     let mut limited = rules(2);
-    // A limit changes with the credential, never by itself.
+    // Limits are immutable, so new limits need a new credential ID.
     limited.credentials[0].id = 77;
     limited.credentials[0].limits = limits;
     limited
         .credentials
         .retain(|credential| credential.name != "writer");
-    tell(router, limited);
-    let status = async |client: &mut Client, name: &str| {
-        let answer = ask_as(client, name, "HEAD", "/v1/kv", b"").await;
-        answer.status
+    send_rules(router, limited);
+    let status = async |client: &mut TestClient, name: &str| {
+        let response = send_as(client, name, "HEAD", "/v1/kv", b"").await;
+        response.status
     };
-    while (status(client, "writer").await, status(client, "admin").await) != (401, 200) {
+    while (
+        status(client, "writer").await,
+        status(client, "admin").await,
+    ) != (401, 200)
+    {
         tokio::task::yield_now().await;
     }
 }
 
-const STREAMED: [&str; 2] = ["authorization: Bearer admin", "accept: application/x-ndjson"];
+const STREAMED: [&str; 2] = [
+    "authorization: Bearer admin",
+    "accept: application/x-ndjson",
+];
 
 #[tokio::test]
-async fn what_is_streamed_counts_as_bytes() {
-    let (cluster, router, mut client) = closed().await;
+async fn streamed_bytes_count_against_the_quota() {
+    let (cluster, router, mut client) = start_with_auth().await;
     cluster.put(b"k", &[b'v'; 10_000]);
-    let limits = Limits {
+    let limits = RateLimits {
         bytes_per_second: 100,
-        ..Limits::default()
+        ..RateLimits::default()
     };
     limit_admin(&router, &mut client, limits).await;
-    assert_eq!(client.send("GET", "/v1/kv", &STREAMED, b"").await.status, 200);
-    assert_eq!(client.send("HEAD", "/v1/kv", &STREAMED, b"").await.status, 429);
+    assert_eq!(
+        client.send("GET", "/v1/kv", &STREAMED, b"").await.status,
+        200
+    );
+    assert_eq!(
+        client.send("HEAD", "/v1/kv", &STREAMED, b"").await.status,
+        429
+    );
     router.stop().await;
 }
 
 #[tokio::test]
-async fn a_stream_counts_as_a_request_until_its_end() {
-    let hurried = crate::Limits {
+async fn stream_counts_as_in_flight_until_it_ends() {
+    let short_timeout = crate::Limits {
         attempt_timeout_ms: 50,
         ..crate::Limits::default()
     };
-    let (cluster, router, mut first) = closed_with(hurried).await;
+    let (cluster, router, mut first) = start_with_auth_and_limits(short_timeout).await;
     let mut second = router.client().await;
-    let limits = Limits {
+    let limits = RateLimits {
         concurrent_requests: 1,
-        ..Limits::default()
+        ..RateLimits::default()
     };
     limit_admin(&router, &mut second, limits).await;
     for key in 0..10 {
         cluster.put(format!("{key}").as_bytes(), b"v");
     }
     {
-        // Of two pages the first comes at once, and the second when the test wants it.
+        // The first of two pages is served immediately; the second waits until the test clears the
+        // faults.
         let mut state = cluster.state.lock();
         (state.page_rows, state.serve_first, state.requests) = (5, 1, 0);
     }
     cluster.fail_next((0..1_000).map(|_| Fault::Ignore));
     let stream = first.send("GET", "/v1/kv", &STREAMED, b"");
-    let meanwhile = async {
+    let concurrent = async {
         while cluster.state.lock().requests < 2 {
             tokio::task::yield_now().await;
         }
-        let refused = second.send("HEAD", "/v1/kv", &STREAMED, b"").await;
+        let rejected = second.send("HEAD", "/v1/kv", &STREAMED, b"").await;
         cluster.state.lock().faults.clear();
-        refused.status
+        rejected.status
     };
-    let (stream, refused) = tokio::join!(stream, meanwhile);
-    assert_eq!((stream.text().lines().count(), refused), (11, 429));
-    assert_eq!(second.send("HEAD", "/v1/kv", &STREAMED, b"").await.status, 200);
+    let (stream, rejected) = tokio::join!(stream, concurrent);
+    assert_eq!((stream.text().lines().count(), rejected), (11, 429));
+    assert_eq!(
+        second.send("HEAD", "/v1/kv", &STREAMED, b"").await.status,
+        200
+    );
     router.stop().await;
 }
 
-/// A secret that a client sends is in no answer.
+/// A secret sent by a client must not appear in any response.
 #[tokio::test]
-async fn no_answer_repeats_a_token() {
-    let (_cluster, router, mut client) = closed().await;
+async fn responses_never_echo_a_token() {
+    let (_cluster, router, mut client) = start_with_auth().await;
     let canary = "hf_canary0123456789";
     for header in [
         format!("authorization: Bearer {canary}"),
         format!("authorization: Basic {canary}"),
         format!("authorization: {canary}"),
     ] {
-        let answer = client.send("GET", "/v1/kv/x", &[&header], b"").await;
-        assert_eq!(answer.status, 401);
-        assert!(!answer.text().contains("canary"), "{answer:?}");
+        let response = client.send("GET", "/v1/kv/x", &[&header], b"").await;
+        assert_eq!(response.status, 401);
+        assert!(!response.text().contains("canary"), "{response:?}");
     }
     router.stop().await;
 }
 
 #[tokio::test]
-async fn one_principal_does_not_take_every_connection() {
+async fn connections_are_limited_per_principal() {
     let limits = crate::Limits {
         max_connections_per_principal: 2,
         ..crate::Limits::default()
     };
-    let (_cluster, router, mut first) = closed_with(limits).await;
-    let get = async |client: &mut Client, token: &str| ask_as(client, token, "GET", "/v1/kv/a/k", b"").await;
+    let (_cluster, router, mut first) = start_with_auth_and_limits(limits).await;
+    let get = async |client: &mut TestClient, token: &str| {
+        send_as(client, token, "GET", "/v1/kv/a/k", b"").await
+    };
     assert_eq!(get(&mut first, "reader").await.status, 404);
     let (mut second, mut third) = (router.client().await, router.client().await);
     assert_eq!(get(&mut second, "reader").await.status, 404);
-    let refused = get(&mut third, "reader").await;
+    let rejected = get(&mut third, "reader").await;
     assert_eq!(
         (
-            refused.status,
-            refused.problem().as_str(),
-            refused.header("connection")
+            rejected.status,
+            rejected.problem_code().as_str(),
+            rejected.header("connection")
         ),
         (429, "limit_exceeded", Some("close"))
     );
-    assert!(refused.header("retry-after").is_some());
+    assert!(rejected.header("retry-after").is_some());
     assert!(third.is_closed().await);
     let mut other = router.client().await;
     assert_eq!(
         get(&mut other, "writer").await.status,
         404,
-        "who is somebody else"
+        "another principal is admitted"
     );
     assert_eq!(
         get(&mut first, "reader").await.status,
         404,
-        "those that it has go on"
+        "existing connections keep working"
     );
     drop(second);
     let mut fourth = router.client().await;
     while get(&mut fourth, "reader").await.status == 429 {
         fourth = router.client().await;
     }
-    assert_eq!(get(&mut fourth, "reader").await.status, 404, "one was given back");
+    assert_eq!(
+        get(&mut fourth, "reader").await.status,
+        404,
+        "a connection was released"
+    );
 }
 
 #[tokio::test]
-async fn a_connection_too_many_ends_over_http_2_as_well() {
+async fn excess_http2_connection_is_closed() {
     let limits = crate::Limits {
         max_connections_per_principal: 1,
         ..crate::Limits::default()
     };
-    let (_cluster, router, mut first) = closed_with(limits).await;
-    let read = ask_as(&mut first, "reader", "GET", "/v1/kv/a/k", b"").await;
+    let (_cluster, router, mut first) = start_with_auth_and_limits(limits).await;
+    let read = send_as(&mut first, "reader", "GET", "/v1/kv/a/k", b"").await;
     assert_eq!(read.status, 404);
-    let mut second = http_protocol::http2(&router).await;
+    let mut second = http_protocol::connect_http2(&router).await;
     let request = Request::get("http://router/v1/kv/a/k")
         .header("authorization", "Bearer reader")
         .body(Full::default())
-        .expect("a request");
-    let refused = second.send_request(request).await.expect("an answer");
-    assert_eq!(refused.status(), 429);
-    drop(refused);
+        .expect("valid request");
+    let rejected = second
+        .send_request(request)
+        .await
+        .expect("receive a response");
+    assert_eq!(rejected.status(), 429);
+    drop(rejected);
     let closed = async {
         while !second.is_closed() {
             tokio::task::yield_now().await;
@@ -437,5 +542,5 @@ async fn a_connection_too_many_ends_over_http_2_as_well() {
     };
     tokio::time::timeout(std::time::Duration::from_secs(60), closed)
         .await
-        .expect("the connection ends");
+        .expect("the connection is closed");
 }

@@ -1,4 +1,4 @@
-//! The routes of the systems before, spoken to as their documents say.
+//! Tests of the compatibility routes, used as the predecessor systems document them.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use super::*;
 const JSON: &[&str] = &["content-type: application/json"];
 
 #[tokio::test]
-async fn axons_key_routes() {
+async fn kv_routes_put_get_and_delete() {
     let (_cluster, _router, mut client) = start().await;
     let value = "is a distributed systems algorithm";
     let put = client
@@ -18,7 +18,10 @@ async fn axons_key_routes() {
             br#"{"value":"is a distributed systems algorithm"}"#,
         )
         .await;
-    assert_eq!((put.status, put.json()["value"].as_str()), (200, Some(value)));
+    assert_eq!(
+        (put.status, put.json()["value"].as_str()),
+        (200, Some(value))
+    );
     let read = client.get("/kv/raft").await;
     assert_eq!(
         read.json(),
@@ -27,22 +30,28 @@ async fn axons_key_routes() {
     assert_eq!(
         client.get("/v1/kv/raft").await.text(),
         value,
-        "the same key, the same store"
+        "/kv and /v1/kv share one key space"
     );
     let deleted = client.send("DELETE", "/kv/raft", &[], b"").await;
-    assert_eq!((deleted.status, deleted.json()), (200, json!({"deleted": true})));
+    assert_eq!(
+        (deleted.status, deleted.json()),
+        (200, json!({"deleted": true}))
+    );
     assert_eq!(
         client.send("DELETE", "/kv/raft", &[], b"").await.json(),
         json!({"deleted": false})
     );
-    assert_eq!(client.get("/kv/raft").await.problem(), "not_found");
-    assert_eq!(client.get("/kv/").await.problem(), "invalid_key");
+    assert_eq!(client.get("/kv/raft").await.problem_code(), "not_found");
+    assert_eq!(client.get("/kv/").await.problem_code(), "invalid_key");
     assert_eq!(
-        client.put("/kv/raft", b"not json").await.problem(),
+        client.put("/kv/raft", b"not json").await.problem_code(),
         "invalid_body"
     );
     assert_eq!(
-        client.send("POST", "/kv/raft", &[], b"").await.header("allow"),
+        client
+            .send("POST", "/kv/raft", &[], b"")
+            .await
+            .header("allow"),
         Some("GET, PUT, DELETE")
     );
 }
@@ -64,7 +73,10 @@ async fn all_pairs_are_streamed() {
         (200, Some("chunked"))
     );
     let items = all.json()["items"].as_array().expect("items").clone();
-    assert_eq!((items.len(), &items[2_499]["key"]), (2_500, &json!("k2499")));
+    assert_eq!(
+        (items.len(), &items[2_499]["key"]),
+        (2_500, &json!("k2499"))
+    );
 }
 
 #[tokio::test]
@@ -80,25 +92,30 @@ async fn set_get_and_delete() {
         .await;
     assert_eq!(set.status, 200, "curl -d without a content type");
     let read = client.get("/get?key=foo").await;
-    assert_eq!((read.status, read.text()), (200, "bar"), "the bare value");
+    assert_eq!((read.status, read.text()), (200, "bar"), "the raw value");
     assert_eq!(read.header("x-content-type-options"), Some("nosniff"));
-    let deleted = client.send("POST", "/delete", JSON, br#"{"key":"foo"}"#).await;
-    assert_eq!((deleted.status, deleted.json()), (200, json!({"deleted": true})));
+    let deleted = client
+        .send("POST", "/delete", JSON, br#"{"key":"foo"}"#)
+        .await;
+    assert_eq!(
+        (deleted.status, deleted.json()),
+        (200, json!({"deleted": true}))
+    );
     assert_eq!(client.get("/get?key=foo").await.status, 404);
-    assert_eq!(client.get("/get").await.problem(), "invalid_parameter");
-    assert_eq!(client.get("/get?key=").await.problem(), "invalid_key");
+    assert_eq!(client.get("/get").await.problem_code(), "invalid_parameter");
+    assert_eq!(client.get("/get?key=").await.problem_code(), "invalid_key");
     assert_eq!(
         client
             .send("POST", "/set", JSON, br#"{"key":"","value":"x"}"#)
             .await
-            .problem(),
+            .problem_code(),
         "invalid_key"
     );
     assert_eq!(
         client
             .send("POST", "/set", JSON, br#"{"key":"x"}"#)
             .await
-            .problem(),
+            .problem_code(),
         "invalid_body"
     );
     assert_eq!(client.get("/set").await.header("allow"), Some("POST"));
@@ -107,9 +124,16 @@ async fn set_get_and_delete() {
 #[tokio::test]
 async fn status_and_join() {
     let (cluster, _router, mut client) = start().await;
-    assert_eq!(client.get("/v1/kv/a").await.status, 404, "the map is there now");
+    assert_eq!(
+        client.get("/v1/kv/a").await.status,
+        404,
+        "the range map has been loaded"
+    );
     let status = client.get("/status").await.json();
-    assert_eq!((&status["health"], &status["ranges"]), (&json!("ok"), &json!(1)));
+    assert_eq!(
+        (&status["health"], &status["ranges"]),
+        (&json!("ok"), &json!(1))
+    );
     let address = cluster.stores[0].address.to_string();
     assert_eq!(
         status["stores"][0],
@@ -120,5 +144,8 @@ async fn status_and_join() {
         (join.status, &join.json()["peer_address"]),
         (200, &json!("127.0.0.1:9000"))
     );
-    assert_eq!(client.get("/join").await.problem(), "invalid_parameter");
+    assert_eq!(
+        client.get("/join").await.problem_code(),
+        "invalid_parameter"
+    );
 }

@@ -1,4 +1,5 @@
-//! Stores that move, refuse, fall silent or die, and what a client notices of it: as little as can be, and never a lie.
+//! Tests of stores that move, reject, hang or crash. Clients should notice as little as possible
+//! and never receive a wrong outcome.
 
 use holdfast_common::proto::kv;
 use holdfast_common::proto::kv::WriteOutcome;
@@ -8,8 +9,8 @@ use holdfast_common::types::key::Span;
 use super::mock_cluster::{Fault, descriptor};
 use super::*;
 
-/// Gives stores little time, so that silence is noticed soon.
-fn hurried() -> Limits {
+/// Returns limits with a short attempt timeout, so that unresponsive stores are detected quickly.
+fn short_timeouts() -> Limits {
     Limits {
         attempt_timeout_ms: 50,
         ..Limits::default()
@@ -17,7 +18,7 @@ fn hurried() -> Limits {
 }
 
 fn not_ready() -> Fault {
-    Fault::Refuse(kv::Error::NotReady("as the test asked".to_owned()))
+    Fault::Reject(kv::Error::NotReady("injected fault".to_owned()))
 }
 
 fn always(fault: Fault) -> impl Iterator<Item = Fault> {
@@ -25,69 +26,75 @@ fn always(fault: Fault) -> impl Iterator<Item = Fault> {
 }
 
 #[tokio::test]
-async fn a_new_leader_is_found_by_the_hint_of_the_old() {
+async fn new_leader_is_found_through_hint() {
     let (cluster, _router, mut client) = start().await;
-    cluster.lead(0, Some(3));
+    cluster.set_leader(0, Some(3));
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     assert_eq!(
         cluster.state.lock().requests,
         2,
-        "the old leader named the new one"
+        "the old leader returned a hint"
     );
     assert_eq!(client.get("/v1/kv/a").await.status, 200);
-    assert_eq!(cluster.state.lock().requests, 3, "and that is remembered");
+    assert_eq!(cluster.state.lock().requests, 3, "the new leader is cached");
 }
 
 #[tokio::test]
-async fn without_a_hint_the_other_replicas_are_asked() {
+async fn other_replicas_are_tried_without_hint() {
     let (cluster, _router, mut client) = start().await;
-    cluster.lead(0, Some(3));
+    cluster.set_leader(0, Some(3));
     let replica = descriptor(1, Span::everything(), 1);
-    let clueless = kv::Error::NotLeader {
+    let no_hint = kv::Error::NotLeader {
         leader: None,
         descriptor: Box::new(replica),
     };
-    cluster.fail_next([Fault::Refuse(clueless.clone()), Fault::Refuse(clueless)]);
+    cluster.fail_next([Fault::Reject(no_hint.clone()), Fault::Reject(no_hint)]);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     assert_eq!(cluster.state.lock().requests, 3);
 }
 
 #[tokio::test]
-async fn an_election_is_waited_for() {
+async fn request_waits_for_election() {
     let (cluster, _router, mut client) = start().await;
-    cluster.lead(0, None);
+    cluster.set_leader(0, None);
     let state = cluster.state.clone();
     let put = client.put("/v1/kv/a", b"v");
     let elect = async {
-        // A round of refusals shows that nobody leads.
+        // A full round of rejections shows that there is no leader.
         while state.lock().requests < 4 {
             tokio::task::yield_now().await;
         }
         state.lock().ranges[0].leader = Some(StoreId(2));
     };
-    let (answer, ()) = tokio::join!(put, elect);
-    assert_eq!(answer.status, 201);
+    let (response, ()) = tokio::join!(put, elect);
+    assert_eq!(response.status, 201);
 }
 
 #[tokio::test]
-async fn a_range_without_leader_is_unavailable_not_unknown() {
+async fn leaderless_range_is_unavailable_not_unknown() {
     let (cluster, _router, mut client) = start().await;
-    cluster.lead(0, None);
+    cluster.set_leader(0, None);
     for method in ["PUT", "GET", "DELETE"] {
-        let answer = client.send(method, "/v1/kv/a?timeout_ms=50", &[], b"").await;
+        let response = client
+            .send(method, "/v1/kv/a?timeout_ms=50", &[], b"")
+            .await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (503, "unavailable"),
             "{method}"
         );
-        assert_eq!(answer.header("retry-after"), Some("1"));
-        let place = "(range 1, last asked of store ";
-        assert!(answer.text().contains(place), "{method}: {}", answer.text());
+        assert_eq!(response.header("retry-after"), Some("1"));
+        let location = "(range 1, last tried store ";
+        assert!(
+            response.text().contains(location),
+            "{method}: {}",
+            response.text()
+        );
     }
 }
 
 #[tokio::test]
-async fn a_split_is_learned_from_the_range_itself() {
+async fn split_is_learned_from_stale_epoch_error() {
     let (cluster, _router, mut client) = start().await;
     cluster.split("m", 2);
     assert_eq!(client.put("/v1/kv/z", b"v").await.status, 201);
@@ -98,7 +105,7 @@ async fn a_split_is_learned_from_the_range_itself() {
     assert_eq!(
         cluster.state.lock().requests,
         before + 2,
-        "both halves are known now"
+        "both halves are cached"
     );
 
     cluster.merge_all(3);
@@ -107,30 +114,32 @@ async fn a_split_is_learned_from_the_range_itself() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_asked_for_again_under_the_same_number() {
+async fn lost_response_is_retried_with_same_sequence() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([Fault::LoseAnswer]);
-    let answer = client.send("PUT", "/v1/kv/a", &["if-none-match: *"], b"v").await;
+    cluster.fail_next([Fault::LoseResponse]);
+    let response = client
+        .send("PUT", "/v1/kv/a", &["if-none-match: *"], b"v")
+        .await;
     assert_eq!(
-        (answer.status, answer.header("etag")),
+        (response.status, response.header("etag")),
         (201, Some("\"1\"")),
         "the outcome of the first attempt"
     );
     let state = cluster.state.lock();
-    let names: Vec<_> = state
+    let write_ids: Vec<_> = state
         .writes
         .iter()
         .map(|write| (write.session, write.sequence))
         .collect();
     assert!(
-        names.len() >= 2 && names.iter().all(|name| *name == names[0]),
-        "{names:?}"
+        write_ids.len() >= 2 && write_ids.iter().all(|write_id| *write_id == write_ids[0]),
+        "{write_ids:?}"
     );
     assert_eq!(state.applied, 1);
 }
 
 #[tokio::test]
-async fn a_lost_request_is_sent_again() {
+async fn lost_request_is_resent() {
     let (cluster, _router, mut client) = start().await;
     cluster.fail_next([Fault::LoseRequest, Fault::LoseRequest]);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
@@ -138,16 +147,18 @@ async fn a_lost_request_is_sent_again() {
 }
 
 #[tokio::test]
-async fn many_lost_answers_are_one_application_each() {
+async fn each_write_is_applied_once_despite_lost_responses() {
     let (cluster, _router, mut client) = start().await;
     for number in 0..50 {
         let fault = [
-            Fault::LoseAnswer,
+            Fault::LoseResponse,
             Fault::LoseRequest,
-            Fault::Refuse(kv::Error::OutcomeUnknown),
+            Fault::Reject(kv::Error::OutcomeUnknown),
         ];
         cluster.fail_next([fault[number % 3].clone()]);
-        let revision = client.put("/v1/kv/counter", number.to_string().as_bytes()).await;
+        let revision = client
+            .put("/v1/kv/counter", number.to_string().as_bytes())
+            .await;
         assert_eq!(
             revision.header("etag"),
             Some(format!("\"{}\"", number + 1).as_str())
@@ -163,249 +174,301 @@ async fn many_lost_answers_are_one_application_each() {
 }
 
 #[tokio::test]
-async fn a_leader_that_falls_silent_is_not_waited_for_until_the_deadline() {
-    let (cluster, _router, mut client) = start_with(hurried()).await;
+async fn hung_leader_times_out_before_deadline() {
+    let (cluster, _router, mut client) = start_with(short_timeouts()).await;
     cluster.fail_next([Fault::Hang]);
-    let answer = client.put("/v1/kv/a", b"v").await;
-    assert_eq!((answer.status, answer.header("etag")), (201, Some("\"1\"")));
+    let response = client.put("/v1/kv/a", b"v").await;
+    assert_eq!(
+        (response.status, response.header("etag")),
+        (201, Some("\"1\""))
+    );
     assert_eq!(cluster.state.lock().applied, 1);
 }
 
 #[tokio::test]
-async fn a_write_that_nobody_answers_for_is_unknown() {
-    let (cluster, _router, mut client) = start_with(hurried()).await;
+async fn write_without_response_has_unknown_outcome() {
+    let (cluster, _router, mut client) = start_with(short_timeouts()).await;
     for fault in [
         Fault::Hang,
         Fault::Ignore,
-        Fault::LoseAnswer,
-        Fault::Refuse(kv::Error::OutcomeUnknown),
+        Fault::LoseResponse,
+        Fault::Reject(kv::Error::OutcomeUnknown),
     ] {
         cluster.state.lock().faults.clear();
         cluster.fail_next(always(fault.clone()));
         for method in ["PUT", "DELETE"] {
-            let answer = client.send(method, "/v1/kv/a?timeout_ms=100", &[], b"").await;
+            let response = client
+                .send(method, "/v1/kv/a?timeout_ms=100", &[], b"")
+                .await;
             assert_eq!(
-                (answer.status, answer.problem().as_str()),
+                (response.status, response.problem_code().as_str()),
                 (504, "outcome_unknown"),
                 "{method} {fault:?}"
             );
-            assert_eq!(answer.header("retry-after"), None, "a retry might apply it twice");
+            assert_eq!(
+                response.header("retry-after"),
+                None,
+                "a retry might apply it twice"
+            );
         }
     }
     let state = cluster.state.lock();
-    let mut names: Vec<_> = state
+    let mut write_ids: Vec<_> = state
         .writes
         .iter()
         .map(|write| (write.session, write.sequence))
         .collect();
-    names.dedup();
-    assert_eq!(names.len(), 8, "one number a write, however often it was sent");
+    write_ids.dedup();
+    assert_eq!(
+        write_ids.len(),
+        8,
+        "each write keeps one sequence number across retries"
+    );
 }
 
 #[tokio::test]
-async fn doubt_outlives_later_refusals() {
+async fn outcome_stays_unknown_after_later_rejections() {
     let (cluster, _router, mut client) = start().await;
-    let refusals = [
+    let rejections = [
         not_ready(),
-        Fault::Refuse(kv::Error::DiskFull),
-        Fault::Refuse(kv::Error::Busy { retry_after_ms: 1 }),
+        Fault::Reject(kv::Error::DiskFull),
+        Fault::Reject(kv::Error::Busy { retry_after_ms: 1 }),
     ];
-    for refusal in refusals {
+    for rejection in rejections {
         cluster.state.lock().faults.clear();
-        cluster.fail_next([Fault::LoseAnswer]);
-        cluster.fail_next(always(refusal));
-        let answer = client.put("/v1/kv/a?timeout_ms=100", b"v").await;
-        assert_eq!(answer.problem(), "outcome_unknown");
+        cluster.fail_next([Fault::LoseResponse]);
+        cluster.fail_next(always(rejection));
+        let response = client.put("/v1/kv/a?timeout_ms=100", b"v").await;
+        assert_eq!(response.problem_code(), "outcome_unknown");
     }
-    // And it is resolved as soon as the range answers again.
+    // The outcome is resolved as soon as the range responds again.
     cluster.state.lock().faults.clear();
-    cluster.fail_next([Fault::LoseAnswer, Fault::Refuse(kv::Error::DiskFull), not_ready()]);
+    cluster.fail_next([
+        Fault::LoseResponse,
+        Fault::Reject(kv::Error::DiskFull),
+        not_ready(),
+    ]);
     assert_eq!(client.put("/v1/kv/b", b"v").await.status, 201);
 }
 
-/// An error promises that nothing was applied.
+/// An error would imply that nothing was applied.
 #[tokio::test]
-async fn what_was_removed_is_told_whatever_came_after() {
+async fn partial_range_delete_reports_deleted_count() {
     let (cluster, _router, mut client) = start().await;
     for key in 0..5 {
         cluster.put(format!("k{key}").as_bytes(), b"v");
     }
-    let busy = || Fault::Refuse(kv::Error::Busy { retry_after_ms: 1 });
-    // The page and two removals are served.
+    let busy = || Fault::Reject(kv::Error::Busy { retry_after_ms: 1 });
+    // The scan page and two deletions are served.
     cluster.state.lock().serve_first = 3;
     cluster.fail_next(always(busy()));
-    let told = client.send("DELETE", "/v1/kv?prefix=k", &[], b"").await;
-    assert_eq!(told.status, 200, "{}", told.text());
-    assert_eq!(told.json()["deleted"], 2);
-    assert!(told.json()["next_cursor"].is_string());
+    let response = client.send("DELETE", "/v1/kv?prefix=k", &[], b"").await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(response.json()["deleted"], 2);
+    assert!(response.json()["next_cursor"].is_string());
 
     cluster.state.lock().serve_first = 2;
     let accept = ["accept: application/x-ndjson"];
-    let told = client.send("DELETE", "/v1/kv?prefix=k", &accept, b"").await;
-    let (count, error) = told.text().split_once('\n').expect("two lines");
+    let response = client.send("DELETE", "/v1/kv?prefix=k", &accept, b"").await;
+    let (count, error) = response.text().split_once('\n').expect("two lines");
     assert_eq!(count, "{\"deleted\":1}");
     assert!(error.contains("\"overloaded\""), "{error}");
 
-    // One removal is refused, and of the other nobody hears any more.
+    // One deletion is rejected, and the other's response is lost.
     cluster.state.lock().faults.clear();
     cluster.state.lock().serve_first = 1;
-    cluster.fail_next([busy(), Fault::LoseAnswer]);
+    cluster.fail_next([busy(), Fault::LoseResponse]);
     cluster.fail_next(always(busy()));
     let unknown = client
         .send("DELETE", "/v1/kv?prefix=k&timeout_ms=200", &[], b"")
         .await;
-    assert_eq!(unknown.problem(), "outcome_unknown");
+    assert_eq!(unknown.problem_code(), "outcome_unknown");
 }
 
 #[tokio::test]
-async fn a_read_that_nobody_answers_is_unavailable() {
-    let (cluster, _router, mut client) = start_with(hurried()).await;
-    for fault in [Fault::Hang, Fault::LoseAnswer] {
+async fn read_without_response_is_unavailable() {
+    let (cluster, _router, mut client) = start_with(short_timeouts()).await;
+    for fault in [Fault::Hang, Fault::LoseResponse] {
         cluster.state.lock().faults.clear();
         cluster.fail_next(always(fault));
         assert_eq!(
-            client.get("/v1/kv/a?timeout_ms=100").await.problem(),
+            client.get("/v1/kv/a?timeout_ms=100").await.problem_code(),
             "unavailable"
         );
-        assert_eq!(client.get("/v1/kv?timeout_ms=100").await.problem(), "unavailable");
+        assert_eq!(
+            client.get("/v1/kv?timeout_ms=100").await.problem_code(),
+            "unavailable"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_killed_leader_is_replaced() {
+async fn requests_fail_over_after_leader_is_killed() {
     let (mut cluster, _router, mut client) = start().await;
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     cluster.kill(1).await;
-    cluster.lead(0, Some(2));
+    cluster.set_leader(0, Some(2));
     assert_eq!(client.put("/v1/kv/a", b"w").await.status, 204);
     assert_eq!(client.get("/v1/kv/a").await.text(), "w");
 }
 
 #[tokio::test]
-async fn what_could_not_be_sent_was_not_applied() {
+async fn unsent_write_is_reported_as_not_applied() {
     let (mut cluster, _router, mut client) = start().await;
     for store in 1..=3 {
         cluster.kill(store).await;
     }
-    let answer = client.put("/v1/kv/a?timeout_ms=100", b"v").await;
-    assert_eq!((answer.status, answer.problem().as_str()), (503, "unavailable"));
+    let response = client.put("/v1/kv/a?timeout_ms=100", b"v").await;
+    assert_eq!(
+        (response.status, response.problem_code().as_str()),
+        (503, "unavailable")
+    );
 }
 
 #[tokio::test]
-async fn overload_is_passed_on_after_a_few_tries() {
+async fn overload_is_reported_after_few_retries() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([Fault::Refuse(kv::Error::Busy { retry_after_ms: 1 })]);
+    cluster.fail_next([Fault::Reject(kv::Error::Busy { retry_after_ms: 1 })]);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
-    cluster.fail_next(always(Fault::Refuse(kv::Error::Busy { retry_after_ms: 1 })));
+    cluster.fail_next(always(Fault::Reject(kv::Error::Busy { retry_after_ms: 1 })));
     for method in ["PUT", "GET"] {
-        let answer = client.send(method, "/v1/kv/a", &[], b"").await;
+        let response = client.send(method, "/v1/kv/a", &[], b"").await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (429, "overloaded"),
             "{method}"
         );
-        assert_eq!(answer.header("retry-after"), Some("1"));
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
 }
 
 #[tokio::test]
-async fn a_full_disk_is_told_at_once() {
+async fn disk_full_is_reported_without_retry() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([Fault::Refuse(kv::Error::DiskFull)]);
-    let answer = client.put("/v1/kv/a", b"v").await;
-    assert_eq!((answer.status, answer.problem().as_str()), (507, "disk_full"));
+    cluster.fail_next([Fault::Reject(kv::Error::DiskFull)]);
+    let response = client.put("/v1/kv/a", b"v").await;
+    assert_eq!(
+        (response.status, response.problem_code().as_str()),
+        (507, "disk_full")
+    );
     assert_eq!(cluster.state.lock().requests, 1);
 }
 
 #[tokio::test]
-async fn a_range_that_is_not_ready_is_waited_for() {
+async fn not_ready_range_is_retried() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([not_ready(), not_ready(), Fault::Refuse(kv::Error::NoSuchRange)]);
+    cluster.fail_next([
+        not_ready(),
+        not_ready(),
+        Fault::Reject(kv::Error::NoSuchRange),
+    ]);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     cluster.fail_next(always(not_ready()));
     assert_eq!(
-        client.put("/v1/kv/a?timeout_ms=50", b"v").await.problem(),
+        client
+            .put("/v1/kv/a?timeout_ms=50", b"v")
+            .await
+            .problem_code(),
         "unavailable"
     );
 }
 
 #[tokio::test]
-async fn a_retired_number_is_replaced_only_without_doubt() {
+async fn retired_sequence_is_replaced_only_if_unambiguous() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([Fault::Refuse(kv::Error::Retired)]);
+    cluster.fail_next([Fault::Reject(kv::Error::SequenceRetired)]);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     {
         let state = cluster.state.lock();
-        let numbers: Vec<_> = state.writes.iter().map(|write| write.sequence).collect();
-        assert!(numbers.len() == 2 && numbers[0] != numbers[1], "{numbers:?}");
+        let sequences: Vec<_> = state.writes.iter().map(|write| write.sequence).collect();
+        assert!(
+            sequences.len() == 2 && sequences[0] != sequences[1],
+            "{sequences:?}"
+        );
     }
-    cluster.fail_next([Fault::LoseAnswer, Fault::Refuse(kv::Error::Retired)]);
-    let answer = client.put("/v1/kv/b", b"v").await;
+    cluster.fail_next([
+        Fault::LoseResponse,
+        Fault::Reject(kv::Error::SequenceRetired),
+    ]);
+    let response = client.put("/v1/kv/b", b"v").await;
     assert_eq!(
-        (answer.status, answer.problem().as_str()),
+        (response.status, response.problem_code().as_str()),
         (504, "outcome_unknown")
     );
     assert_eq!(
         cluster.state.lock().applied,
         2,
-        "it was not sent under a new number"
+        "the write was not resent with a new sequence number"
     );
 }
 
 #[tokio::test]
-async fn answers_that_make_no_sense_are_no_answers() {
+async fn invalid_responses_are_treated_as_failures() {
     let (cluster, _router, mut client) = start().await;
-    cluster.fail_next([Fault::Garble]);
+    cluster.fail_next([Fault::CorruptResponse]);
     assert_eq!(
         client.put("/v1/kv/a", b"v").await.status,
         201,
-        "another store is asked"
+        "another store is tried"
     );
-    cluster.fail_next(always(Fault::Garble));
-    assert_eq!(client.put("/v1/kv/a", b"v").await.problem(), "outcome_unknown");
-    assert_eq!(client.get("/v1/kv/a").await.problem(), "internal");
+    cluster.fail_next(always(Fault::CorruptResponse));
+    assert_eq!(
+        client.put("/v1/kv/a", b"v").await.problem_code(),
+        "outcome_unknown"
+    );
+    assert_eq!(client.get("/v1/kv/a").await.problem_code(), "internal");
     let state = &cluster.state;
     state.lock().faults.clear();
-    cluster.fail_next(always(Fault::Refuse(kv::Error::Invalid(
-        "as the test asked".to_owned(),
+    cluster.fail_next(always(Fault::Reject(kv::Error::Invalid(
+        "injected fault".to_owned(),
     ))));
-    assert_eq!(client.put("/v1/kv/a", b"v").await.problem(), "internal");
+    assert_eq!(
+        client.put("/v1/kv/a", b"v").await.problem_code(),
+        "internal"
+    );
 }
 
 #[tokio::test]
-async fn an_answer_to_another_question_is_not_believed() {
-    // The fake range remembers outcomes by number; a removal remembered for a put contradicts the request.
+async fn response_that_contradicts_request_is_rejected() {
+    // Ranges record outcomes by sequence number. A deletion's outcome in response to a put
+    // contradicts the request.
     let (cluster, _router, mut client) = start().await;
-    cluster.state.lock().answer_writes_with = Some(WriteOutcome::WasAbsent);
-    assert_eq!(client.put("/v1/kv/a", b"v").await.problem(), "outcome_unknown");
+    cluster.state.lock().forced_write_outcome = Some(WriteOutcome::WasAbsent);
+    assert_eq!(
+        client.put("/v1/kv/a", b"v").await.problem_code(),
+        "outcome_unknown"
+    );
 }
 
 #[tokio::test]
-async fn a_cold_router_waits_for_the_map() {
-    let cluster = Cluster::start().await;
-    let router = Running::cold(Limits::default()).await;
+async fn cold_router_waits_for_range_map() {
+    let cluster = MockCluster::start().await;
+    let router = TestRouter::start_cold(Limits::default()).await;
     let mut client = router.client().await;
     let early = client.put("/v1/kv/a?timeout_ms=30", b"v").await;
-    assert_eq!((early.status, early.problem().as_str()), (503, "unavailable"));
+    assert_eq!(
+        (early.status, early.problem_code().as_str()),
+        (503, "unavailable")
+    );
 
     let put = client.put("/v1/kv/a", b"v");
-    let tell = async {
+    let send_map = async {
         tokio::task::yield_now().await;
-        router.tell(cluster.map());
+        router.send_map(cluster.map());
     };
-    let (answer, ()) = tokio::join!(put, tell);
-    assert_eq!(answer.status, 201);
+    let (response, ()) = tokio::join!(put, send_map);
+    assert_eq!(response.status, 201);
 }
 
 #[tokio::test]
-async fn everything_goes_on_without_the_placement_driver() {
+async fn router_serves_without_placement_driver() {
     let (cluster, mut router, mut client) = start().await;
     assert_eq!(client.put("/v1/kv/z", b"v").await.status, 201);
-    // The stream ends: there is no driver to tell anything.
-    router.driver = mpsc::unbounded_channel().0;
+    // End the map stream, as if the placement driver were down.
+    router.map_tx = mpsc::unbounded_channel().0;
     cluster.split("m", 3);
     cluster.split("x", 2);
-    cluster.lead(0, Some(2));
+    cluster.set_leader(0, Some(2));
     for key in ["a", "n", "z"] {
         assert!(
             client.put(&format!("/v1/kv/{key}"), b"w").await.status < 300,

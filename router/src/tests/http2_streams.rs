@@ -1,4 +1,4 @@
-//! Requests that share a connection of HTTP/2, and with it a task.
+//! Tests of requests that share an HTTP/2 connection, and therefore a task.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -7,86 +7,118 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request};
 
-use super::cross_range_txn::until;
-use super::slow_readers::{ask, reluctant};
+use super::cross_range_txn::wait_until;
+use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
 
-/// Returns once the router has answered something that was asked after all else.
-async fn is_served(client: &SendRequest<Bytes>) {
-    let health = async { ask(client, Request::head("http://router/health")).await.await };
+/// Asserts that the router responds to a request sent after all earlier ones.
+async fn assert_responsive(client: &SendRequest<Bytes>) {
+    let health = async {
+        send_http2(client, Request::head("http://router/health"))
+            .await
+            .await
+    };
     let health = tokio::time::timeout(Duration::from_secs(30), health).await;
-    assert_eq!(health.expect("no wait").expect("an answer").status(), 200);
+    assert_eq!(
+        health
+            .expect("the request is not blocked")
+            .expect("receive a response")
+            .status(),
+        200
+    );
 }
 
-/// A router whose stores keep their answers back until the token is cancelled, and a connection to it.
-async fn with_silent_stores() -> (Cluster, Running, SendRequest<Bytes>, CancellationToken) {
+/// Starts a router whose stores withhold their responses until the token is cancelled, and connects
+/// to it.
+async fn start_with_stalled_stores() -> (
+    MockCluster,
+    TestRouter,
+    SendRequest<Bytes>,
+    CancellationToken,
+) {
     let limits = Limits {
         attempt_timeout_ms: 120_000,
         ..Limits::default()
     };
     let (cluster, router, _) = start_with(limits).await;
-    let gate = CancellationToken::new();
-    cluster.state.lock().gate = Some(gate.clone());
-    let client = reluctant(&router, 1 << 16).await;
-    (cluster, router, client, gate)
+    let release = CancellationToken::new();
+    cluster.state.lock().gate = Some(release.clone());
+    let client = connect_with_window(&router, 1 << 16).await;
+    (cluster, router, client, release)
 }
 
 #[tokio::test]
-async fn requests_that_wait_hold_nobody_up_and_those_taken_back_keep_no_place() {
-    let (_cluster, _router, client, _gate) = with_silent_stores().await;
+async fn blocked_and_reset_streams_do_not_block_others() {
+    let (_cluster, _router, client, _release) = start_with_stalled_stores().await;
     for _ in 0..10 {
         let mut waiting = Vec::new();
         for _ in 0..50 {
-            waiting.push(ask(&client, Request::get("http://router/v1/kv/k?timeout_ms=60000")).await);
+            waiting.push(
+                send_http2(
+                    &client,
+                    Request::get("http://router/v1/kv/k?timeout_ms=60000"),
+                )
+                .await,
+            );
         }
-        is_served(&client).await;
+        assert_responsive(&client).await;
     }
 }
 
 #[tokio::test]
-async fn a_router_that_stops_answers_what_is_under_way() {
-    let (cluster, router, client, gate) = with_silent_stores().await;
+async fn shutdown_completes_in_flight_streams() {
+    let (cluster, router, client, release) = start_with_stalled_stores().await;
     let before = cluster.state.lock().requests;
-    let answer = ask(&client, Request::get("http://router/v1/kv/k?timeout_ms=60000")).await;
-    until(&cluster, |state| state.requests > before).await;
-    let answered_late = async {
-        // Until the client was told to leave.
+    let response = send_http2(
+        &client,
+        Request::get("http://router/v1/kv/k?timeout_ms=60000"),
+    )
+    .await;
+    wait_until(&cluster, |state| state.requests > before).await;
+    let late_response = async {
+        // Wait until the client has received GOAWAY.
         while client.clone().ready().await.is_ok() {
             tokio::task::yield_now().await;
         }
-        gate.cancel();
-        answer.await
+        release.cancel();
+        response.await
     };
-    let (_, answer) = tokio::join!(router.stop(), answered_late);
-    assert_eq!(answer.expect("an answer").status(), 404);
+    let (_, response) = tokio::join!(router.stop(), late_response);
+    assert_eq!(response.expect("receive a response").status(), 404);
 }
 
 #[tokio::test]
-async fn an_upload_of_unknown_length_may_be_longer_than_its_window_and_end_in_trailers() {
+async fn upload_may_exceed_its_window_and_end_with_trailers() {
     let (_cluster, router, mut other) = start_with(Limits::default()).await;
-    let mut client = reluctant(&router, 1 << 16)
+    let mut client = connect_with_window(&router, 1 << 16)
         .await
         .ready()
         .await
-        .expect("a connection");
+        .expect("connect to the router");
     let value: Bytes = (0..700_000).map(|at| (at % 251) as u8).collect();
-    let request = Request::put("http://router/v1/kv/k").body(()).expect("a request");
-    let (answer, mut upload) = client.send_request(request, false).expect("room for a request");
+    let request = Request::put("http://router/v1/kv/k")
+        .body(())
+        .expect("valid request");
+    let (response, mut upload) = client
+        .send_request(request, false)
+        .expect("send the request");
     upload.send_data(value.clone(), false).expect("sent");
     upload.send_trailers(HeaderMap::new()).expect("sent");
-    assert_eq!(answer.await.expect("an answer").status(), 201);
+    assert_eq!(response.await.expect("receive a response").status(), 201);
     assert!(other.get("/v1/kv/k").await.body == value);
 }
 
 #[tokio::test]
-async fn each_answer_has_the_date_and_a_name_of_its_own() {
+async fn each_response_has_a_date_and_a_unique_request_id() {
     let (_cluster, router, _) = start().await;
-    let client = reluctant(&router, 1 << 16).await;
-    let mut names = HashSet::new();
+    let client = connect_with_window(&router, 1 << 16).await;
+    let mut request_ids = HashSet::new();
     for _ in 0..3 {
-        let answer = ask(&client, Request::head("http://router/health")).await.await;
-        let headers = answer.expect("an answer").into_parts().0.headers;
+        let response = send_http2(&client, Request::head("http://router/health"))
+            .await
+            .await;
+        let headers = response.expect("receive a response").into_parts().0.headers;
         assert_ne!(headers["date"], "Thu, 01 Jan 1970 00:00:00 GMT");
-        assert!(names.insert(headers["x-request-id"].as_bytes().to_vec()));
+        assert!(request_ids.insert(headers["x-request-id"].as_bytes().to_vec()));
     }
 }

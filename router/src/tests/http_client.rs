@@ -1,36 +1,37 @@
-//! The simplest HTTP client there is: it sends the very bytes that a test writes and reads the answer apart.
+//! Minimal HTTP/1.1 client for tests. It sends exactly the bytes that a test provides and parses
+//! the response.
 
 use std::net::SocketAddr;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// An answer.
+/// A parsed HTTP response.
 #[derive(Clone, Debug)]
-pub(super) struct Answer {
+pub(super) struct TestResponse {
     pub status: u16,
     headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl TestResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
-            .find(|(present, _)| present == name)
+            .find(|(header_name, _)| header_name == name)
             .map(|(_, value)| value.as_str())
     }
 
     pub(super) fn text(&self) -> &str {
-        str::from_utf8(&self.body).expect("text")
+        str::from_utf8(&self.body).expect("valid UTF-8")
     }
 
     pub(super) fn json(&self) -> serde_json::Value {
-        serde_json::from_slice(&self.body).expect("JSON")
+        serde_json::from_slice(&self.body).expect("valid JSON")
     }
 
-    /// The code of a problem, after checking that it is a whole one.
-    pub(super) fn problem(&self) -> String {
+    /// Asserts that the response is a well-formed problem and returns its code.
+    pub(super) fn problem_code(&self) -> String {
         assert_eq!(
             self.header("content-type"),
             Some("application/problem+json"),
@@ -41,39 +42,58 @@ impl Answer {
         assert_eq!(problem["request_id"].as_str(), self.header("x-request-id"));
         for member in ["type", "title", "detail"] {
             assert!(
-                problem[member].as_str().is_some_and(|text| !text.is_empty()),
+                problem[member]
+                    .as_str()
+                    .is_some_and(|text| !text.is_empty()),
                 "{member} of {problem}"
             );
         }
         assert!(problem["retryable"].is_boolean());
-        problem["code"].as_str().expect("a code").to_owned()
+        problem["code"]
+            .as_str()
+            .expect("problem has a code")
+            .to_owned()
     }
 }
 
-/// A connection.
-pub(super) struct Client {
+/// One client connection.
+pub(super) struct TestClient {
     socket: TcpStream,
-    unread: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Client {
+impl TestClient {
     pub(super) async fn connect(address: SocketAddr) -> Self {
-        let socket = TcpStream::connect(address).await.expect("a connection");
-        socket.set_nodelay(true).expect("a socket option");
+        let socket = TcpStream::connect(address)
+            .await
+            .expect("connect to the router");
+        socket.set_nodelay(true).expect("set TCP_NODELAY");
         Self {
             socket,
-            unread: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
-    /// Sends a request with these header lines, and reads its answer.
-    pub(super) async fn send(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Answer {
+    /// Sends a request with the given header lines and reads the response.
+    pub(super) async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[&str],
+        body: &[u8],
+    ) -> TestResponse {
         self.request(method, path, headers, body).await;
-        self.answer(method == "HEAD").await
+        self.read_response(method == "HEAD").await
     }
 
     /// Sends a request without reading the response.
-    pub(super) async fn request(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) {
+    pub(super) async fn request(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[&str],
+        body: &[u8],
+    ) {
         let mut request = format!("{method} {path} HTTP/1.1\r\nhost: router\r\n");
         for header in headers {
             request.push_str(header);
@@ -87,110 +107,115 @@ impl Client {
         self.write(body).await;
     }
 
-    pub(super) async fn get(&mut self, path: &str) -> Answer {
+    pub(super) async fn get(&mut self, path: &str) -> TestResponse {
         self.send("GET", path, &[], b"").await
     }
 
-    pub(super) async fn put(&mut self, path: &str, value: &[u8]) -> Answer {
+    pub(super) async fn put(&mut self, path: &str, value: &[u8]) -> TestResponse {
         self.send("PUT", path, &[], value).await
     }
 
-    /// Sends bytes; a server that has closed the connection meanwhile may still have answered.
+    /// Sends raw bytes and ignores errors: a server that has closed the connection may still have
+    /// responded.
     pub(super) async fn write(&mut self, bytes: &[u8]) {
         let _ = self.socket.write_all(bytes).await;
     }
 
-    pub(super) async fn answer(&mut self, head_only: bool) -> Answer {
+    pub(super) async fn read_response(&mut self, head_only: bool) -> TestResponse {
         let head_end = loop {
-            if let Some(at) = find(&self.unread, b"\r\n\r\n") {
+            if let Some(at) = find(&self.buffer, b"\r\n\r\n") {
                 break at;
             }
             assert!(
                 self.fill().await,
-                "the connection ended before an answer: {:?}",
-                self.unread
+                "connection closed before a response: {:?}",
+                self.buffer
             );
         };
-        let head: Vec<u8> = self.unread.drain(..head_end + 4).collect();
-        let head = String::from_utf8(head).expect("a text head");
+        let head: Vec<u8> = self.buffer.drain(..head_end + 4).collect();
+        let head = String::from_utf8(head).expect("response head is UTF-8");
         let mut lines = head.trim_end().split("\r\n");
         let status = lines
             .next()
             .and_then(|line| line.split(' ').nth(1))
-            .expect("a status line");
+            .expect("status line");
         let headers = lines.filter_map(|line| line.split_once(": "));
         let headers = headers
             .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))
             .collect();
-        let mut answer = Answer {
-            status: status.parse().expect("a number"),
+        let mut response = TestResponse {
+            status: status.parse().expect("numeric status"),
             headers,
             body: Vec::new(),
         };
-        if head_only || matches!(answer.status, 100 | 204 | 304) {
-            return answer;
+        if head_only || matches!(response.status, 100 | 204 | 304) {
+            return response;
         }
-        if answer.header("transfer-encoding") == Some("chunked") {
-            answer.body = self.chunks().await;
-        } else if let Some(len) = answer.header("content-length") {
-            let len = len.parse().expect("a length");
-            answer.body = self.take(len).await;
+        if response.header("transfer-encoding") == Some("chunked") {
+            response.body = self.read_chunked_body().await;
+        } else if let Some(len) = response.header("content-length") {
+            let len = len.parse().expect("numeric content-length");
+            response.body = self.take(len).await;
         }
-        answer
+        response
     }
 
-    /// Waits until an answer begins.
-    pub(super) async fn is_answered(&mut self) {
-        assert!(self.fill().await, "the connection ended before an answer");
+    /// Waits for the first bytes of a response.
+    pub(super) async fn wait_for_response(&mut self) {
+        assert!(self.fill().await, "connection closed before a response");
     }
 
-    /// Whether the server closes the connection without a further byte.
+    /// Returns true if the server closes the connection without sending more data.
     pub(super) async fn is_closed(&mut self) -> bool {
-        self.unread.is_empty() && !self.fill().await
+        self.buffer.is_empty() && !self.fill().await
     }
 
-    /// All that comes until the server closes the connection.
-    pub(super) async fn until_closed(&mut self) -> Vec<u8> {
+    /// Returns all data received until the server closes the connection.
+    pub(super) async fn read_until_closed(&mut self) -> Vec<u8> {
         while self.fill().await {}
-        std::mem::take(&mut self.unread)
+        std::mem::take(&mut self.buffer)
     }
 
-    async fn chunks(&mut self) -> Vec<u8> {
+    async fn read_chunked_body(&mut self) -> Vec<u8> {
         let mut body = Vec::new();
-        while let Some(chunk) = self.chunk().await {
+        while let Some(chunk) = self.read_chunk().await {
             body.extend(chunk);
         }
         body
     }
 
-    /// The next piece of an answer that comes in pieces, and whose head was read; none at its end.
-    pub(super) async fn chunk(&mut self) -> Option<Vec<u8>> {
+    /// Reads the next chunk of a chunked response whose headers were already read. Returns `None`
+    /// at the end.
+    pub(super) async fn read_chunk(&mut self) -> Option<Vec<u8>> {
         let line_end = loop {
-            match find(&self.unread, b"\r\n") {
+            match find(&self.buffer, b"\r\n") {
                 Some(at) => break at,
-                None => assert!(self.fill().await, "a cut chunk"),
+                None => assert!(self.fill().await, "truncated chunk"),
             }
         };
         let line = self.take(line_end + 2).await;
-        let len = usize::from_str_radix(str::from_utf8(&line[..line_end]).expect("hex"), 16).expect("hex");
+        let len = usize::from_str_radix(str::from_utf8(&line[..line_end]).expect("hex"), 16)
+            .expect("hex");
         let chunk = self.take(len).await;
         self.take(2).await;
         (len > 0).then_some(chunk)
     }
 
     async fn take(&mut self, len: usize) -> Vec<u8> {
-        while self.unread.len() < len {
-            assert!(self.fill().await, "a cut body");
+        while self.buffer.len() < len {
+            assert!(self.fill().await, "truncated body");
         }
-        self.unread.drain(..len).collect()
+        self.buffer.drain(..len).collect()
     }
 
     async fn fill(&mut self) -> bool {
-        let read = self.socket.read_buf(&mut self.unread).await;
+        let read = self.socket.read_buf(&mut self.buffer).await;
         read.is_ok_and(|bytes| bytes > 0)
     }
 }
 
-fn find(bytes: &[u8], what: &[u8]) -> Option<usize> {
-    bytes.windows(what.len()).position(|window| window == what)
+fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
+    bytes
+        .windows(needle.len())
+        .position(|window| window == needle)
 }

@@ -1,4 +1,4 @@
-//! `/v1/kv/{key}` and the fixed paths, as a client sees them.
+//! Client-level tests of `/v1/kv/{key}` and the fixed paths.
 
 use holdfast_common::proto::kv::Mutation;
 use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -6,9 +6,9 @@ use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use super::*;
 
 #[tokio::test]
-async fn a_key_is_created_read_replaced_and_deleted() {
+async fn key_is_created_read_replaced_and_deleted() {
     let (_cluster, _router, mut client) = start().await;
-    assert_eq!(client.get("/v1/kv/a").await.problem(), "not_found");
+    assert_eq!(client.get("/v1/kv/a").await.problem_code(), "not_found");
 
     let created = client.put("/v1/kv/a", b"one").await;
     assert_eq!(
@@ -16,18 +16,28 @@ async fn a_key_is_created_read_replaced_and_deleted() {
         (201, Some("\"1\""), 0)
     );
     let replaced = client.put("/v1/kv/a", b"two").await;
-    assert_eq!((replaced.status, replaced.header("etag")), (204, Some("\"2\"")));
+    assert_eq!(
+        (replaced.status, replaced.header("etag")),
+        (204, Some("\"2\""))
+    );
 
     let read = client.get("/v1/kv/a").await;
     assert_eq!(
         (read.status, read.text(), read.header("etag")),
         (200, "two", Some("\"2\""))
     );
-    assert_eq!(read.header("content-type"), Some("application/octet-stream"));
+    assert_eq!(
+        read.header("content-type"),
+        Some("application/octet-stream")
+    );
     assert_eq!(read.header("x-content-type-options"), Some("nosniff"));
     let head = client.send("HEAD", "/v1/kv/a", &[], b"").await;
     assert_eq!(
-        (head.status, head.header("content-length"), head.header("etag")),
+        (
+            head.status,
+            head.header("content-length"),
+            head.header("etag")
+        ),
         (200, Some("3"), Some("\"2\""))
     );
 
@@ -36,18 +46,21 @@ async fn a_key_is_created_read_replaced_and_deleted() {
     assert_eq!(
         client.send("DELETE", "/v1/kv/a", &[], b"").await.status,
         204,
-        "also when absent"
+        "deleting a missing key succeeds"
     );
     assert_eq!(client.get("/v1/kv/a").await.status, 404);
     assert_eq!(client.send("HEAD", "/v1/kv/a", &[], b"").await.status, 404);
 }
 
 #[tokio::test]
-async fn conditions_hold_or_nothing_changes() {
+async fn failed_preconditions_change_nothing() {
     let (cluster, _router, mut client) = start().await;
     let (absent, any) = ("if-none-match: *", "if-match: *");
     assert_eq!(
-        client.send("PUT", "/v1/kv/a", &[any], b"x").await.problem(),
+        client
+            .send("PUT", "/v1/kv/a", &[any], b"x")
+            .await
+            .problem_code(),
         "precondition_failed"
     );
     assert_eq!(
@@ -57,10 +70,16 @@ async fn conditions_hold_or_nothing_changes() {
             .status,
         412
     );
-    assert_eq!(client.send("PUT", "/v1/kv/a", &[absent], b"x").await.status, 201);
+    assert_eq!(
+        client.send("PUT", "/v1/kv/a", &[absent], b"x").await.status,
+        201
+    );
     let failed = client.send("PUT", "/v1/kv/a", &[absent], b"y").await;
     assert_eq!((failed.status, failed.header("etag")), (412, Some("\"1\"")));
-    assert_eq!(client.send("PUT", "/v1/kv/a", &[any], b"y").await.status, 204);
+    assert_eq!(
+        client.send("PUT", "/v1/kv/a", &[any], b"y").await.status,
+        204
+    );
     assert_eq!(
         client
             .send("PUT", "/v1/kv/a", &["if-match: \"1\""], b"z")
@@ -90,11 +109,15 @@ async fn conditions_hold_or_nothing_changes() {
             .text(),
         "z"
     );
-    let known = client
+    let not_modified = client
         .send("GET", "/v1/kv/a", &["if-none-match: \"2\", \"3\""], b"")
         .await;
     assert_eq!(
-        (known.status, known.header("etag"), known.body.len()),
+        (
+            not_modified.status,
+            not_modified.header("etag"),
+            not_modified.body.len()
+        ),
         (304, Some("\"3\""), 0)
     );
 
@@ -133,9 +156,9 @@ async fn malformed_headers_change_nothing() {
         ("DELETE", "if-none-match: *"),
         ("GET", "if-none-match: 7"),
     ] {
-        let answer = client.send(method, "/v1/kv/a", &[header], b"").await;
+        let response = client.send(method, "/v1/kv/a", &[header], b"").await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (400, "invalid_header"),
             "{method} {header}"
         );
@@ -145,9 +168,9 @@ async fn malformed_headers_change_nothing() {
             &["Idempotency-Key: a b"][..],
             &["Idempotency-Key: a", "Idempotency-Key: a"],
         ] {
-            let answer = client.send(method, "/v1/kv/a", headers, b"").await;
+            let response = client.send(method, "/v1/kv/a", headers, b"").await;
             assert_eq!(
-                (answer.status, answer.problem().as_str()),
+                (response.status, response.problem_code().as_str()),
                 (400, "invalid_header"),
                 "{method} {headers:?}"
             );
@@ -164,7 +187,13 @@ async fn every_byte_can_be_a_key() {
         assert_eq!(client.put(&path, &[byte]).await.status, 201, "{path}");
         assert_eq!(client.get(&path).await.body, [byte], "{path}");
     }
-    let stored: Vec<_> = cluster.state.lock().rows.keys().map(|key| key.to_vec()).collect();
+    let stored: Vec<_> = cluster
+        .state
+        .lock()
+        .rows
+        .keys()
+        .map(|key| key.to_vec())
+        .collect();
     let expected: Vec<_> = (0..=255u8).map(|byte| vec![byte]).collect();
     assert_eq!(stored, expected);
 }
@@ -172,7 +201,7 @@ async fn every_byte_can_be_a_key() {
 #[tokio::test]
 async fn paths_are_not_normalised() {
     let (cluster, _router, mut client) = start().await;
-    let table = [
+    let cases = [
         ("/v1/kv/a/b", "a/b"),
         ("/v1/kv/a//b/", "a//b/"),
         ("/v1/kv/..", ".."),
@@ -184,9 +213,12 @@ async fn paths_are_not_normalised() {
         ("/v1/kv/%3Fq", "?q"),
         ("/v1/kv//", "/"),
     ];
-    for (path, key) in table {
+    for (path, key) in cases {
         assert_eq!(client.put(path, b"v").await.status, 201, "{path}");
-        assert!(cluster.state.lock().rows.contains_key(key.as_bytes()), "{path}");
+        assert!(
+            cluster.state.lock().rows.contains_key(key.as_bytes()),
+            "{path}"
+        );
     }
     assert_eq!(
         client.get("/v1/kv/a%2Fb").await.status,
@@ -196,12 +228,12 @@ async fn paths_are_not_normalised() {
     assert_eq!(
         client.get("http://localhost/v1/kv/a/b").await.status,
         200,
-        "the absolute form"
+        "absolute-form request target"
     );
 }
 
 #[tokio::test]
-async fn what_is_no_key_is_refused() {
+async fn invalid_keys_are_rejected() {
     let (cluster, _router, mut client) = start().await;
     for path in [
         "/v1/kv/",
@@ -212,9 +244,9 @@ async fn what_is_no_key_is_refused() {
         "/v1/kv/%u0041",
     ] {
         for method in ["GET", "PUT", "DELETE"] {
-            let answer = client.send(method, path, &[], b"").await;
+            let response = client.send(method, path, &[], b"").await;
             assert_eq!(
-                (answer.status, answer.problem().as_str()),
+                (response.status, response.problem_code().as_str()),
                 (400, "invalid_key"),
                 "{method} {path}"
             );
@@ -227,14 +259,17 @@ async fn what_is_no_key_is_refused() {
         format!("{longest}%FF"),
         format!("/v1/kv/{}", "a".repeat(MAX_KEY_BYTES + 1)),
     ] {
-        let answer = client.put(&path, b"v").await;
-        assert_eq!((answer.status, answer.problem().as_str()), (414, "key_too_long"));
+        let response = client.put(&path, b"v").await;
+        assert_eq!(
+            (response.status, response.problem_code().as_str()),
+            (414, "key_too_long")
+        );
     }
     assert_eq!(cluster.state.lock().rows.len(), 1);
 }
 
 #[tokio::test]
-async fn parameters_are_known_and_given_once() {
+async fn invalid_or_repeated_parameters_are_rejected() {
     let (cluster, _router, mut client) = start().await;
     for (method, query) in [
         ("GET", "nope=1"),
@@ -253,9 +288,11 @@ async fn parameters_are_known_and_given_once() {
         ("PUT", "ttl=99999999999999999999"),
         ("DELETE", "ttl=1"),
     ] {
-        let answer = client.send(method, &format!("/v1/kv/a?{query}"), &[], b"").await;
+        let response = client
+            .send(method, &format!("/v1/kv/a?{query}"), &[], b"")
+            .await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (400, "invalid_parameter"),
             "{method} {query}"
         );
@@ -264,11 +301,11 @@ async fn parameters_are_known_and_given_once() {
 }
 
 #[tokio::test]
-async fn a_time_to_live_reaches_the_range() {
+async fn ttl_is_passed_to_the_range() {
     let (cluster, _router, mut client) = start().await;
     assert_eq!(client.put("/v1/kv/a?ttl=90", b"v").await.status, 201);
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 204);
-    let lives: Vec<_> = cluster
+    let mutations: Vec<_> = cluster
         .state
         .lock()
         .writes
@@ -279,14 +316,14 @@ async fn a_time_to_live_reaches_the_range() {
         value: "v".into(),
         ttl_ms,
     };
-    assert_eq!(lives, [put(90_000), put(0)]);
+    assert_eq!(mutations, [put(90_000), put(0)]);
 }
 
 #[tokio::test]
-async fn a_stale_read_says_how_stale() {
+async fn stale_read_reports_its_staleness() {
     let (cluster, _router, mut client) = start().await;
     cluster.put(b"a", b"v");
-    cluster.lead(0, None);
+    cluster.set_leader(0, None);
     for _ in 0..6 {
         let read = client.get("/v1/kv/a?consistency=stale").await;
         assert_eq!(
@@ -297,12 +334,16 @@ async fn a_stale_read_says_how_stale() {
 }
 
 #[tokio::test]
-async fn values_are_any_bytes_up_to_the_bound() {
+async fn values_are_arbitrary_bytes_up_to_the_limit() {
     let (_cluster, _router, mut client) = start().await;
     assert_eq!(client.put("/v1/kv/empty", b"").await.status, 201);
     let empty = client.get("/v1/kv/empty").await;
     assert_eq!(
-        (empty.status, empty.body.len(), empty.header("content-length")),
+        (
+            empty.status,
+            empty.body.len(),
+            empty.header("content-length")
+        ),
         (200, 0, Some("0"))
     );
 
@@ -316,41 +357,45 @@ async fn values_are_any_bytes_up_to_the_bound() {
 }
 
 #[tokio::test]
-async fn a_value_beyond_the_bound_is_refused_before_it_is_read() {
+async fn oversized_value_is_rejected_before_it_is_read() {
     let (cluster, router, mut client) = start().await;
     let head = format!(
         "PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: {}\r\n\r\n",
         MAX_VALUE_BYTES + 1
     );
     client.write(head.as_bytes()).await;
-    let answer = client.answer(false).await;
+    let response = client.read_response(false).await;
     assert_eq!(
-        (answer.status, answer.problem().as_str()),
+        (response.status, response.problem_code().as_str()),
         (413, "value_too_large"),
-        "not a byte of it was sent"
+        "rejected before any body byte was sent"
     );
 
     let mut client = router.client().await;
-    let answer = client.put("/v1/kv/a", &vec![0; MAX_VALUE_BYTES + 1]).await;
+    let response = client.put("/v1/kv/a", &vec![0; MAX_VALUE_BYTES + 1]).await;
     assert_eq!(
-        answer.status, 413,
-        "a client that sends all of it first gets to read the answer"
+        response.status, 413,
+        "a client that sends the whole body first can still read the response"
     );
 
     let mut client = router.client().await;
     let expect = head.replace("host: router", "host: router\r\nexpect: 100-continue");
     client.write(expect.as_bytes()).await;
-    assert_eq!(client.answer(false).await.status, 413, "it is not asked for");
+    assert_eq!(
+        client.read_response(false).await.status,
+        413,
+        "no 100 Continue is sent"
+    );
     assert_eq!(cluster.state.lock().requests, 0);
 }
 
 #[tokio::test]
-async fn a_body_of_unknown_length_is_cut_at_the_bound() {
+async fn chunked_body_is_rejected_at_the_limit() {
     let (cluster, router, mut client) = start().await;
     let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ntransfer-encoding: chunked\r\n\r\n";
     client.write(head).await;
     client.write(b"3\r\none\r\n4\r\n-two\r\n0\r\n\r\n").await;
-    assert_eq!(client.answer(false).await.status, 201);
+    assert_eq!(client.read_response(false).await.status, 201);
     assert_eq!(client.get("/v1/kv/a").await.text(), "one-two");
 
     let mut client = router.client().await;
@@ -364,22 +409,26 @@ async fn a_body_of_unknown_length_is_cut_at_the_bound() {
     for _ in 0..9 {
         client.write(&chunk).await;
     }
-    assert_eq!(client.answer(false).await.status, 413, "though it has not ended");
+    assert_eq!(
+        client.read_response(false).await.status,
+        413,
+        "rejected before the body ends"
+    );
     assert_eq!(cluster.state.lock().applied, 1);
 }
 
 #[tokio::test]
-async fn a_client_that_asks_before_it_sends_is_told_to_go_on() {
+async fn expect_header_gets_100_continue() {
     let (_cluster, _router, mut client) = start().await;
     let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\ncontent-length: 1\r\n\r\n";
     client.write(head).await;
-    assert_eq!(client.answer(false).await.status, 100);
+    assert_eq!(client.read_response(false).await.status, 100);
     client.write(b"v").await;
-    assert_eq!(client.answer(false).await.status, 201);
+    assert_eq!(client.read_response(false).await.status, 201);
 }
 
 #[tokio::test]
-async fn other_methods_and_paths_are_told_what_there_is() {
+async fn wrong_method_gets_405_and_unknown_path_404() {
     let (_cluster, _router, mut client) = start().await;
     for (method, path, allow) in [
         ("POST", "/v1/kv/a", "GET, HEAD, PUT, DELETE"),
@@ -393,13 +442,13 @@ async fn other_methods_and_paths_are_told_what_there_is() {
         ("PUT", "/ready", "GET, HEAD"),
         ("DELETE", "/metrics", "GET, HEAD"),
     ] {
-        let answer = client.send(method, path, &[], b"").await;
+        let response = client.send(method, path, &[], b"").await;
         assert_eq!(
-            (answer.status, answer.header("allow")),
+            (response.status, response.header("allow")),
             (405, Some(allow)),
             "{method} {path}"
         );
-        assert_eq!(answer.problem(), "method_not_allowed");
+        assert_eq!(response.problem_code(), "method_not_allowed");
     }
     for path in [
         "/",
@@ -411,9 +460,9 @@ async fn other_methods_and_paths_are_told_what_there_is() {
         "//v1/kv/a",
         "/healthz",
     ] {
-        let answer = client.get(path).await;
+        let response = client.get(path).await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (404, "unknown_path"),
             "{path}"
         );
@@ -421,38 +470,45 @@ async fn other_methods_and_paths_are_told_what_there_is() {
 }
 
 #[tokio::test]
-async fn every_answer_names_its_request() {
+async fn every_response_has_a_request_id() {
     let (_cluster, _router, mut client) = start().await;
-    let named = client
+    let with_id = client
         .send("GET", "/v1/kv/a", &["x-request-id: mine-1"], b"")
         .await;
-    assert_eq!(named.header("x-request-id"), Some("mine-1"));
-    assert_eq!(named.problem(), "not_found");
-    let odd = client
+    assert_eq!(with_id.header("x-request-id"), Some("mine-1"));
+    assert_eq!(with_id.problem_code(), "not_found");
+    let invalid_id = client
         .send("GET", "/health", &["x-request-id: no good"], b"")
         .await;
-    let fresh = client.get("/health").await;
-    let name = |answer: &http_client::Answer| answer.header("x-request-id").expect("a name").to_owned();
-    assert!(name(&odd) != "no good" && name(&odd) != name(&fresh));
+    let without_id = client.get("/health").await;
+    let request_id = |response: &http_client::TestResponse| {
+        response
+            .header("x-request-id")
+            .expect("request ID header")
+            .to_owned()
+    };
+    assert!(
+        request_id(&invalid_id) != "no good" && request_id(&invalid_id) != request_id(&without_id)
+    );
 }
 
 #[tokio::test]
-async fn health_is_the_process_and_readiness_the_map() {
-    let cluster = Cluster::start().await;
-    let router = Running::cold(Limits::default()).await;
+async fn readiness_requires_the_range_map_but_health_does_not() {
+    let cluster = MockCluster::start().await;
+    let router = TestRouter::start_cold(Limits::default()).await;
     let mut client = router.client().await;
     assert_eq!(client.get("/health").await.status, 200);
-    let unready = client.get("/ready").await;
+    let not_ready = client.get("/ready").await;
     assert_eq!(
         (
-            unready.status,
-            unready.problem().as_str(),
-            unready.header("retry-after")
+            not_ready.status,
+            not_ready.problem_code().as_str(),
+            not_ready.header("retry-after")
         ),
         (503, "unavailable", Some("1"))
     );
-    router.tell(cluster.map());
-    // Served once the map is there, so the router is ready then.
+    router.send_map(cluster.map());
+    // This request waits for the range map, so the router is ready afterwards.
     assert_eq!(client.get("/v1/kv/a").await.status, 404);
     assert_eq!(client.get("/ready").await.status, 200);
     let metrics = client.get("/metrics").await;
@@ -460,17 +516,17 @@ async fn health_is_the_process_and_readiness_the_map() {
     assert!(
         metrics
             .header("content-type")
-            .is_some_and(|kind| kind.starts_with("text/plain"))
+            .is_some_and(|content_type| content_type.starts_with("text/plain"))
     );
 }
 
 #[tokio::test]
-async fn requests_may_follow_each_other_without_waiting() {
+async fn pipelined_requests_are_served_in_order() {
     let (_cluster, _router, mut client) = start().await;
     let put = "PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: 1\r\n\r\n1";
     let get = "GET /v1/kv/a HTTP/1.1\r\nhost: router\r\n\r\n";
     client.write(format!("{put}{get}{get}").as_bytes()).await;
-    assert_eq!(client.answer(false).await.status, 201);
-    assert_eq!(client.answer(false).await.text(), "1");
-    assert_eq!(client.answer(false).await.text(), "1");
+    assert_eq!(client.read_response(false).await.status, 201);
+    assert_eq!(client.read_response(false).await.text(), "1");
+    assert_eq!(client.read_response(false).await.text(), "1");
 }

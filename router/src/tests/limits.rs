@@ -1,9 +1,9 @@
-//! Clients that are too many, too slow or too loud; and shutdown.
+//! Tests of connection, time and memory limits, and of graceful shutdown.
 
 use super::*;
 
 #[tokio::test]
-async fn clients_beyond_the_bound_are_told_to_come_back() {
+async fn excess_connections_get_503_with_retry_after() {
     let limits = Limits {
         max_connections: 2,
         ..Limits::default()
@@ -18,18 +18,21 @@ async fn clients_beyond_the_bound_are_told_to_come_back() {
         (200, 200)
     );
     let mut third = router.client().await;
-    let answer = third.answer(false).await;
-    assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")));
+    let response = third.read_response(false).await;
+    assert_eq!(
+        (response.status, response.header("retry-after")),
+        (503, Some("1"))
+    );
     assert!(third.is_closed().await);
     assert_eq!(
         first.get("/health").await.status,
         200,
-        "those who were there are still served"
+        "existing connections are still served"
     );
 }
 
 #[tokio::test]
-async fn headers_that_do_not_come_are_not_waited_for() {
+async fn slow_headers_time_out() {
     let limits = Limits {
         header_timeout_ms: 30,
         ..Limits::default()
@@ -37,21 +40,28 @@ async fn headers_that_do_not_come_are_not_waited_for() {
     let (_cluster, router, mut idle) = start_with(limits).await;
     assert_eq!(idle.get("/health").await.status, 200);
     let mut slow = router.client().await;
-    slow.write(b"GET /health HTTP/1.1\r\nhost: router\r\n").await;
+    slow.write(b"GET /health HTTP/1.1\r\nhost: router\r\n")
+        .await;
     assert!(slow.is_closed().await);
     let mut silent = router.client().await;
-    assert!(silent.is_closed().await, "a connection is made to be used");
+    assert!(
+        silent.is_closed().await,
+        "a connection without a first request is closed"
+    );
     assert_eq!(
         idle.get("/health").await.status,
         200,
-        "between requests there is more time"
+        "the header timeout does not apply between requests"
     );
     idle.write(b"GET /hea").await;
-    assert!(idle.is_closed().await, "but not within one");
+    assert!(
+        idle.is_closed().await,
+        "the header timeout applies within a request"
+    );
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come_is_not_waited_for() {
+async fn stalled_body_times_out() {
     let limits = Limits {
         body_idle_timeout_ms: 30,
         ..Limits::default()
@@ -60,16 +70,16 @@ async fn a_body_that_does_not_come_is_not_waited_for() {
     client
         .write(b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: 10\r\n\r\nhalf")
         .await;
-    let answer = client.answer(false).await;
+    let response = client.read_response(false).await;
     assert_eq!(
-        (answer.status, answer.problem().as_str()),
+        (response.status, response.problem_code().as_str()),
         (408, "request_timeout")
     );
     assert_eq!(cluster.state.lock().requests, 0);
 }
 
 #[tokio::test]
-async fn a_body_that_drips_is_cut_off() {
+async fn trickling_body_times_out() {
     let limits = Limits {
         body_timeout_ms: 50,
         ..Limits::default()
@@ -78,22 +88,25 @@ async fn a_body_that_drips_is_cut_off() {
     client
         .write(b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: 1000000\r\n\r\n")
         .await;
-    let answer = loop {
+    let response = loop {
         client.write(b"drip").await;
         tokio::select! {
             biased;
-            answer = client.answer(false) => break answer,
+            response = client.read_response(false) => break response,
             () = tokio::time::sleep(std::time::Duration::from_millis(5)) => {}
         }
     };
-    assert_eq!(answer.status, 408);
+    assert_eq!(response.status, 408);
 }
 
 #[tokio::test]
-async fn headers_beyond_the_bound_are_refused() {
+async fn oversized_headers_are_rejected() {
     let (_cluster, router, mut client) = start().await;
     let large = format!("x-large: {}", "a".repeat(70_000));
-    assert_eq!(client.send("GET", "/health", &[&large], b"").await.status, 431);
+    assert_eq!(
+        client.send("GET", "/health", &[&large], b"").await.status,
+        431
+    );
     let mut client = router.client().await;
     let many: Vec<String> = (0..200).map(|number| format!("x-{number}: 1")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
@@ -103,117 +116,125 @@ async fn headers_beyond_the_bound_are_refused() {
     assert!(matches!(client.get(&path).await.status, 414 | 431));
     let mut client = router.client().await;
     client.write(b"not http at all\r\n\r\n").await;
-    assert_eq!(client.answer(false).await.status, 400);
+    assert_eq!(client.read_response(false).await.status, 400);
 }
 
 #[tokio::test]
-async fn bodies_take_no_more_memory_than_allowed() {
+async fn bodies_stay_within_the_memory_budget() {
     let limits = Limits {
         max_value_bytes: 100_000,
         max_body_bytes_in_flight: 150_000,
         ..Limits::default()
     };
     let (cluster, router, mut first) = start_with(limits).await;
-    // What has come of a body takes room before all of it has.
+    // A partially received body is already charged to the budget.
     first
         .write(b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: 100000\r\n\r\n")
         .await;
     first.write(&[b'x'; 99_000]).await;
-    let refused = loop {
-        // There is room until the router has read what came, and asking for it takes none.
+    let rejected = loop {
+        // The budget has space until the router has read the first body. Probing with `Expect`
+        // reserves nothing.
         let mut second = router.client().await;
         let head =
             b"PUT /v1/kv/b HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\ncontent-length: 60000\r\n\r\n";
         second.write(head).await;
-        let answer = second.answer(false).await;
-        if answer.status == 429 {
-            break answer;
+        let response = second.read_response(false).await;
+        if response.status == 429 {
+            break response;
         }
     };
     assert_eq!(
-        (refused.problem().as_str(), refused.header("retry-after")),
+        (
+            rejected.problem_code().as_str(),
+            rejected.header("retry-after")
+        ),
         ("overloaded", Some("1"))
     );
     let mut third = router.client().await;
     assert_eq!(
         third.put("/v1/kv/c", b"small").await.status,
         201,
-        "small ones always pass"
+        "small bodies are always admitted"
     );
     first.write(&[b'x'; 1_000]).await;
-    assert_eq!(first.answer(false).await.status, 201);
+    assert_eq!(first.read_response(false).await.status, 201);
     assert_eq!(
         third.put("/v1/kv/d", &[b'x'; 100_000]).await.status,
         201,
-        "the room was given back"
+        "the reservation was released"
     );
     cluster.put(b"large", &[b'x'; 200_000]);
     assert_eq!(
-        third.get("/v1/kv/large").await.problem(),
+        third.get("/v1/kv/large").await.problem_code(),
         "overloaded",
-        "answers take room as well"
+        "responses are charged to the budget too"
     );
 }
 
 #[tokio::test]
-async fn what_is_only_announced_takes_no_memory() {
+async fn declared_length_alone_reserves_no_memory() {
     let limits = Limits {
         max_value_bytes: 100_000,
         max_body_bytes_in_flight: 150_000,
         ..Limits::default()
     };
     let (_cluster, router, first) = start_with(limits).await;
-    // Together they announce more than there is room for.
-    let mut dripping = [first, router.client().await];
-    for client in &mut dripping {
+    // The two declared lengths together exceed the budget.
+    let mut slow_clients = [first, router.client().await];
+    for client in &mut slow_clients {
         let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\n\
                      content-length: 100000\r\n\r\n";
         client.write(head).await;
-        assert_eq!(client.answer(false).await.status, 100, "it is let in");
+        assert_eq!(
+            client.read_response(false).await.status,
+            100,
+            "the request is admitted"
+        );
         client.write(&[b'x'; 20_000]).await;
     }
     let mut other = router.client().await;
     assert_eq!(other.put("/v1/kv/b", &[b'x'; 60_000]).await.status, 201);
-    for client in &mut dripping {
+    for client in &mut slow_clients {
         client.write(&[b'x'; 80_000]).await;
-        assert!(client.answer(false).await.status < 300);
+        assert!(client.read_response(false).await.status < 300);
     }
 }
 
 #[tokio::test]
-async fn scans_beyond_the_bound_are_turned_away() {
+async fn excess_scans_are_rejected() {
     let limits = Limits {
         max_scans: 1,
         ..Limits::default()
     };
     let (cluster, router, mut first) = start_with(limits).await;
-    let gate = CancellationToken::new();
-    cluster.state.lock().gate = Some(gate.clone());
+    let release = CancellationToken::new();
+    cluster.state.lock().gate = Some(release.clone());
     let mut second = router.client().await;
     let running = first.get("/v1/kv");
-    let turned_away = async {
+    let rejected = async {
         while cluster.state.lock().requests == 0 {
             tokio::task::yield_now().await;
         }
-        let answer = second.get("/v1/kv").await;
-        gate.cancel();
-        answer
+        let response = second.get("/v1/kv").await;
+        release.cancel();
+        response
     };
-    let (running, turned_away) = tokio::join!(running, turned_away);
+    let (running, rejected) = tokio::join!(running, rejected);
     assert_eq!(
-        (running.status, turned_away.problem().as_str()),
+        (running.status, rejected.problem_code().as_str()),
         (200, "overloaded")
     );
     assert_eq!(second.get("/v1/kv").await.status, 200);
 }
 
 #[tokio::test]
-async fn shutdown_finishes_what_was_begun() {
+async fn shutdown_drains_in_flight_requests() {
     let (cluster, router, mut busy) = start().await;
     let mut idle = router.client().await;
     assert_eq!(idle.get("/health").await.status, 200);
-    let gate = CancellationToken::new();
-    cluster.state.lock().gate = Some(gate.clone());
+    let release = CancellationToken::new();
+    cluster.state.lock().gate = Some(release.clone());
     let request = busy.put("/v1/kv/a", b"v");
     let stop = async {
         while cluster.state.lock().requests == 0 {
@@ -221,20 +242,23 @@ async fn shutdown_finishes_what_was_begun() {
         }
         router.shutdown.cancel();
         assert!(idle.is_closed().await, "idle connections are closed");
-        gate.cancel();
+        release.cancel();
     };
-    let (answer, ()) = tokio::join!(request, stop);
-    assert_eq!((answer.status, answer.header("connection")), (201, Some("close")));
+    let (response, ()) = tokio::join!(request, stop);
+    assert_eq!(
+        (response.status, response.header("connection")),
+        (201, Some("close"))
+    );
     let address = router.address;
     router.stop().await;
     assert!(
         tokio::net::TcpStream::connect(address).await.is_err(),
-        "nobody listens any more"
+        "the listener is closed"
     );
 }
 
 #[tokio::test]
-async fn shutdown_does_not_wait_for_ever() {
+async fn shutdown_closes_connections_after_the_grace_period() {
     let limits = Limits {
         shutdown_grace_ms: 30,
         ..Limits::default()

@@ -1,5 +1,6 @@
-//! A cluster that exists in memory behind real sockets: stores that share one map of rows, check epochs and leadership as
-//! real ones do, remember writes by their numbers, and fail as a test tells them to.
+//! An in-memory mock cluster behind real sockets. Its stores share one map of rows, check epochs
+//! and leadership like real stores, deduplicate writes by sequence number, and inject faults on
+//! request.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -12,8 +13,8 @@ use holdfast_common::proto::kv::{self, *};
 use holdfast_common::proto::placement::{MapEvent, MapVersion, RangeRoute, StoreRoute};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    ClusterIdCell, ConnId, ErrorCode, PeerInfo, Reply, Request, Role as Process, Server, ServerConfig,
-    Service,
+    ClusterIdCell, ConnId, ErrorCode, PeerInfo, Reply, Request, Role as Process, Server,
+    ServerConfig, Service,
 };
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
@@ -22,124 +23,127 @@ use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::mock_export_snapshot::Cuts;
-use super::mock_feed::Feeds;
-use super::mock_operations::{Asked, holds};
-use super::mock_txn::Transactions;
+use super::mock_export_snapshot::MockSnapshots;
+use super::mock_feed::MockFeeds;
+use super::mock_operations::{WriteFingerprint, condition_holds};
+use super::mock_txn::MockTxnState;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 
-/// What happens to a request instead of its being served.
+/// A fault injected into one request.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
-    /// It is refused.
-    Refuse(kv::Error),
-    /// It is served, and the answer is lost.
-    LoseAnswer,
-    /// It is lost before it is served.
+    /// The request is rejected with this error.
+    Reject(kv::Error),
+    /// The request is served, and the response is lost.
+    LoseResponse,
+    /// The request is lost before it is served.
     LoseRequest,
-    /// It is served, and an answer never comes.
+    /// The request is served, but the store never responds.
     Hang,
-    /// It is never served, and an answer never comes.
+    /// The request is not served, and the store never responds.
     Ignore,
-    /// It is answered with bytes that are no answer.
-    Garble,
+    /// The response cannot be decoded.
+    CorruptResponse,
     /// The store cannot decode the request.
-    Misread,
+    BadRequest,
 }
 
-/// The cluster.
+/// State shared by all mock stores.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct MockState {
     pub rows: BTreeMap<Bytes, Record>,
-    pub ranges: Vec<Range>,
+    pub ranges: Vec<MockRange>,
     pub last_revision: u64,
     pub outcomes: HashMap<(SessionId, u64), WriteOutcome>,
-    /// By key and token: what was asked, and what became of it.
-    pub tokens: HashMap<(Bytes, Bytes), (Asked, WriteOutcome)>,
-    /// How many writes changed anything.
+    /// Request and outcome, by key and idempotency key.
+    pub idempotency_keys: HashMap<(Bytes, Bytes), (WriteFingerprint, WriteOutcome)>,
+    /// Number of writes that changed state.
     pub applied: usize,
-    /// Every write that arrived, in order, served or not.
+    /// All writes received, in order, including those not served.
     pub writes: Vec<WriteRequest>,
-    /// Requests that arrived, of any kind.
+    /// Number of requests of any kind received.
     pub requests: usize,
-    /// By which store, and which of its connections, they arrived.
-    pub arrived_by: HashSet<(StoreId, ConnId)>,
+    /// Stores and connections on which requests arrived.
+    pub connections: HashSet<(StoreId, ConnId)>,
     /// Spans of the scans that were served.
     pub scanned: Vec<Span>,
-    /// So many requests are served before the faults begin.
+    /// Number of requests to serve before faults are injected.
     pub serve_first: usize,
-    /// What befalls the next requests, one each; after that they are served.
+    /// Faults for the next requests, one each. Later requests are served normally.
     pub faults: VecDeque<Fault>,
-    /// Every write is answered with this.
-    pub answer_writes_with: Option<WriteOutcome>,
-    /// Answers that never come.
-    held: Vec<Reply>,
-    /// Rows a page, at most.
+    /// If set, every write returns this outcome.
+    pub forced_write_outcome: Option<WriteOutcome>,
+    /// Replies that are never sent.
+    parked_replies: Vec<Reply>,
+    /// Maximum number of rows per page.
     pub page_rows: usize,
-    /// Answers to reads wait for this to be cancelled.
+    /// If set, responses are delayed until this is cancelled.
     pub gate: Option<CancellationToken>,
-    pub feeds: Feeds,
-    pub cuts: Cuts,
-    pub transactions: Transactions,
+    pub feeds: MockFeeds,
+    pub snapshots: MockSnapshots,
+    pub transactions: MockTxnState,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Range {
+pub(super) struct MockRange {
     pub descriptor: Descriptor,
     pub leader: Option<StoreId>,
 }
 
-pub(super) type Shared = Arc<Mutex<State>>;
+pub(super) type SharedMockState = Arc<Mutex<MockState>>;
 
-/// Stores 1 to 3, with one range over all keys led by store 1.
-pub(super) struct Cluster {
-    pub state: Shared,
-    pub stores: Vec<Store>,
+/// Stores 1 to 3, initially with one range that covers all keys and is led by store 1.
+pub(super) struct MockCluster {
+    pub state: SharedMockState,
+    pub stores: Vec<MockStore>,
 }
 
 /// One store's listener.
-pub(super) struct Store {
+pub(super) struct MockStore {
     pub id: StoreId,
     pub address: SocketAddr,
     stop: Option<DropGuard>,
     serving: Option<tokio::task::JoinHandle<()>>,
 }
 
-impl Cluster {
+impl MockCluster {
     pub(super) async fn start() -> Self {
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(MockState {
             page_rows: 1_000,
-            ..State::default()
+            ..MockState::default()
         }));
         let mut stores = Vec::new();
         for id in 1..=3 {
-            stores.push(Store::start(StoreId(id), state.clone()).await);
+            stores.push(MockStore::start(StoreId(id), state.clone()).await);
         }
         let descriptor = descriptor(1, Span::everything(), 1);
-        state.lock().ranges.push(Range {
+        state.lock().ranges.push(MockRange {
             descriptor,
             leader: Some(StoreId(1)),
         });
         Self { state, stores }
     }
 
-    /// The whole map, as the driver would send it now.
+    /// Returns the full range map, as the placement driver would send it now.
     pub(super) fn map(&self) -> MapEvent {
         let state = self.state.lock();
-        let route = |range: &Range| RangeRoute {
+        let route = |range: &MockRange| RangeRoute {
             descriptor: range.descriptor.clone(),
             leader: range.leader,
         };
-        let store = |store: &Store| StoreRoute {
+        let store = |store: &MockStore| StoreRoute {
             id: store.id,
             rpc_address: store.address.to_string(),
         };
         MapEvent {
-            version: MapVersion { stream: 1, number: 1 },
+            version: MapVersion {
+                stream: 1,
+                number: 1,
+            },
             full: true,
             ranges: state.ranges.iter().map(route).collect(),
-            gone: Vec::new(),
+            removed_ranges: Vec::new(),
             stores: self.stores.iter().map(store).collect(),
         }
     }
@@ -148,36 +152,43 @@ impl Cluster {
         self.state.lock().faults.extend(faults);
     }
 
-    pub(super) fn lead(&self, range: usize, store: Option<u64>) {
+    pub(super) fn set_leader(&self, range: usize, store: Option<u64>) {
         self.state.lock().ranges[range].leader = store.map(StoreId);
     }
 
-    /// Splits the range that holds `at`; the right half is led by `leader`.
+    /// Splits the range that contains `at`. The right half is led by `leader`.
     pub(super) fn split(&self, at: &str, leader: u64) {
         let mut state = self.state.lock();
-        let key = Key::new(at.to_owned()).expect("a key");
+        let key = Key::new(at.to_owned()).expect("valid key");
         let id = state.ranges.len() as u64 + 1;
         let parent = state
             .ranges
             .iter_mut()
             .find(|range| range.descriptor.span.contains(at.as_bytes()));
-        let parent = parent.expect("ranges tile the key space");
-        let (left, right) = parent.descriptor.span.split_at(&key).expect("strictly inside");
+        let parent = parent.expect("ranges cover the key space");
+        let (left, right) = parent
+            .descriptor
+            .span
+            .split_at(&key)
+            .expect("split key is strictly inside the range");
         parent.descriptor.span = left;
         parent.descriptor.epoch.bounds += 1;
         let bounds = parent.descriptor.epoch.bounds;
-        state.ranges.push(Range {
+        state.ranges.push(MockRange {
             descriptor: descriptor(id, right, bounds),
             leader: Some(StoreId(leader)),
         });
     }
 
-    /// Merges everything into one range under a new leader.
+    /// Merges all ranges into one, led by `leader`.
     pub(super) fn merge_all(&self, leader: u64) {
         let mut state = self.state.lock();
-        let bounds = state.ranges.iter().map(|range| range.descriptor.epoch.bounds);
+        let bounds = state
+            .ranges
+            .iter()
+            .map(|range| range.descriptor.epoch.bounds);
         let bounds = bounds.max().unwrap_or(0) + 1;
-        state.ranges = vec![Range {
+        state.ranges = vec![MockRange {
             descriptor: descriptor(1, Span::everything(), bounds),
             leader: Some(StoreId(leader)),
         }];
@@ -195,25 +206,29 @@ impl Cluster {
         state.rows.insert(Bytes::copy_from_slice(key), record);
     }
 
-    /// Stops a store's listener, as a killed process would.
+    /// Stops a store's listener, as if its process were killed.
     pub(super) async fn kill(&mut self, store: u64) {
         let store = &mut self.stores[store as usize - 1];
         store.stop.take();
         if let Some(serving) = store.serving.take() {
-            serving.await.expect("no panic");
+            serving.await.expect("task should not panic");
         }
     }
 }
 
-impl Store {
-    async fn start(id: StoreId, state: Shared) -> Self {
+impl MockStore {
+    async fn start(id: StoreId, state: SharedMockState) -> Self {
         let identity = PeerInfo::new(Process::Store, id.0, format!("store-{id}"));
         let mut config = ServerConfig::new(identity, ClusterIdCell::known(CLUSTER));
-        config.grace = Duration::from_millis(10);
-        let server = Server::bind("127.0.0.1:0", config, Arc::new(Stored { id, state }))
-            .await
-            .expect("a port");
-        let address = server.local_addr().expect("an address");
+        config.shutdown_grace = Duration::from_millis(10);
+        let server = Server::bind(
+            "127.0.0.1:0",
+            config,
+            Arc::new(MockStoreService { id, state }),
+        )
+        .await
+        .expect("bind a port");
+        let address = server.local_addr().expect("valid address");
         let stop = CancellationToken::new();
         let serving = tokio::spawn(server.serve(stop.clone()));
         Self {
@@ -242,84 +257,97 @@ pub(super) fn descriptor(id: u64, span: Span, bounds: u64) -> Descriptor {
     }
 }
 
-/// The service of one store.
+/// RPC service of one mock store.
 #[derive(Clone)]
-pub(super) struct Stored {
+pub(super) struct MockStoreService {
     pub id: StoreId,
-    pub state: Shared,
+    pub state: SharedMockState,
 }
 
-impl Service for Stored {
+impl Service for MockStoreService {
     fn call(&self, request: Request, reply: Reply) {
         let mut state = self.state.lock();
         state.requests += 1;
-        state.arrived_by.insert((self.id, request.conn));
+        state.connections.insert((self.id, request.conn));
         if request.method == method::KV_FEED {
             return self.feed(&mut state.feeds, &request.body, reply);
         }
-        let spared = state.serve_first > 0;
-        state.serve_first -= usize::from(spared);
-        let fault = if spared { None } else { state.faults.pop_front() };
-        if let (method::KV_WRITE, Ok(write)) = (request.method, proto::decode::<WriteRequest>(&request.body))
+        let skip_fault = state.serve_first > 0;
+        state.serve_first -= usize::from(skip_fault);
+        let fault = if skip_fault {
+            None
+        } else {
+            state.faults.pop_front()
+        };
+        if let (method::KV_WRITE, Ok(write)) =
+            (request.method, proto::decode::<WriteRequest>(&request.body))
         {
             state.writes.push(write);
         }
         let mut serve = || self.serve(&mut state, request.method, &request.body);
         match fault {
             None => match serve() {
-                Some(answer) => match state.gate.clone() {
-                    None => reply.send(answer),
+                Some(response) => match state.gate.clone() {
+                    None => reply.send(response),
                     Some(gate) => drop(tokio::spawn(async move {
                         gate.cancelled().await;
-                        reply.send(answer);
+                        reply.send(response);
                     })),
                 },
-                None => reply.fail(ErrorCode::UnknownMethod, "not a method of this store"),
+                None => reply.fail(ErrorCode::UnknownMethod, "unknown method"),
             },
-            Some(Fault::Refuse(error)) => reply.send(proto::encode(&Err::<(), _>(error))),
-            Some(Fault::LoseAnswer) => {
+            Some(Fault::Reject(error)) => reply.send(proto::encode(&Err::<(), _>(error))),
+            Some(Fault::LoseResponse) => {
                 serve();
-                reply.fail(ErrorCode::Abandoned, "as the test asked");
+                reply.fail(ErrorCode::Abandoned, "injected fault");
             }
-            Some(Fault::LoseRequest) => reply.fail(ErrorCode::Abandoned, "as the test asked"),
+            Some(Fault::LoseRequest) => reply.fail(ErrorCode::Abandoned, "injected fault"),
             Some(Fault::Hang) => {
                 serve();
-                state.held.push(reply);
+                state.parked_replies.push(reply);
             }
-            Some(Fault::Ignore) => state.held.push(reply),
-            Some(Fault::Garble) => reply.send(Bytes::from_static(b"\x01not an answer")),
-            Some(Fault::Misread) => reply.fail(ErrorCode::BadRequest, "as the test asked"),
+            Some(Fault::Ignore) => state.parked_replies.push(reply),
+            Some(Fault::CorruptResponse) => reply.send(Bytes::from_static(b"\x01not an answer")),
+            Some(Fault::BadRequest) => reply.fail(ErrorCode::BadRequest, "injected fault"),
         }
     }
 }
 
-impl Stored {
-    fn serve(&self, state: &mut State, method: u16, body: &[u8]) -> Option<Bytes> {
+impl MockStoreService {
+    fn serve(&self, state: &mut MockState, method: u16, body: &[u8]) -> Option<Bytes> {
         Some(match method {
             method::KV_GET => proto::encode(&self.get(state, proto::decode(body).ok()?)),
             method::KV_WRITE => proto::encode(&self.write(state, proto::decode(body).ok()?)),
-            method::KV_WRITE_ONCE => proto::encode(&self.write_once(state, proto::decode(body).ok()?)),
-            method::KV_EXPLAIN_GET => proto::encode(&self.explain_get(state, proto::decode(body).ok()?)),
-            method::KV_EXPLAIN_WRITE => proto::encode(&self.explain_write(state, proto::decode(body).ok()?)),
+            method::KV_WRITE_IDEMPOTENT => {
+                proto::encode(&self.write_idempotent(state, proto::decode(body).ok()?))
+            }
+            method::KV_EXPLAIN_GET => {
+                proto::encode(&self.explain_get(state, proto::decode(body).ok()?))
+            }
+            method::KV_EXPLAIN_WRITE => {
+                proto::encode(&self.explain_write(state, proto::decode(body).ok()?))
+            }
             method::KV_SCAN => proto::encode(&self.scan(state, proto::decode(body).ok()?)),
-            method::CUT_HOLD..=method::CUT_DECISION => self.cut(state, method, body)?,
+            method::EXPORT_PAUSE_WRITES..=method::EXPORT_TXN_STATUS => {
+                self.serve_snapshot_request(state, method, body)?
+            }
             _ => return None,
         })
     }
 
-    pub(super) fn check(
+    pub(super) fn check_epoch_and_leader(
         &self,
-        state: &State,
-        target: Target,
+        state: &MockState,
+        target: TargetRange,
         span: &Span,
         consistency: Consistency,
     ) -> Result<(), kv::Error> {
         let overlapping = || {
-            let meant = state
+            let matching = state
                 .ranges
                 .iter()
                 .filter(|range| range.descriptor.span.overlaps(span));
-            meant.map(|range| range.descriptor.clone()).collect()
+            matching.map(|range| range.descriptor.clone()).collect()
         };
         let Some(range) = state
             .ranges
@@ -353,54 +381,72 @@ impl Stored {
         Ok(())
     }
 
-    pub(super) fn get(&self, state: &State, request: GetRequest) -> Result<GetAnswer, kv::Error> {
-        self.check(state, request.target, &just(&request.key), request.consistency)?;
-        state.transactions.meet(&request.key)?;
+    pub(super) fn get(
+        &self,
+        state: &MockState,
+        request: GetRequest,
+    ) -> Result<GetResponse, kv::Error> {
+        self.check_epoch_and_leader(
+            state,
+            request.target,
+            &single_key_span(&request.key),
+            request.consistency,
+        )?;
+        state.transactions.check_unlocked(&request.key)?;
         let record = state.rows.get(request.key.as_bytes()).cloned();
         let staleness_ms = if request.consistency == Consistency::Stale {
             5
         } else {
             0
         };
-        Ok(GetAnswer { record, staleness_ms })
+        Ok(GetResponse {
+            record,
+            staleness_ms,
+        })
     }
 
-    pub(super) fn write(&self, state: &mut State, request: WriteRequest) -> Result<WriteOutcome, kv::Error> {
-        self.check(
+    pub(super) fn write(
+        &self,
+        state: &mut MockState,
+        request: WriteRequest,
+    ) -> Result<WriteOutcome, kv::Error> {
+        self.check_epoch_and_leader(
             state,
             request.target,
-            &just(&request.key),
+            &single_key_span(&request.key),
             Consistency::Linearizable,
         )?;
-        if let Some(outcome) = &state.answer_writes_with {
+        if let Some(outcome) = &state.forced_write_outcome {
             return Ok(outcome.clone());
         }
         if request.session == SessionId::NONE {
-            return self.step(state, &request);
+            return self.apply_txn_step(state, &request);
         }
-        let name = (request.session, request.sequence);
-        if let Some(outcome) = state.outcomes.get(&name) {
+        let write_id = (request.session, request.sequence);
+        if let Some(outcome) = state.outcomes.get(&write_id) {
             return Ok(outcome.clone());
         }
         if let Mutation::Txn(txn) = &request.mutation {
             let outcome = self.transact(state, &request, txn)?;
-            state.outcomes.insert(name, outcome.clone());
+            state.outcomes.insert(write_id, outcome.clone());
             return Ok(outcome);
         }
-        let may = state.transactions.unlock(&request.key, &request.condition)?;
-        let present = state.rows.get(request.key.as_bytes());
-        let revision = present.map(|record| record.revision);
-        let outcome = if may && holds(&request.condition, present) {
+        let is_allowed = state
+            .transactions
+            .unlock(&request.key, &request.condition)?;
+        let existing = state.rows.get(request.key.as_bytes());
+        let revision = existing.map(|record| record.revision);
+        let outcome = if is_allowed && condition_holds(&request.condition, existing) {
             state.apply(&request, revision)
         } else {
             WriteOutcome::ConditionFailed(revision)
         };
-        state.outcomes.insert(name, outcome.clone());
+        state.outcomes.insert(write_id, outcome.clone());
         Ok(outcome)
     }
 
-    fn scan(&self, state: &mut State, request: ScanRequest) -> Result<ScanAnswer, kv::Error> {
-        self.check(state, request.target, &request.span, request.consistency)?;
+    fn scan(&self, state: &mut MockState, request: ScanRequest) -> Result<ScanResponse, kv::Error> {
+        self.check_epoch_and_leader(state, request.target, &request.span, request.consistency)?;
         state.scanned.push(request.span.clone());
         let upper = if request.span.end().is_empty() {
             Bound::Unbounded
@@ -410,7 +456,7 @@ impl Stored {
         let rows = state
             .rows
             .range::<Bytes, _>((Bound::Included(request.span.start()), upper));
-        let most = state.page_rows.min(request.limit as usize);
+        let max_rows = state.page_rows.min(request.limit as usize);
         let row = |(key, record): (&Bytes, &Record)| {
             let value = if request.keys_only {
                 Bytes::new()
@@ -418,7 +464,7 @@ impl Stored {
                 record.value.clone()
             };
             Row {
-                key: Key::new(key.clone()).expect("a key"),
+                key: Key::new(key.clone()).expect("valid key"),
                 record: Record {
                     value,
                     ..record.clone()
@@ -439,8 +485,8 @@ impl Stored {
             })
             .take_while(|fits| *fits)
             .count();
-        let resume = (rows.len() > most.min(fits)).then(|| {
-            rows.truncate(most.min(fits));
+        let resume = (rows.len() > max_rows.min(fits)).then(|| {
+            rows.truncate(max_rows.min(fits));
             let last = rows.last().expect("at least one row").key.as_bytes();
             if request.reverse {
                 last.clone()
@@ -448,16 +494,16 @@ impl Stored {
                 [&last[..], &[0]].concat().into()
             }
         });
-        Ok(ScanAnswer {
+        Ok(ScanResponse {
             rows,
-            resume,
+            resume_key: resume,
             staleness_ms: 0,
         })
     }
 }
 
-impl State {
-    fn apply(&mut self, request: &WriteRequest, present: Option<Revision>) -> WriteOutcome {
+impl MockState {
+    fn apply(&mut self, request: &WriteRequest, existing: Option<Revision>) -> WriteOutcome {
         if matches!(request.mutation, Mutation::Step(_)) {
             return WriteOutcome::WasAbsent;
         }
@@ -465,8 +511,8 @@ impl State {
         self.last_revision += 1;
         let revision = Revision(self.last_revision);
         self.applied += 1;
-        match (&request.mutation, present) {
-            (Mutation::Put { value, .. }, present) => {
+        match (&request.mutation, existing) {
+            (Mutation::Put { value, .. }, existing) => {
                 self.rows.insert(
                     key,
                     Record {
@@ -475,7 +521,7 @@ impl State {
                         value: value.clone(),
                     },
                 );
-                if present.is_some() {
+                if existing.is_some() {
                     WriteOutcome::Replaced(revision)
                 } else {
                     WriteOutcome::Created(revision)
@@ -490,7 +536,7 @@ impl State {
     }
 }
 
-/// The span of one key.
-fn just(key: &Key) -> Span {
-    Span::new(key.as_bytes().clone(), [key.as_bytes(), &[0][..]].concat()).expect("a span")
+/// Returns the span that contains only `key`.
+fn single_key_span(key: &Key) -> Span {
+    Span::new(key.as_bytes().clone(), [key.as_bytes(), &[0][..]].concat()).expect("valid span")
 }

@@ -1,33 +1,41 @@
-//! What the cluster in memory does beside plain writes: clients' names for writes, and transactions, or what one range decides of them.
+//! Mock store operations beyond plain writes: explain, idempotency keys, and single-range or
+//! anchor-range transactions.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{
-    self, Act, Committed, Condition, ExplainWriteRequest, ExplainedGet, ExplainedWrite, GetRequest, Mutation,
-    OnceRequest, ReadPath, Record, Txn, WriteOutcome, WriteRequest,
+    self, ActionKind, CommittedTxn, Condition, ExplainGetResponse, ExplainWriteRequest,
+    ExplainWriteResponse, GetRequest, IdempotentWriteRequest, Mutation, ReadPath, Record, Txn,
+    WriteOutcome, WriteRequest,
 };
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
-use super::mock_cluster::{State, Stored};
+use super::mock_cluster::{MockState, MockStoreService};
 
-/// What a write asks for.
-pub(super) type Asked = (Condition, Mutation);
+/// Condition and mutation of a write, compared to detect reuse of an idempotency key.
+pub(super) type WriteFingerprint = (Condition, Mutation);
 
-pub(super) fn holds(condition: &Condition, present: Option<&Record>) -> bool {
+pub(super) fn condition_holds(condition: &Condition, existing: Option<&Record>) -> bool {
     match condition {
         Condition::None | Condition::Locked(_) | Condition::Prepared(_) => true,
-        Condition::Absent => present.is_none(),
-        Condition::Exists => present.is_some(),
-        Condition::Revision(wanted) => present.is_some_and(|record| record.revision == *wanted),
-        Condition::Value(wanted) => present.is_some_and(|record| record.value == *wanted),
+        Condition::Absent => existing.is_none(),
+        Condition::Exists => existing.is_some(),
+        Condition::Revision(expected) => {
+            existing.is_some_and(|record| record.revision == *expected)
+        }
+        Condition::Value(expected) => existing.is_some_and(|record| record.value == *expected),
     }
 }
 
-impl Stored {
-    pub(super) fn explain_get(&self, state: &State, request: GetRequest) -> Result<ExplainedGet, kv::Error> {
-        Ok(ExplainedGet {
-            answer: self.get(state, request)?,
+impl MockStoreService {
+    pub(super) fn explain_get(
+        &self,
+        state: &MockState,
+        request: GetRequest,
+    ) -> Result<ExplainGetResponse, kv::Error> {
+        Ok(ExplainGetResponse {
+            response: self.get(state, request)?,
             path: ReadPath::Lease,
             replica: ReplicaId(11),
             applied: 7,
@@ -38,15 +46,24 @@ impl Stored {
 
     pub(super) fn explain_write(
         &self,
-        state: &mut State,
+        state: &mut MockState,
         request: ExplainWriteRequest,
-    ) -> Result<ExplainedWrite, kv::Error> {
-        let ExplainWriteRequest { write, once } = request;
-        let outcome = match once {
-            Some(once) => self.write_once(state, OnceRequest { write, once }),
+    ) -> Result<ExplainWriteResponse, kv::Error> {
+        let ExplainWriteRequest {
+            write,
+            idempotency_key,
+        } = request;
+        let outcome = match idempotency_key {
+            Some(idempotency_key) => self.write_idempotent(
+                state,
+                IdempotentWriteRequest {
+                    write,
+                    idempotency_key,
+                },
+            ),
             None => self.write(state, write),
         };
-        Ok(ExplainedWrite {
+        Ok(ExplainWriteResponse {
             outcome: outcome?,
             replica: ReplicaId(11),
             writes_in_entry: 1,
@@ -55,45 +72,52 @@ impl Stored {
         })
     }
 
-    pub(super) fn write_once(
+    pub(super) fn write_idempotent(
         &self,
-        state: &mut State,
-        request: OnceRequest,
+        state: &mut MockState,
+        request: IdempotentWriteRequest,
     ) -> Result<WriteOutcome, kv::Error> {
-        let OnceRequest { write, once } = request;
-        let name = (write.key.as_bytes().clone(), once.token);
+        let IdempotentWriteRequest {
+            write,
+            idempotency_key,
+        } = request;
+        let scoped_key = (write.key.as_bytes().clone(), idempotency_key.bytes);
         let is_prepared = matches!(write.condition, Condition::Prepared(_));
         let condition = if is_prepared {
             Condition::None
         } else {
             write.condition.clone()
         };
-        let asked = (condition, write.mutation.clone());
-        let is_repeated = state.outcomes.contains_key(&(write.session, write.sequence));
-        match state.tokens.get(&name) {
-            _ if is_repeated && is_prepared => {}
-            Some((known, _)) if *known == asked && is_prepared => {
+        let fingerprint = (condition, write.mutation.clone());
+        let is_retry = state
+            .outcomes
+            .contains_key(&(write.session, write.sequence));
+        match state.idempotency_keys.get(&scoped_key) {
+            _ if is_retry && is_prepared => {}
+            Some((recorded, _)) if *recorded == fingerprint && is_prepared => {
                 let floor = state.transactions.floor;
-                return Err(kv::Error::GivenUp { floor });
+                return Err(kv::Error::TxnAborted { floor });
             }
-            Some((known, outcome)) if *known == asked => return Ok(outcome.clone()),
-            Some(_) => return Err(kv::Error::TokenReused),
+            Some((recorded, outcome)) if *recorded == fingerprint => return Ok(outcome.clone()),
+            Some(_) => return Err(kv::Error::IdempotencyKeyReused),
             None => {}
         }
         let outcome = self.write(state, write)?;
-        let mut kept = outcome.clone();
-        if let WriteOutcome::Committed(committed) = &mut kept
+        let mut cached = outcome.clone();
+        if let WriteOutcome::Committed(committed) = &mut cached
             && is_prepared
         {
             committed.revision = Revision::ZERO;
         }
-        state.tokens.insert(name, (asked, kept));
+        state
+            .idempotency_keys
+            .insert(scoped_key, (fingerprint, cached));
         Ok(outcome)
     }
 
     pub(super) fn transact(
         &self,
-        state: &mut State,
+        state: &mut MockState,
         request: &WriteRequest,
         txn: &Txn,
     ) -> Result<WriteOutcome, kv::Error> {
@@ -101,31 +125,41 @@ impl Stored {
             .ranges
             .iter()
             .find(|range| range.descriptor.id == request.target.range);
-        let span = range.expect("it was checked").descriptor.span.clone();
-        let is_own = |key: &Key| !request.condition.defers(key);
-        if !txn.keys().all(|key| !is_own(key) || span.contains(key.as_ref())) {
+        let span = range
+            .expect("the target range was validated")
+            .descriptor
+            .span
+            .clone();
+        let is_local = |key: &Key| !request.condition.is_secondary(key);
+        if !txn
+            .keys()
+            .all(|key| !is_local(key) || span.contains(key.as_ref()))
+        {
             return Err(kv::Error::CrossRange);
         }
-        let elsewhere_held = state.transactions.admit(&request.condition)?;
-        for key in txn.keys().filter(|key| is_own(key)) {
-            state.transactions.meet(key)?;
+        let secondaries_succeeded = state.transactions.check_commit(&request.condition)?;
+        for key in txn.keys().filter(|key| is_local(key)) {
+            state.transactions.check_unlocked(key)?;
         }
-        let mut own = txn.conditions.iter().filter(|(key, _)| is_own(key));
-        let own_held = own.all(|(key, condition)| holds(condition, state.rows.get(key.as_bytes())));
-        let held = elsewhere_held && own_held;
-        state.transactions.decide(&request.condition, txn, held);
-        let branch: Vec<_> = txn.own(&request.condition, held).collect();
+        let mut local_conditions = txn.conditions.iter().filter(|(key, _)| is_local(key));
+        let local_succeeded = local_conditions
+            .all(|(key, condition)| condition_holds(condition, state.rows.get(key.as_bytes())));
+        let succeeded = secondaries_succeeded && local_succeeded;
+        state
+            .transactions
+            .record_commit(&request.condition, txn, succeeded);
+        let branch: Vec<_> = txn.local_actions(&request.condition, succeeded).collect();
         let reads = branch
             .iter()
-            .filter(|action| action.act == Act::Get)
+            .filter(|action| action.kind == ActionKind::Get)
             .map(|action| state.rows.get(action.key.as_bytes()).cloned())
             .collect();
         state.last_revision += 1;
         let revision = Revision(state.last_revision);
         for action in branch {
             let key: Bytes = action.key.as_bytes().clone();
-            match &action.act {
-                Act::Put { value, .. } => drop(state.rows.insert(
+            match &action.kind {
+                ActionKind::Put { value, .. } => drop(state.rows.insert(
                     key,
                     Record {
                         revision,
@@ -133,13 +167,13 @@ impl Stored {
                         value: value.clone(),
                     },
                 )),
-                Act::Delete => drop(state.rows.remove(&key)),
-                Act::Get => {}
+                ActionKind::Delete => drop(state.rows.remove(&key)),
+                ActionKind::Get => {}
             }
         }
         state.applied += 1;
-        Ok(WriteOutcome::Committed(Box::new(Committed {
-            held,
+        Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
+            conditions_met: succeeded,
             revision,
             reads,
         })))

@@ -1,35 +1,40 @@
-//! What the cluster in memory does of transactions over several ranges: its stores lock keys, decide, and remember what is left to do.
+//! Cross-range transactions in the mock cluster: its stores lock keys, decide outcomes and record
+//! pending actions.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::{self, Action, Condition, Mutation, Txn, WriteOutcome, WriteRequest};
-use holdfast_common::proto::txn::{Holder, Left, LockKeys, LockedKeys, TxnId, TxnStep};
+use holdfast_common::proto::kv::{
+    self, Action, Condition, Mutation, Txn, WriteOutcome, WriteRequest,
+};
+use holdfast_common::proto::txn::{
+    LockInfo, LockKeys, LockKeysResponse, SecondaryActions, TxnId, TxnStep,
+};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
-use super::mock_cluster::{State, Stored};
-use super::mock_operations::holds;
+use super::mock_cluster::{MockState, MockStoreService};
+use super::mock_operations::condition_holds;
 
-/// What all ranges know together.
+/// Transaction state of all ranges together.
 #[derive(Default)]
-pub(super) struct Transactions {
-    /// By key: who holds it, and the anchor.
+pub(super) struct MockTxnState {
+    /// Lock holder and anchor, by key.
     pub locks: BTreeMap<Bytes, (TxnId, Key)>,
-    /// What is left to do of those that have committed.
-    pub left: BTreeMap<TxnId, Vec<Action>>,
-    /// Those that began by then can't commit any more.
+    /// Pending actions of committed transactions.
+    pub pending: BTreeMap<TxnId, Vec<Action>>,
+    /// Transactions that started at or before this timestamp can no longer commit.
     pub floor: Revision,
-    /// By whom keys were locked, in order.
+    /// Transaction of each granted lock request, in order.
     pub lockers: Vec<TxnId>,
 }
 
-impl Transactions {
-    /// Refuses what meets a lock.
-    pub(super) fn meet(&self, key: &Key) -> Result<(), kv::Error> {
+impl MockTxnState {
+    /// Fails if `key` is locked.
+    pub(super) fn check_unlocked(&self, key: &Key) -> Result<(), kv::Error> {
         match self.locks.get(key.as_bytes()) {
             None => Ok(()),
-            Some((txn, anchor)) => Err(kv::Error::Locked(Box::new(Holder {
+            Some((txn, anchor)) => Err(kv::Error::Locked(Box::new(LockInfo {
                 key: key.clone(),
                 txn: *txn,
                 anchor: anchor.clone(),
@@ -37,20 +42,21 @@ impl Transactions {
         }
     }
 
-    /// The first lock in a span.
-    pub(super) fn first_in(&self, span: &Span) -> Option<Holder> {
+    /// Returns the first lock in `span`.
+    pub(super) fn first_lock_in(&self, span: &Span) -> Option<LockInfo> {
         let (key, (txn, anchor)) = self.locks.iter().find(|(key, _)| span.contains(key))?;
-        Some(Holder {
-            key: Key::new(key.clone()).expect("a key"),
+        Some(LockInfo {
+            key: Key::new(key.clone()).expect("valid key"),
             txn: *txn,
             anchor: anchor.clone(),
         })
     }
 
-    /// Whether a write under this condition may go on. If it needs a lock, it takes it away.
+    /// Returns true if a write with `condition` may proceed. If the condition requires a lock,
+    /// removes that lock.
     pub(super) fn unlock(&mut self, key: &Key, condition: &Condition) -> Result<bool, kv::Error> {
         let Condition::Locked(txn) = condition else {
-            return self.meet(key).map(|()| true);
+            return self.check_unlocked(key).map(|()| true);
         };
         let holder = self.locks.get(key.as_bytes());
         let is_held = holder.is_some_and(|(holder, _)| holder == txn);
@@ -60,71 +66,82 @@ impl Transactions {
         Ok(is_held)
     }
 
-    /// Whether the conditions on locked keys hold, of a transaction that may commit.
-    pub(super) fn admit(&self, condition: &Condition) -> Result<bool, kv::Error> {
+    /// Fails if the transaction was aborted. Otherwise returns whether the conditions on its locked
+    /// keys hold.
+    pub(super) fn check_commit(&self, condition: &Condition) -> Result<bool, kv::Error> {
         match condition {
-            Condition::Prepared(prepared) if prepared.txn.begun <= self.floor => {
-                Err(kv::Error::GivenUp { floor: self.floor })
+            Condition::Prepared(prepared) if prepared.txn.started_at <= self.floor => {
+                Err(kv::Error::TxnAborted { floor: self.floor })
             }
-            Condition::Prepared(prepared) => Ok(prepared.held),
+            Condition::Prepared(prepared) => Ok(prepared.conditions_met),
             _ => Ok(true),
         }
     }
 
-    /// Remembers what a transaction leaves to do.
-    pub(super) fn decide(&mut self, condition: &Condition, txn: &Txn, held: bool) {
+    /// Records the pending actions of a committed transaction.
+    pub(super) fn record_commit(&mut self, condition: &Condition, txn: &Txn, conditions_met: bool) {
         if let Condition::Prepared(prepared) = condition {
-            let left = txn.left(&prepared.from, held);
-            if left.iter().any(|action| action.act.writes()) {
-                self.left.insert(prepared.txn, left);
+            let pending = txn.secondary_actions(&prepared.first_locked_key, conditions_met);
+            if pending.iter().any(|action| action.kind.is_write()) {
+                self.pending.insert(prepared.txn, pending);
             }
         }
     }
 }
 
-impl Stored {
-    /// Does what has no name.
-    pub(super) fn step(&self, state: &mut State, request: &WriteRequest) -> Result<WriteOutcome, kv::Error> {
+impl MockStoreService {
+    /// Executes a transaction step that has no session.
+    pub(super) fn apply_txn_step(
+        &self,
+        state: &mut MockState,
+        request: &WriteRequest,
+    ) -> Result<WriteOutcome, kv::Error> {
         let Mutation::Step(step) = &request.mutation else {
-            return Err(kv::Error::Invalid("a write without a name".to_owned()));
+            return Err(kv::Error::Invalid("write has no session".to_owned()));
         };
         match step {
             TxnStep::Lock(lock) => lock_keys(state, lock),
-            TxnStep::Keep => Err(kv::Error::Invalid(
-                "a lock goes by a write with a name".to_owned(),
+            TxnStep::Unlock => Err(kv::Error::Invalid(
+                "releasing a lock requires a session".to_owned(),
             )),
             TxnStep::Decide(txn) => {
                 let transactions = &mut state.transactions;
-                let left = transactions.left.get(txn).cloned();
-                if left.is_none() {
-                    transactions.floor = transactions.floor.max(txn.begun);
+                let pending = transactions.pending.get(txn).cloned();
+                if pending.is_none() {
+                    transactions.floor = transactions.floor.max(txn.started_at);
                 }
                 Ok(WriteOutcome::Decided(
-                    left.map(|actions| Box::new(Left { actions })),
+                    pending.map(|actions| Box::new(SecondaryActions { actions })),
                 ))
             }
             TxnStep::Forget(txn) => {
-                state.transactions.left.remove(txn);
+                state.transactions.pending.remove(txn);
                 Ok(WriteOutcome::WasAbsent)
             }
         }
     }
 }
 
-fn lock_keys(state: &mut State, lock: &LockKeys) -> Result<WriteOutcome, kv::Error> {
+fn lock_keys(state: &mut MockState, lock: &LockKeys) -> Result<WriteOutcome, kv::Error> {
     for key in lock.keys() {
-        state.transactions.meet(key)?;
+        state.transactions.check_unlocked(key)?;
     }
-    let held = lock
+    let conditions_met = lock
         .conditions
         .iter()
-        .all(|(key, condition)| holds(condition, state.rows.get(key.as_bytes())));
+        .all(|(key, condition)| condition_holds(condition, state.rows.get(key.as_bytes())));
     let read = |key: &Key| state.rows.get(key.as_bytes()).cloned();
     let reads = lock.reads.iter().map(read).collect();
     for key in lock.keys() {
         let holder = (lock.txn, lock.anchor.clone());
-        state.transactions.locks.insert(key.as_bytes().clone(), holder);
+        state
+            .transactions
+            .locks
+            .insert(key.as_bytes().clone(), holder);
     }
     state.transactions.lockers.push(lock.txn);
-    Ok(WriteOutcome::Locked(Box::new(LockedKeys { held, reads })))
+    Ok(WriteOutcome::Locked(Box::new(LockKeysResponse {
+        conditions_met,
+        reads,
+    })))
 }

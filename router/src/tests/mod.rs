@@ -1,4 +1,5 @@
-//! A whole router, spoken to over HTTP, in front of a cluster that exists in memory.
+//! End-to-end router tests: a complete router, driven over HTTP, in front of an in-memory mock
+//! cluster.
 
 mod access;
 mod batches;
@@ -34,7 +35,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use holdfast_common::proto::access::{Rules, Told};
+use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc;
 use holdfast_common::rpc::{ClientConfig, ClusterIdCell, PeerInfo, Role};
@@ -42,32 +43,32 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::http_client::Client;
-use self::mock_cluster::{CLUSTER, Cluster};
+use self::http_client::TestClient;
+use self::mock_cluster::{CLUSTER, MockCluster};
 use crate::{Config, Limits, Router};
 
-/// A router under test. Dropped, it stops.
-struct Running {
+/// A router under test. Stops when dropped.
+struct TestRouter {
     address: SocketAddr,
-    /// Stands for the placement driver.
-    driver: mpsc::UnboundedSender<MapEvent>,
-    /// By which it tells who may do what.
-    rules: mpsc::UnboundedSender<Told>,
+    /// Sends range map events in place of the placement driver.
+    map_tx: mpsc::UnboundedSender<MapEvent>,
+    /// Sends access rules in place of the placement driver.
+    rules: mpsc::UnboundedSender<AccessUpdate>,
     shutdown: CancellationToken,
-    _stopped_when_dropped: DropGuard,
+    _shutdown_guard: DropGuard,
     serving: JoinHandle<()>,
 }
 
-impl Running {
-    /// A router that knows nothing yet.
-    async fn cold(limits: Limits) -> Self {
-        Self::on_threads(1, limits).await
+impl TestRouter {
+    /// Starts a router with an empty range cache.
+    async fn start_cold(limits: Limits) -> Self {
+        Self::start_with_threads(1, limits).await
     }
 
-    async fn on_threads(threads: usize, limits: Limits) -> Self {
-        let (driver, mut events) = mpsc::unbounded_channel();
+    async fn start_with_threads(threads: usize, limits: Limits) -> Self {
+        let (map_tx, mut events) = mpsc::unbounded_channel();
         let config = Config {
-            http: "127.0.0.1:0".parse().expect("an address"),
+            http: "127.0.0.1:0".parse().expect("valid address"),
             placement: vec!["127.0.0.1:1".to_owned()],
             name: "router-1".to_owned(),
             advertise: Some("router:80".to_owned()),
@@ -79,51 +80,57 @@ impl Running {
             limits,
         };
         let identity = PeerInfo::new(Role::Router, 0, "router-1");
-        let client = rpc::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
+        let client = rpc::Client::new(
+            ClientConfig::default(),
+            ClusterIdCell::known(CLUSTER),
+            identity,
+        );
         let events = futures::stream::poll_fn(move |context| events.poll_recv(context)).boxed();
-        let (rules, mut told) = mpsc::unbounded_channel();
-        rules.send(Told::Rules(Rules::default())).expect("a receiver");
-        let access = futures::stream::poll_fn(move |context| told.poll_recv(context)).boxed();
+        let (rules, mut rules_rx) = mpsc::unbounded_channel();
+        rules
+            .send(AccessUpdate::Rules(AccessRules::default()))
+            .expect("receiver is open");
+        let access = futures::stream::poll_fn(move |context| rules_rx.poll_recv(context)).boxed();
         let render = Arc::new(|| Bytes::from_static(b"# metrics\n"));
         let router = Router::bind_with(config, threads, render, (client, None), (events, access))
             .await
-            .expect("a router");
+            .expect("start the router");
         let (address, shutdown) = (router.local_addr(), CancellationToken::new());
         let serving = tokio::spawn(router.serve(shutdown.clone()));
-        let _stopped_when_dropped = shutdown.clone().drop_guard();
+        let _shutdown_guard = shutdown.clone().drop_guard();
         Self {
             address,
-            driver,
+            map_tx,
             rules,
             shutdown,
-            _stopped_when_dropped,
+            _shutdown_guard,
             serving,
         }
     }
 
-    fn tell(&self, event: MapEvent) {
-        self.driver.send(event).expect("the router listens");
+    fn send_map(&self, event: MapEvent) {
+        self.map_tx.send(event).expect("router is running");
     }
 
-    async fn client(&self) -> Client {
-        Client::connect(self.address).await
+    async fn client(&self) -> TestClient {
+        TestClient::connect(self.address).await
     }
 
     async fn stop(self) {
         self.shutdown.cancel();
-        self.serving.await.expect("no panic");
+        self.serving.await.expect("task should not panic");
     }
 }
 
-/// A cluster, a router that has its map, and a client of it.
-async fn start() -> (Cluster, Running, Client) {
+/// Starts a mock cluster, a router that has its range map, and a client.
+async fn start() -> (MockCluster, TestRouter, TestClient) {
     start_with(Limits::default()).await
 }
 
-async fn start_with(limits: Limits) -> (Cluster, Running, Client) {
-    let cluster = Cluster::start().await;
-    let router = Running::cold(limits).await;
-    router.tell(cluster.map());
+async fn start_with(limits: Limits) -> (MockCluster, TestRouter, TestClient) {
+    let cluster = MockCluster::start().await;
+    let router = TestRouter::start_cold(limits).await;
+    router.send_map(cluster.map());
     let client = router.client().await;
     (cluster, router, client)
 }

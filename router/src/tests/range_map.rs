@@ -1,54 +1,60 @@
-//! What a router makes of the placement driver's word, which may come late, or in part.
+//! Tests of range map events from the placement driver that arrive late or incomplete.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
 use super::*;
-use crate::metrics::Metrics;
-use crate::routing::directory::{Ask, Directory, Place};
+use crate::metrics::RouterMetrics;
+use crate::routing::directory::{ReplicaSelector, RouteKey, RoutingTable};
 
-/// A cluster of two ranges that meet at "m", the second led by store 2; and what knows all of it.
-pub(super) async fn known() -> (Cluster, Directory) {
-    let cluster = Cluster::start().await;
+/// Returns a cluster split at "m", with the second range led by store 2, and a routing table that
+/// has its full map.
+pub(super) async fn cluster_with_routing() -> (MockCluster, RoutingTable) {
+    let cluster = MockCluster::start().await;
     cluster.split("m", 2);
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
-    let client = rpc::Client::new(ClientConfig::default(), ClusterIdCell::known(CLUSTER), identity);
-    let directory = Directory::new(vec![client], Arc::new(Metrics::new()));
-    directory.learn_map(cluster.map());
-    (cluster, directory)
+    let client = rpc::Client::new(
+        ClientConfig::default(),
+        ClusterIdCell::known(CLUSTER),
+        identity,
+    );
+    let routing = RoutingTable::new(vec![client], Arc::new(RouterMetrics::new()));
+    routing.apply_map_event(cluster.map());
+    (cluster, routing)
 }
 
-/// Which store is asked for a key of the second range.
-fn asked(directory: &Directory) -> Option<StoreId> {
-    let choice = directory.choose(Place::At(b"z"), Ask::Leader, &[]);
-    choice.ok().map(|choice| choice.store)
+/// Returns the store selected for a key in the second range.
+fn selected_store(routing: &RoutingTable) -> Option<StoreId> {
+    let destination = routing.select(RouteKey::At(b"z"), ReplicaSelector::Leader, &[]);
+    destination.ok().map(|destination| destination.store)
 }
 
-/// Its leader may tell the driver that it leads before the driver has it in its map, which then says that there is no such range.
+/// A new range's leader may report to the placement driver before the range is in the map, which
+/// then lists the range as removed.
 #[tokio::test]
-async fn a_range_that_the_driver_does_not_know_yet_is_not_forgotten() {
-    let (cluster, directory) = known().await;
-    directory.learn_map(MapEvent {
+async fn range_reported_as_removed_keeps_its_route() {
+    let (cluster, routing) = cluster_with_routing().await;
+    routing.apply_map_event(MapEvent {
         full: false,
         ranges: Vec::new(),
-        gone: vec![RangeId(2)],
+        removed_ranges: vec![RangeId(2)],
         ..cluster.map()
     });
-    assert_eq!(asked(&directory), Some(StoreId(2)));
+    assert_eq!(selected_store(&routing), Some(StoreId(2)));
 }
 
 #[tokio::test]
-async fn a_large_map_that_breaks_off_takes_no_way_away() {
-    let (cluster, directory) = known().await;
+async fn truncated_full_map_removes_no_routes() {
+    let (cluster, routing) = cluster_with_routing().await;
     let mut first = cluster.map();
     first.ranges.truncate(1);
-    directory.learn_map(first);
-    assert_eq!(asked(&directory), Some(StoreId(2)));
+    routing.apply_map_event(first);
+    assert_eq!(selected_store(&routing), Some(StoreId(2)));
 }
 
 #[tokio::test]
-async fn who_leads_since_the_driver_was_heard_last_is_learnt_from_the_whole_map() {
-    let (cluster, directory) = known().await;
-    cluster.lead(1, Some(3));
-    directory.learn_map(cluster.map());
-    assert_eq!(asked(&directory), Some(StoreId(3)));
+async fn full_map_updates_leaders() {
+    let (cluster, routing) = cluster_with_routing().await;
+    cluster.set_leader(1, Some(3));
+    routing.apply_map_event(cluster.map());
+    assert_eq!(selected_store(&routing), Some(StoreId(3)));
 }

@@ -1,18 +1,18 @@
-//! `/v1/kv`: scans over ranges that split, merge and move underneath.
+//! Tests of `/v1/kv` scans over ranges that split, merge and move.
 
 use std::collections::HashMap;
 
 use holdfast_common::proto::kv;
 use serde_json::{Value, json};
 
-use super::http_client::Answer;
+use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 
 const NDJSON: &[&str] = &["accept: application/x-ndjson"];
 
-/// Keys a0 to a9, …, z0 to z9, each its own value.
-fn fill(cluster: &Cluster) -> Vec<String> {
+/// Writes the keys a0 to a9, …, z0 to z9, each with itself as the value.
+fn fill(cluster: &MockCluster) -> Vec<String> {
     let keys: Vec<String> = ('a'..='z')
         .flat_map(|letter| (0..10).map(move |digit| format!("{letter}{digit}")))
         .collect();
@@ -22,35 +22,35 @@ fn fill(cluster: &Cluster) -> Vec<String> {
     keys
 }
 
-fn keys_of(answer: &Answer) -> Vec<String> {
-    let items = answer.json()["items"].as_array().expect("items").clone();
+fn keys_of(response: &TestResponse) -> Vec<String> {
+    let items = response.json()["items"].as_array().expect("items").clone();
     items
         .iter()
-        .map(|item| item["key"].as_str().expect("a key").to_owned())
+        .map(|item| item["key"].as_str().expect("valid key").to_owned())
         .collect()
 }
 
-/// The items and the last line of a stream.
-fn lines_of(answer: &Answer) -> (Vec<Value>, Value) {
-    assert!(answer.text().ends_with('\n'));
-    let mut lines: Vec<Value> = answer
+/// Returns the items and the last line of an NDJSON response.
+fn lines_of(response: &TestResponse) -> (Vec<Value>, Value) {
+    assert!(response.text().ends_with('\n'));
+    let mut lines: Vec<Value> = response
         .text()
         .lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
         .collect();
-    let last = lines.pop().expect("a last line");
+    let last = lines.pop().expect("last line");
     (lines, last)
 }
 
 /// Follows cursors to the end.
-async fn read_all(client: &mut Client, query: &str) -> Vec<String> {
+async fn read_all(client: &mut TestClient, query: &str) -> Vec<String> {
     let mut keys = Vec::new();
     let mut cursor = String::new();
     loop {
-        let answer = client.get(&format!("/v1/kv?{query}{cursor}")).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        keys.extend(keys_of(&answer));
-        match answer.json()["next_cursor"].as_str() {
+        let response = client.get(&format!("/v1/kv?{query}{cursor}")).await;
+        assert_eq!(response.status, 200, "{}", response.text());
+        keys.extend(keys_of(&response));
+        match response.json()["next_cursor"].as_str() {
             Some(next) => cursor = format!("&cursor={next}"),
             None => return keys,
         }
@@ -58,7 +58,7 @@ async fn read_all(client: &mut Client, query: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_scan_reads_a_span_in_order() {
+async fn scan_returns_span_in_order() {
     let (cluster, _router, mut client) = start().await;
     fill(&cluster);
     let all = client.get("/v1/kv?prefix=b").await;
@@ -92,7 +92,7 @@ async fn a_scan_reads_a_span_in_order() {
 }
 
 #[tokio::test]
-async fn limits_and_cursors_cut_a_scan_in_pieces() {
+async fn limits_and_cursors_paginate_scan() {
     let (cluster, _router, mut client) = start().await;
     let keys = fill(&cluster);
     for split in ["d5", "m", "zz"] {
@@ -111,22 +111,25 @@ async fn limits_and_cursors_cut_a_scan_in_pieces() {
             "{limit}"
         );
     }
-    // Pages between router and store that are smaller than the answer, and larger.
+    // Store pages both smaller and larger than the HTTP response.
     cluster.state.lock().page_rows = 3;
     assert_eq!(read_all(&mut client, "limit=8").await, keys);
-    assert_eq!(read_all(&mut client, "limit=8&reverse=true").await, backwards);
+    assert_eq!(
+        read_all(&mut client, "limit=8&reverse=true").await,
+        backwards
+    );
 }
 
 #[tokio::test]
-async fn a_scan_survives_whatever_ranges_and_routers_do() {
+async fn scan_survives_range_changes_and_router_restart() {
     let (cluster, router, mut client) = start().await;
     let keys = fill(&cluster);
     let mut read = Vec::new();
     let mut query = "limit=40".to_owned();
     for step in 0.. {
-        let answer = client.get(&format!("/v1/kv?{query}")).await;
-        read.extend(keys_of(&answer));
-        let Some(cursor) = answer.json()["next_cursor"].as_str().map(str::to_owned) else {
+        let response = client.get(&format!("/v1/kv?{query}")).await;
+        read.extend(keys_of(&response));
+        let Some(cursor) = response.json()["next_cursor"].as_str().map(str::to_owned) else {
             break;
         };
         query = format!("limit=40&cursor={cursor}");
@@ -134,19 +137,19 @@ async fn a_scan_survives_whatever_ranges_and_routers_do() {
             0 => cluster.split("f", 2),
             1 => cluster.split("k3", 3),
             2 => cluster.merge_all(2),
-            _ => cluster.lead(0, Some(3)),
+            _ => cluster.set_leader(0, Some(3)),
         }
     }
     assert_eq!(read, keys);
 
-    // A cursor outlives the router that gave it.
+    // A cursor outlives the router that issued it.
     let cursor = client.get("/v1/kv?limit=250").await.json()["next_cursor"]
         .as_str()
-        .expect("a cursor")
+        .expect("cursor")
         .to_owned();
     router.stop().await;
-    let router = Running::cold(Limits::default()).await;
-    router.tell(cluster.map());
+    let router = TestRouter::start_cold(Limits::default()).await;
+    router.send_map(cluster.map());
     let rest = router
         .client()
         .await
@@ -156,12 +159,12 @@ async fn a_scan_survives_whatever_ranges_and_routers_do() {
 }
 
 #[tokio::test]
-async fn every_range_is_asked_for_its_own_part_once() {
+async fn each_range_is_scanned_once_for_its_own_span() {
     let (cluster, router, mut client) = start().await;
     fill(&cluster);
     cluster.split("f", 2);
     cluster.split("p", 3);
-    router.tell(cluster.map());
+    router.send_map(cluster.map());
     while cluster.state.lock().requests == 0 {
         client.get("/v1/kv/a0").await;
     }
@@ -177,7 +180,7 @@ async fn every_range_is_asked_for_its_own_part_once() {
 }
 
 #[tokio::test]
-async fn what_is_not_text_is_base64() {
+async fn non_utf8_data_is_base64_encoded() {
     let (cluster, _router, mut client) = start().await;
     cluster.put(b"\xff\x00", b"text");
     cluster.put(b"k", b"\x80");
@@ -190,7 +193,7 @@ async fn what_is_not_text_is_base64() {
 }
 
 #[tokio::test]
-async fn a_large_answer_is_cut_with_a_cursor() {
+async fn large_response_is_truncated_with_cursor() {
     let (cluster, _router, mut client) = start().await;
     for number in 0..20 {
         cluster.put(format!("k{number:02}").as_bytes(), &vec![b'x'; 600_000]);
@@ -204,29 +207,31 @@ async fn a_large_answer_is_cut_with_a_cursor() {
     assert!(first.json()["next_cursor"].is_string());
     assert_eq!(read_all(&mut client, "").await.len(), 20);
     assert_eq!(
-        lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await).0.len(),
+        lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await)
+            .0
+            .len(),
         20,
-        "a stream has no such bound"
+        "streams have no size limit"
     );
 }
 
 #[tokio::test]
-async fn a_stream_is_one_item_a_line_and_a_last_line() {
+async fn ndjson_has_one_item_per_line_and_trailer() {
     let (cluster, _router, mut client) = start().await;
     let keys = fill(&cluster);
     cluster.split("f", 2);
     cluster.state.lock().page_rows = 7;
-    let whole = client.send("GET", "/v1/kv", NDJSON, b"").await;
+    let response = client.send("GET", "/v1/kv", NDJSON, b"").await;
     assert_eq!(
-        (whole.status, whole.header("content-type")),
+        (response.status, response.header("content-type")),
         (200, Some("application/x-ndjson"))
     );
-    assert!(whole.header("x-request-id").is_some());
-    let (items, last) = lines_of(&whole);
+    assert!(response.header("x-request-id").is_some());
+    let (items, last) = lines_of(&response);
     assert_eq!(
         items
             .iter()
-            .map(|item| item["key"].as_str().expect("a key"))
+            .map(|item| item["key"].as_str().expect("valid key"))
             .collect::<Vec<_>>(),
         keys
     );
@@ -238,10 +243,15 @@ async fn a_stream_is_one_item_a_line_and_a_last_line() {
             .await,
     );
     assert_eq!(items.len(), 9);
-    let cursor = last["next_cursor"].as_str().expect("a cursor");
+    let cursor = last["next_cursor"].as_str().expect("cursor");
     let (items, _) = lines_of(
         &client
-            .send("GET", &format!("/v1/kv?cursor={cursor}&limit=1"), NDJSON, b"")
+            .send(
+                "GET",
+                &format!("/v1/kv?cursor={cursor}&limit=1"),
+                NDJSON,
+                b"",
+            )
             .await,
     );
     assert_eq!(items[0]["key"], "z0");
@@ -251,90 +261,99 @@ async fn a_stream_is_one_item_a_line_and_a_last_line() {
 }
 
 #[tokio::test]
-async fn a_stream_that_fails_says_so_in_its_last_line() {
+async fn failed_stream_reports_error_in_last_line() {
     let (cluster, _router, mut client) = start().await;
     fill(&cluster);
     cluster.state.lock().page_rows = 20;
-    let refused = || Fault::Refuse(kv::Error::Busy { retry_after_ms: 1 });
-    // Each page is one request: the first is served, the second is refused as often as it is tried.
+    let busy = || Fault::Reject(kv::Error::Busy { retry_after_ms: 1 });
+    // Each page is one request. The first is served, and every attempt at the second is rejected.
     cluster.state.lock().serve_first = 1;
-    cluster.fail_next((0..5).map(|_| refused()));
+    cluster.fail_next((0..5).map(|_| busy()));
     let (items, last) = lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await);
     assert_eq!(items.len(), 20);
     assert_eq!(last["error"]["code"], "overloaded");
     assert!(last["error"]["request_id"].is_string());
 
-    // A scan that fails at once fails with a status.
-    let answer = client.send("GET", "/v1/kv", &[NDJSON[0]], b"").await;
-    assert_eq!(answer.status, 200, "two refusals were left");
-    cluster.fail_next((0..3).map(|_| refused()));
+    // A scan that fails on its first page returns an error status.
+    let response = client.send("GET", "/v1/kv", &[NDJSON[0]], b"").await;
+    assert_eq!(response.status, 200, "only two rejections remained");
+    cluster.fail_next((0..3).map(|_| busy()));
     assert_eq!(
-        client.send("GET", "/v1/kv", NDJSON, b"").await.problem(),
+        client
+            .send("GET", "/v1/kv", NDJSON, b"")
+            .await
+            .problem_code(),
         "overloaded"
     );
 }
 
 #[tokio::test]
-async fn a_scan_whose_time_goes_on_empty_ranges_says_where_to_go_on() {
+async fn timeout_after_empty_ranges_returns_cursor() {
     let (cluster, router, mut client) = start().await;
     cluster.put(b"z", b"last");
     cluster.split("m", 2);
-    router.tell(cluster.map());
-    // The first range is read, and has no rows; the second does not answer.
+    router.send_map(cluster.map());
+    // The first range is empty, and the second does not respond.
     cluster.state.lock().serve_first = 1;
     cluster.fail_next((0..10).map(|_| Fault::Ignore));
     let query = "timeout_ms=300";
-    let answer = client.get(&format!("/v1/kv?{query}")).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_eq!(keys_of(&answer), Vec::<String>::new());
-    let cursor = answer.json()["next_cursor"]
+    let response = client.get(&format!("/v1/kv?{query}")).await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(keys_of(&response), Vec::<String>::new());
+    let cursor = response.json()["next_cursor"]
         .as_str()
-        .expect("a cursor")
+        .expect("cursor")
         .to_owned();
-    // Who goes on while it does not answer gets no further, and is told so.
-    let again = client.get(&format!("/v1/kv?{query}&cursor={cursor}")).await;
-    assert_eq!(again.status, 503, "{}", again.text());
+    // Resuming while the range is still unresponsive makes no progress and returns an error.
+    let retry = client.get(&format!("/v1/kv?{query}&cursor={cursor}")).await;
+    assert_eq!(retry.status, 503, "{}", retry.text());
     cluster.state.lock().faults.clear();
-    assert_eq!(read_all(&mut client, &format!("cursor={cursor}")).await, ["z"]);
+    assert_eq!(
+        read_all(&mut client, &format!("cursor={cursor}")).await,
+        ["z"]
+    );
 }
 
-/// Each page had as long as all of them have now, and what had come until one failed was lost.
+/// The timeout covers all pages together, and the rows read before it expires are returned.
 #[tokio::test]
-async fn a_listing_whose_time_is_over_has_what_came_until_then() {
+async fn timed_out_scan_returns_partial_results() {
     let (cluster, _router, mut client) = start().await;
     let keys = fill(&cluster);
     cluster.state.lock().page_rows = 20;
     cluster.state.lock().serve_first = 1;
     cluster.fail_next((0..10).map(|_| Fault::Ignore));
-    let answer = client.get("/v1/kv?timeout_ms=300").await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_eq!(keys_of(&answer), keys[..20]);
-    let next = answer.json()["next_cursor"].clone();
+    let response = client.get("/v1/kv?timeout_ms=300").await;
+    assert_eq!(response.status, 200, "{}", response.text());
+    assert_eq!(keys_of(&response), keys[..20]);
+    let next = response.json()["next_cursor"].clone();
     cluster.state.lock().faults.clear();
-    let rest = format!("cursor={}", next.as_str().expect("a cursor"));
+    let rest = format!("cursor={}", next.as_str().expect("cursor"));
     assert_eq!(read_all(&mut client, &rest).await, keys[20..]);
 }
 
 #[tokio::test]
-async fn ranges_without_rows_are_gone_over_several_at_a_time() {
+async fn empty_ranges_are_skipped_in_parallel() {
     let (cluster, router, mut client) = start().await;
     let bounds: Vec<String> = (1..200).map(|number| format!("{number:03}")).collect();
     for bound in &bounds {
         cluster.split(bound, 1);
     }
-    router.tell(cluster.map());
+    router.send_map(cluster.map());
     let keys = ["0005", "0999", "1", "1005", "100x", "1505", "1509", "1999"];
     for key in keys {
         cluster.put(key.as_bytes(), b"");
     }
     assert_eq!(read_all(&mut client, "limit=1000").await, keys);
-    assert_eq!(read_all(&mut client, "limit=3").await, keys, "in pieces");
-    let back: Vec<_> = keys.into_iter().rev().collect();
-    assert_eq!(read_all(&mut client, "reverse=true").await, back);
-    assert_eq!(read_all(&mut client, "start=0006&end=1505").await, keys[1..5]);
+    assert_eq!(read_all(&mut client, "limit=3").await, keys, "paginated");
+    let reversed: Vec<_> = keys.into_iter().rev().collect();
+    assert_eq!(read_all(&mut client, "reverse=true").await, reversed);
+    assert_eq!(
+        read_all(&mut client, "start=0006&end=1505").await,
+        keys[1..5]
+    );
     assert_eq!(
         read_all(&mut client, "start=0006&end=1505&reverse=true").await,
-        back[3..7]
+        reversed[3..7]
     );
     assert_eq!(
         read_all(&mut client, "start=01&end=02").await,
@@ -344,17 +363,17 @@ async fn ranges_without_rows_are_gone_over_several_at_a_time() {
     let (items, last) = lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await);
     assert_eq!((items.len(), last), (8, json!({"next_cursor": null})));
 
-    // Ranges that have split and merged since the router heard of them.
+    // Ranges split and merge after the router has cached them.
     for bound in &bounds[20..60] {
         cluster.split(&format!("{bound}5"), 2);
     }
     assert_eq!(read_all(&mut client, "limit=1000").await, keys);
     cluster.merge_all(3);
-    assert_eq!(read_all(&mut client, "reverse=true").await, back);
+    assert_eq!(read_all(&mut client, "reverse=true").await, reversed);
 }
 
 #[tokio::test]
-async fn what_makes_no_scan_is_refused() {
+async fn invalid_scan_parameters_are_rejected() {
     let (cluster, _router, mut client) = start().await;
     let long = format!("start={}", "a".repeat(4098));
     let queries = [
@@ -376,9 +395,9 @@ async fn what_makes_no_scan_is_refused() {
         &long,
     ];
     for query in queries {
-        let answer = client.get(&format!("/v1/kv?{query}")).await;
+        let response = client.get(&format!("/v1/kv?{query}")).await;
         assert_eq!(
-            (answer.status, answer.problem().as_str()),
+            (response.status, response.problem_code().as_str()),
             (400, "invalid_parameter"),
             "{query}"
         );
@@ -387,7 +406,7 @@ async fn what_makes_no_scan_is_refused() {
 }
 
 #[tokio::test]
-async fn bounds_are_any_bytes() {
+async fn bounds_accept_arbitrary_bytes() {
     let (cluster, _router, mut client) = start().await;
     let mut revisions = HashMap::new();
     for byte in 0..=255u8 {
@@ -395,8 +414,8 @@ async fn bounds_are_any_bytes() {
         revisions.insert(byte, u64::from(byte) + 1);
     }
     for byte in 0..=255u8 {
-        let answer = client.get(&format!("/v1/kv?prefix=%{byte:02x}")).await;
-        let items = answer.json()["items"].as_array().expect("items").clone();
+        let response = client.get(&format!("/v1/kv?prefix=%{byte:02x}")).await;
+        let items = response.json()["items"].as_array().expect("items").clone();
         assert_eq!(items.len(), 1, "{byte}");
         assert_eq!(items[0]["revision"], revisions[&byte].to_string());
     }

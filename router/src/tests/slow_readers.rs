@@ -1,4 +1,4 @@
-//! Clients over HTTP/2 that leave answers unread and go on asking.
+//! Tests of HTTP/2 clients that leave responses unread but keep sending requests.
 
 use std::time::Duration;
 
@@ -10,50 +10,55 @@ use tokio::net::TcpStream;
 
 use super::*;
 
-/// How long an answer may lie unread.
-const PATIENCE_MS: u64 = 300;
+/// Time for which a response may stay unread.
+const IDLE_TIMEOUT_MS: u64 = 300;
 
-/// A connection whose client takes so many bytes of each answer.
-pub(super) async fn reluctant(router: &Running, bytes: u32) -> SendRequest<Bytes> {
-    let socket = TcpStream::connect(router.address).await.expect("a connection");
+/// Opens an HTTP/2 connection with a flow-control window of `bytes` per stream.
+pub(super) async fn connect_with_window(router: &TestRouter, bytes: u32) -> SendRequest<Bytes> {
+    let socket = TcpStream::connect(router.address)
+        .await
+        .expect("connect to the router");
     let (client, connection) = h2::client::Builder::new()
         .initial_window_size(bytes)
         .initial_connection_window_size(1 << 20)
         .handshake(socket)
         .await
-        .expect("HTTP/2");
+        .expect("HTTP/2 handshake");
     tokio::spawn(connection);
     client
 }
 
-pub(super) async fn ask(client: &SendRequest<Bytes>, request: Builder) -> ResponseFuture {
-    let mut client = client.clone().ready().await.expect("a connection that stands");
-    let request = request.body(()).expect("a request");
-    let (answer, _) = client.send_request(request, true).expect("room for a request");
-    answer
+pub(super) async fn send_http2(client: &SendRequest<Bytes>, request: Builder) -> ResponseFuture {
+    let mut client = client.clone().ready().await.expect("connection is open");
+    let request = request.body(()).expect("valid request");
+    let (response, _) = client
+        .send_request(request, true)
+        .expect("send the request");
+    response
 }
 
-/// Shows that the client is there, again and again, until `other` is no longer turned away when it asks for `path`.
-async fn until_served(other: &mut Client, path: &str, clients: &[&SendRequest<Bytes>]) {
-    let served = async {
+/// Keeps the connections of `clients` active until a request by `other` for `path` is no longer
+/// rejected.
+async fn wait_until_admitted(other: &mut TestClient, path: &str, clients: &[&SendRequest<Bytes>]) {
+    let admitted = async {
         while other.get(path).await.status == 429 {
             for client in clients {
-                let health = ask(client, Request::head("http://router/health")).await;
-                assert_eq!(health.await.expect("an answer").status(), 200);
+                let health = send_http2(client, Request::head("http://router/health")).await;
+                assert_eq!(health.await.expect("receive a response").status(), 200);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), served)
+    tokio::time::timeout(Duration::from_secs(60), admitted)
         .await
-        .expect("what nobody reads is let go of");
+        .expect("unread responses release their resources");
 }
 
 #[tokio::test]
-async fn a_scan_that_is_not_read_gives_its_place_back() {
+async fn unread_scan_releases_its_permit() {
     let limits = Limits {
         max_scans: 1,
-        idle_timeout_ms: PATIENCE_MS,
+        idle_timeout_ms: IDLE_TIMEOUT_MS,
         ..Limits::default()
     };
     let (cluster, router, mut other) = start_with(limits).await;
@@ -61,55 +66,58 @@ async fn a_scan_that_is_not_read_gives_its_place_back() {
     for key in 0..20 {
         cluster.put(format!("{key:02}").as_bytes(), b"v");
     }
-    let client = reluctant(&router, 0).await;
+    let client = connect_with_window(&router, 0).await;
     let scan = Request::get("http://router/v1/kv").header("accept", "application/x-ndjson");
-    let unread = ask(&client, scan).await.await.expect("an answer");
+    let unread = send_http2(&client, scan)
+        .await
+        .await
+        .expect("receive a response");
     assert_eq!(unread.status(), 200);
-    until_served(&mut other, "/v1/kv", &[&client]).await;
+    wait_until_admitted(&mut other, "/v1/kv", &[&client]).await;
 }
 
 #[tokio::test]
-async fn values_that_are_not_read_give_their_memory_back() {
+async fn unread_values_release_their_memory() {
     let limits = Limits {
         max_body_bytes_in_flight: 350_000,
-        idle_timeout_ms: PATIENCE_MS,
+        idle_timeout_ms: IDLE_TIMEOUT_MS,
         ..Limits::default()
     };
     let (cluster, router, mut other) = start_with(limits).await;
     cluster.put(b"value", &[b'x'; 100_000]);
     cluster.put(b"all", &[b'x'; 340_000]);
     let mut unread = Vec::new();
-    // Nothing is taken, next to nothing, and all but the last byte.
-    for taken in [0, 1, 99_999] {
-        let client = reluctant(&router, taken).await;
-        let answer = ask(&client, Request::get("http://router/v1/kv/value")).await;
-        let answer = answer.await.expect("an answer");
-        assert_eq!(answer.headers()["content-length"], "100000");
-        unread.push((client, answer));
+    // The client accepts nothing, one byte, or all but the last byte.
+    for window in [0, 1, 99_999] {
+        let client = connect_with_window(&router, window).await;
+        let response = send_http2(&client, Request::get("http://router/v1/kv/value")).await;
+        let response = response.await.expect("receive a response");
+        assert_eq!(response.headers()["content-length"], "100000");
+        unread.push((client, response));
     }
     let clients: Vec<_> = unread.iter().map(|(client, _)| client).collect();
-    until_served(&mut other, "/v1/kv/all", &clients).await;
+    wait_until_admitted(&mut other, "/v1/kv/all", &clients).await;
 }
 
 #[tokio::test]
-async fn a_router_that_stops_waits_for_no_answer_for_ever() {
+async fn shutdown_does_not_wait_forever_for_responses() {
     let limits = Limits {
         shutdown_grace_ms: 30,
         ..Limits::default()
     };
     let (cluster, router, _other) = start_with(limits).await;
     cluster.put(b"value", &[b'x'; 100_000]);
-    let client = reluctant(&router, 1).await;
-    let unread = ask(&client, Request::get("http://router/v1/kv/value")).await;
-    let unread = unread.await.expect("an answer");
+    let client = connect_with_window(&router, 1).await;
+    let unread = send_http2(&client, Request::get("http://router/v1/kv/value")).await;
+    let unread = unread.await.expect("receive a response");
     assert_eq!(unread.status(), 200);
-    let asked = cluster.state.lock().requests;
+    let requests_before = cluster.state.lock().requests;
     cluster.state.lock().gate = Some(CancellationToken::new());
-    let unanswered = ask(&client, Request::get("http://router/v1/kv/value")).await;
-    while cluster.state.lock().requests == asked {
+    let pending = send_http2(&client, Request::get("http://router/v1/kv/value")).await;
+    while cluster.state.lock().requests == requests_before {
         tokio::task::yield_now().await;
     }
     let stopped = tokio::time::timeout(Duration::from_secs(60), router.stop());
     stopped.await.expect("requests end with their connection");
-    assert!(unanswered.await.is_err());
+    assert!(pending.await.is_err());
 }

@@ -1,16 +1,16 @@
-//! What a request says is done or refused, never passed over.
+//! Tests that every option in a request is either honored or rejected, never ignored.
 
 use super::*;
 
 #[tokio::test]
-async fn a_key_that_no_path_can_have_stands_in_the_query() {
+async fn key_can_be_passed_as_query_parameter() {
     let (cluster, _router, mut client) = start().await;
-    for (asked, key, raw) in [
+    for (path, key, raw) in [
         ("/v1/kv/?key=.", ".", "/v1/kv/."),
         ("/v1/kv/?ttl=60&key=%2E.", "..", "/v1/kv/.."),
         ("/v1/kv/?key=a+b%2Bc", "a b+c", "/v1/kv/a%20b+c"),
     ] {
-        assert_eq!(client.put(asked, key.as_bytes()).await.status, 201, "{asked}");
+        assert_eq!(client.put(path, key.as_bytes()).await.status, 201, "{path}");
         assert_eq!(client.get(raw).await.text(), key, "{raw}");
     }
     assert_eq!(client.get("/v1/kv/?key=..").await.text(), "..");
@@ -23,14 +23,14 @@ async fn a_key_that_no_path_can_have_stands_in_the_query() {
         ("/v1/kv/?key=a&key=b", "invalid_parameter"),
     ] {
         for method in ["GET", "PUT", "DELETE"] {
-            let refused = client.send(method, path, &[], b"").await;
-            assert_eq!(refused.problem(), problem, "{method} {path}");
+            let rejected = client.send(method, path, &[], b"").await;
+            assert_eq!(rejected.problem_code(), problem, "{method} {path}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_condition_that_is_not_looked_at_is_refused() {
+async fn unsupported_conditional_header_is_rejected() {
     let (cluster, _router, mut client) = start().await;
     cluster.put(b"a", b"0123456789");
     let (matches, absent) = ("if-match: \"7\"", "if-none-match: *");
@@ -47,32 +47,39 @@ async fn a_condition_that_is_not_looked_at_is_refused() {
             matches,
             r#"{"ops":[{"delete":{"key":"a"}}]}"#,
         ),
-        ("POST", "/v1/txn", matches, r#"{"then":[{"delete":{"key":"a"}}]}"#),
-        // `curl -C 5 -T FILE` sends the end of a file alone.
+        (
+            "POST",
+            "/v1/txn",
+            matches,
+            r#"{"then":[{"delete":{"key":"a"}}]}"#,
+        ),
+        // `curl -C 5 -T FILE` sends only the end of a file.
         ("PUT", "/v1/kv/a", "content-range: bytes 5-9/10", "56789"),
     ] {
-        let refused = client.send(method, path, &[header], body.as_bytes()).await;
-        assert_eq!(refused.status, 400, "{method} {path} {header}");
+        let rejected = client.send(method, path, &[header], body.as_bytes()).await;
+        assert_eq!(rejected.status, 400, "{method} {path} {header}");
     }
     assert_eq!(cluster.state.lock().requests, 0);
     assert_eq!(client.get("/v1/kv/a").await.text(), "0123456789");
 }
 
 #[tokio::test]
-async fn a_part_that_is_all_of_a_value_is_taken() {
+async fn content_range_covering_whole_value_is_accepted() {
     let (_cluster, _router, mut client) = start().await;
-    // As `curl -C - -T FILE` sends a file, and an empty one.
-    for (path, part, value) in [
+    // These are the headers that `curl -C - -T FILE` sends for a file and for an empty file.
+    for (path, content_range, value) in [
         ("/v1/kv/a", "content-range: bytes 0-4/5", "whole"),
         ("/v1/kv/b", "content-range: bytes 0--1/0", ""),
     ] {
-        let written = client.send("PUT", path, &[part], value.as_bytes()).await;
-        assert_eq!(written.status, 201, "{part}");
+        let written = client
+            .send("PUT", path, &[content_range], value.as_bytes())
+            .await;
+        assert_eq!(written.status, 201, "{content_range}");
         assert_eq!(client.get(path).await.text(), value);
     }
-    // The beginning of a longer one is not.
-    let beginning = ["content-range: bytes 0-4/10"];
-    let refused = client.send("PUT", "/v1/kv/a", &beginning, b"01234").await;
-    assert_eq!(refused.problem(), "invalid_header");
+    // A prefix of a longer value is rejected.
+    let partial = ["content-range: bytes 0-4/10"];
+    let rejected = client.send("PUT", "/v1/kv/a", &partial, b"01234").await;
+    assert_eq!(rejected.problem_code(), "invalid_header");
     assert_eq!(client.get("/v1/kv/a").await.text(), "whole");
 }

@@ -1,4 +1,4 @@
-//! Which of a sender's operations wait for a wave.
+//! Tests which operations the sender batches.
 
 use std::time::Duration;
 
@@ -6,83 +6,90 @@ use futures::FutureExt;
 use holdfast_common::env::clock;
 use holdfast_common::rpc::Lane;
 
-use super::range_map::known;
+use super::range_map::cluster_with_routing;
 use super::*;
-use crate::dispatch::sender::{Operation, Sender};
-use crate::metrics::Metrics;
-use crate::routing::directory::{Ask, Place};
+use crate::dispatch::sender::{Operation, RequestSender};
+use crate::metrics::RouterMetrics;
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// An operation that notes when its request is made.
+/// An operation that records whether its request was encoded.
 struct Probe<const WRITES: bool> {
     lane: Lane,
-    has_left: bool,
+    was_sent: bool,
 }
 
 impl<const WRITES: bool> Probe<WRITES> {
-    fn by(lane: Lane) -> Self {
+    fn on_lane(lane: Lane) -> Self {
         Self {
             lane,
-            has_left: false,
+            was_sent: false,
         }
     }
 
-    fn leaves_at_once(mut self, sender: &Sender) -> bool {
+    fn is_sent_immediately(mut self, sender: &RequestSender) -> bool {
         sender.send(&mut self, clock::now() + MINUTE).now_or_never();
-        self.has_left
+        self.was_sent
     }
 }
 
 impl<const WRITES: bool> Operation for Probe<WRITES> {
-    type Answer = ();
-    const WRITES: bool = WRITES;
+    type Response = ();
+    const IS_WRITE: bool = WRITES;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(b"k")
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(b"k")
     }
 
     fn method(&self) -> u16 {
         u16::MAX
     }
 
-    fn ask(&self) -> Ask {
-        Ask::Leader
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {
         self.lane
     }
 
-    fn request(&mut self, _: &Route) -> Bytes {
-        self.has_left = true;
+    fn encode_request(&mut self, _: &Route) -> Bytes {
+        self.was_sent = true;
         Bytes::new()
     }
 }
 
 #[tokio::test]
-async fn after_a_crowd_of_writes_small_ones_wait_and_nothing_else_does() {
-    let (_cluster, directory) = known().await;
+async fn only_small_writes_are_batched_under_load() {
+    let (_cluster, routing) = cluster_with_routing().await;
     tokio::time::pause();
-    let wave_wait = Duration::from_millis(10);
-    let sender = Sender::new(Arc::new(directory), Arc::new(Metrics::new()), MINUTE, wave_wait);
-    assert!(Probe::<true>::by(Lane::Fast).leaves_at_once(&sender));
+    let write_batch_max_delay = Duration::from_millis(10);
+    let sender = RequestSender::new(
+        Arc::new(routing),
+        Arc::new(RouterMetrics::new()),
+        MINUTE,
+        write_batch_max_delay,
+    );
+    assert!(Probe::<true>::on_lane(Lane::Fast).is_sent_immediately(&sender));
 
-    // A spell in which two hundred are under way.
-    let mut crowd: Vec<_> = (0..200).map(|_| Probe::<true>::by(Lane::Fast)).collect();
-    let mut under_way = Vec::new();
-    for write in &mut crowd {
+    // One measurement window with 200 writes in flight.
+    let mut writes: Vec<_> = (0..200)
+        .map(|_| Probe::<true>::on_lane(Lane::Fast))
+        .collect();
+    let mut in_flight = Vec::new();
+    for write in &mut writes {
         let mut sent = Box::pin(sender.send(write, clock::now() + MINUTE));
         assert!(sent.as_mut().now_or_never().is_none());
-        under_way.push(sent);
+        in_flight.push(sent);
     }
     tokio::time::advance(Duration::from_millis(40)).await;
-    under_way.truncate(1);
+    in_flight.truncate(1);
     tokio::time::advance(Duration::from_millis(10)).await;
-    drop(under_way);
+    drop(in_flight);
 
-    assert!(!Probe::<true>::by(Lane::Fast).leaves_at_once(&sender));
-    assert!(Probe::<true>::by(Lane::Bulk).leaves_at_once(&sender));
-    assert!(Probe::<false>::by(Lane::Fast).leaves_at_once(&sender));
+    assert!(!Probe::<true>::on_lane(Lane::Fast).is_sent_immediately(&sender));
+    assert!(Probe::<true>::on_lane(Lane::Bulk).is_sent_immediately(&sender));
+    assert!(Probe::<false>::on_lane(Lane::Fast).is_sent_immediately(&sender));
 }

@@ -1,7 +1,9 @@
-//! One attempt to carry a transaction out over several ranges, under one id: locks, the commit, and what is left to do then.
+//! One 2PC attempt under one transaction ID: lock the secondaries, commit at the anchor, then
+//! commit the secondaries.
 //!
-//! An id whose commit was sent, and may have arrived, is only let go of by asking the anchor's range ([`Next::Resolve`]). Everything else about
-//! such a transaction can be repeated or come late.
+//! Once the commit has been sent and may have arrived, the locks may be released only after asking
+//! the anchor range ([`NextStep::Resolve`]). Every other request of such a transaction may safely
+//! be repeated or arrive late.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,8 +12,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Committed, Condition, Record};
-use holdfast_common::proto::txn::{LockedKeys, Prepared, TxnId};
+use holdfast_common::proto::kv::{CommittedTxn, Condition, Record};
+use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, TxnId};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
 use holdfast_common::types::key::Key;
@@ -19,272 +21,329 @@ use holdfast_common::types::limits::MAX_TXN_BYTES;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::lock_order::Order;
-use super::lock_resolver::{come_back_to, resolve};
-use super::requests::Lock;
-use super::secondaries::{PATIENCE, release, settle};
-use super::{Done, Elsewhere, HasRoom, Job, lock_order, requests};
-use crate::dispatch::retry::{Code, Failure};
-use crate::dispatch::sender::{Failed, Sender};
+use super::lock_order::LockStrategy;
+use super::lock_resolver::{resolve_txn, schedule_cleanup};
+use super::requests::LockOp;
+use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
+use super::{ReserveReadBytes, SecondaryResults, TxnContext, TxnResult, lock_order, requests};
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
 
-/// How long a hurried attempt waits for a lock.
-const PROMPTLY: Duration = Duration::from_secs(2);
+/// Maximum lock wait of a fail-fast attempt.
+const FAIL_FAST_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What follows when a request of an attempt has failed.
+/// Next step after a request of an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// The anchor's range has fewer keys than was thought: more are locked.
+pub(super) enum NextStep {
+    /// The anchor range holds fewer of the keys than expected. Lock the others too.
     LockMore,
-    /// It has not committed and never will. Another attempt may succeed.
-    BeginAnew,
-    /// The same: it holds smaller keys than the one that somebody has to be waited for. Another attempt asks [in turn](Order::InTurn).
-    TakeTurns,
-    /// The same, and another one would fail as well.
-    GiveUp,
-    /// It may have committed, or may yet: the anchor's range has to say.
+    /// The attempt has not committed and never will. A new attempt may succeed.
+    Restart,
+    /// As above, but the attempt holds keys smaller than the one that it would have to wait for.
+    /// The next attempt locks [sequentially](LockStrategy::Sequential).
+    RestartSequential,
+    /// As above, but a new attempt would fail too.
+    Fail,
+    /// The attempt may have committed, or still may. The anchor range must decide.
     Resolve,
 }
 
-/// After requests to lock keys. Without locks nothing commits. Keys are `astray` if smaller ones than those that were refused are locked.
-fn after_lock(failed: &Failed, are_astray: bool) -> Next {
-    match failed.code {
-        Code::OutcomeUnknown => Next::BeginAnew,
-        _ if are_astray => Next::TakeTurns,
-        _ => Next::GiveUp,
+/// Returns the next step after lock requests failed. Nothing commits without its locks.
+/// `has_stray_locks` means that keys smaller than the rejected ones are locked.
+fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
+    match error.code {
+        FailureCode::OutcomeUnknown => NextStep::Restart,
+        _ if has_stray_locks => NextStep::RestartSequential,
+        _ => NextStep::Fail,
     }
 }
 
-/// After a commit. The code comes first: whatever the last failure was, a copy of the request that was sent before it may be carried out.
-fn after_commit(failed: &Failed) -> Next {
-    match (failed.code, failed.failure) {
-        (Code::OutcomeUnknown, _) => Next::Resolve,
-        (Code::CrossRange, _) => Next::LockMore,
-        (_, Failure::GivenUp { .. }) => Next::BeginAnew,
-        _ => Next::GiveUp,
+/// Returns the next step after the commit failed. The code takes precedence over the last failure,
+/// because an earlier copy of the request may still be applied.
+fn after_commit_failure(error: &RequestError) -> NextStep {
+    match (error.code, error.failure) {
+        (FailureCode::OutcomeUnknown, _) => NextStep::Resolve,
+        (FailureCode::CrossRange, _) => NextStep::LockMore,
+        (_, AttemptFailure::TxnAborted { .. }) => NextStep::Restart,
+        _ => NextStep::Fail,
     }
 }
 
-/// See the module.
-pub(super) struct Attempt<'a> {
-    sender: &'a Sender,
-    job: &'a Job,
-    /// Its name.
+/// State of one 2PC attempt.
+pub(super) struct TxnAttempt<'a> {
+    sender: &'a RequestSender,
+    ctx: &'a TxnContext,
+    /// Transaction ID of this attempt.
     pub(super) id: TxnId,
-    /// How many locks were not answered in time by attempts before this.
-    unanswered: u32,
+    /// Number of lock requests that timed out in earlier attempts.
+    timeouts: u32,
     /// See [`Self::new`].
-    is_hurried: bool,
-    /// How the next ranges are asked.
-    order: Order,
-    /// How many keys are not locked: the smallest ones.
-    free: usize,
-    /// Others that are locked, or may be, though larger ones are not. With any there is no commit.
-    astray: Vec<Key>,
-    /// Whether the conditions on the others hold.
-    held: bool,
-    /// What was read of the others.
+    fail_fast: bool,
+    /// Locking strategy for the remaining ranges.
+    order: LockStrategy,
+    /// Number of keys that are not locked. These are always the smallest keys.
+    unlocked_len: usize,
+    /// Keys that are or may be locked although larger keys are not. The attempt cannot commit if
+    /// there are any.
+    stray_locks: Vec<Key>,
+    /// True if the conditions on the locked keys hold.
+    conditions_met: bool,
+    /// Records read from the locked keys.
     reads: BTreeMap<Key, Option<Record>>,
     read_bytes: usize,
-    has_room: &'a mut HasRoom,
+    reserve_reads: &'a mut ReserveReadBytes,
 }
 
-impl<'a> Attempt<'a> {
-    /// An attempt under a new id, after others that had to wait in vain for so many locks.
-    /// If it `is_hurried`, it ends with one that is not granted promptly, while there is time for something else.
+impl<'a> TxnAttempt<'a> {
+    /// Creates an attempt with a new ID. `timeouts` is the number of lock requests that timed out
+    /// in earlier attempts. With `fail_fast`, the attempt ends if a lock is not granted quickly,
+    /// which leaves time for the caller to try something else.
     pub(super) fn new(
-        sender: &'a Sender,
-        job: &'a Job,
-        unanswered: u32,
-        is_hurried: bool,
-        order: Order,
-        has_room: &'a mut HasRoom,
+        sender: &'a RequestSender,
+        ctx: &'a TxnContext,
+        timeouts: u32,
+        fail_fast: bool,
+        order: LockStrategy,
+        reserve_reads: &'a mut ReserveReadBytes,
     ) -> Self {
         Self {
             sender,
-            job,
-            id: sender.transactions().begin(),
-            unanswered,
-            is_hurried,
+            ctx,
+            id: sender.txn_manager().next_id(),
+            timeouts,
+            fail_fast,
             order,
-            free: job.keys.len(),
-            astray: Vec::new(),
-            held: true,
+            unlocked_len: ctx.keys.len(),
+            stray_locks: Vec::new(),
+            conditions_met: true,
             reads: BTreeMap::new(),
             read_bytes: 0,
-            has_room,
+            reserve_reads,
         }
     }
 
-    /// Carries the transaction out, and has `rest` do what nobody need wait for.
+    /// Runs the attempt. Work that the client need not wait for is spawned on `cleanup_tasks`.
     ///
     /// # Errors
-    /// What has failed, and what follows: anything but [`Next::LockMore`].
-    pub(super) async fn run(mut self, rest: &mut JoinSet<()>) -> Result<Done, (Next, Failed)> {
+    /// The next step, which is never [`NextStep::LockMore`], and the failure.
+    pub(super) async fn run(
+        mut self,
+        cleanup_tasks: &mut JoinSet<()>,
+    ) -> Result<TxnResult, (NextStep, RequestError)> {
         loop {
-            let (next, failed) = match self.lock_others().await {
-                Ok(()) => match requests::commit(self.sender, self.job, self.condition()).await {
-                    Ok(committed) => return Ok(self.settle(committed, rest).await),
-                    Err(failed) => (after_commit(&failed), failed),
+            let (next, error) = match self.lock_secondaries().await {
+                Ok(()) => match requests::commit(self.sender, self.ctx, self.commit_condition())
+                    .await
+                {
+                    Ok(committed) => return Ok(self.finish_commit(committed, cleanup_tasks).await),
+                    Err(error) => (after_commit_failure(&error), error),
                 },
-                Err(failed) => (after_lock(&failed, !self.astray.is_empty()), failed),
+                Err(error) => (
+                    after_lock_failure(&error, !self.stray_locks.is_empty()),
+                    error,
+                ),
             };
-            if next != Next::LockMore {
-                self.leave(next, rest);
-                return Err((next, failed));
+            if next != NextStep::LockMore {
+                self.clean_up(next, cleanup_tasks);
+                return Err((next, error));
             }
         }
     }
 
-    /// Locks what the anchor's range does not have: side by side as long as nobody is in the way, else from the largest key down. So nobody who
-    /// waits for a lock here holds one that somebody else waits for in turn.
-    async fn lock_others(&mut self) -> Result<(), Failed> {
-        let job = self.job;
-        while self.order == Order::SideBySide {
-            self.order = self.lock_side_by_side().await?;
+    /// Locks the keys outside the anchor range: in parallel while there are no conflicts, otherwise
+    /// sequentially from the largest key down. This prevents deadlocks, since a transaction that
+    /// waits for a lock holds only larger keys.
+    async fn lock_secondaries(&mut self) -> Result<(), RequestError> {
+        let ctx = self.ctx;
+        while self.order == LockStrategy::Parallel {
+            self.order = self.lock_parallel().await?;
         }
-        while let Some(last) = job.keys[..self.free].last()
-            && !self.sender.lie_together(job.anchor.as_bytes(), last.as_bytes())
+        while let Some(last) = ctx.keys[..self.unlocked_len].last()
+            && !self
+                .sender
+                .in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
         {
-            self.lock().await?;
+            self.lock_next_range().await?;
         }
         failpoint::reached(Step::KeysLocked);
         Ok(())
     }
 
-    /// Has many ranges lock their keys, none of which waits for anybody: so it does no harm what is held meanwhile. Tells how the others are asked.
-    async fn lock_side_by_side(&mut self) -> Result<Order, Failed> {
-        let (sender, job, by) = (self.sender, self.job, self.lock_by());
-        let lie_together = |first: &Key, last: &Key| sender.lie_together(first.as_bytes(), last.as_bytes());
-        let parts = lock_order::parts(&job.keys[..self.free], lie_together);
-        if parts.len() < 2 || !sender.transactions().crowd().lets_pass() {
-            return Ok(Order::InTurn);
+    /// Locks keys in several ranges in parallel. None of these requests waits for a lock, so the
+    /// locks held meanwhile cannot cause a deadlock. Returns the strategy for the remaining ranges.
+    async fn lock_parallel(&mut self) -> Result<LockStrategy, RequestError> {
+        let (sender, ctx, deadline) = (self.sender, self.ctx, self.lock_deadline());
+        let in_same_range =
+            |first: &Key, last: &Key| sender.in_same_range(first.as_bytes(), last.as_bytes());
+        let parts = lock_order::group_by_range(&ctx.keys[..self.unlocked_len], in_same_range);
+        if parts.len() < 2 || !sender.txn_manager().contention().allow_parallel() {
+            return Ok(LockStrategy::Sequential);
         }
-        let (id, unanswered) = (self.id, self.unanswered);
-        let lock = |part: &Range<usize>| Lock::side_by_side(job, id, &job.keys[part.clone()], unanswered);
-        let mut locks: Vec<Lock<'_>> = parts.iter().map(lock).collect();
-        let told = join_all(locks.iter_mut().map(|lock| lock.send(sender, by))).await;
-        let locked = lock_order::locked(&told).inspect_err(|_| {
-            sender.transactions().crowd().noticed();
-            for (part, told) in parts.iter().zip(&told) {
-                if lock_order::may_be_locked(told) {
-                    self.astray.extend_from_slice(&job.keys[part.clone()]);
+        let (id, timeouts) = (self.id, self.timeouts);
+        let lock =
+            |part: &Range<usize>| LockOp::parallel(ctx, id, &ctx.keys[part.clone()], timeouts);
+        let mut locks: Vec<LockOp<'_>> = parts.iter().map(lock).collect();
+        let results = join_all(locks.iter_mut().map(|lock| lock.send(sender, deadline))).await;
+        let locked = lock_order::locked_prefix_len(&results).inspect_err(|_| {
+            sender.txn_manager().contention().record_conflict();
+            for (part, results) in parts.iter().zip(&results) {
+                if lock_order::may_be_locked(results) {
+                    self.stray_locks.extend_from_slice(&ctx.keys[part.clone()]);
                 }
             }
         })?;
         if let Some(smallest) = parts[..locked].last() {
-            self.free = smallest.start;
+            self.unlocked_len = smallest.start;
         }
-        for (lock, told) in locks.into_iter().zip(told).take(locked) {
-            self.learn(lock, told?)?;
+        for (lock, results) in locks.into_iter().zip(results).take(locked) {
+            self.record_lock_result(lock, results?)?;
         }
-        let are_locked = locked == parts.len();
-        Ok(if are_locked {
-            Order::SideBySide
+        let all_locked = locked == parts.len();
+        Ok(if all_locked {
+            LockStrategy::Parallel
         } else {
-            Order::InTurn
+            LockStrategy::Sequential
         })
     }
 
-    /// Locks the last key that is not locked, and what else its range has.
-    async fn lock(&mut self) -> Result<(), Failed> {
-        let job = self.job;
-        let mut lock = Lock::new(job, self.id, &job.keys[..self.free], self.unanswered);
-        let told = lock.send(self.sender, self.lock_by()).await;
-        // If nobody knows whether they are locked, they have to be let go.
-        if lock_order::may_be_locked(&told) {
-            self.free = lock.asked();
+    /// Locks the largest unlocked key, together with the other keys in its range.
+    async fn lock_next_range(&mut self) -> Result<(), RequestError> {
+        let ctx = self.ctx;
+        let mut lock = LockOp::new(ctx, self.id, &ctx.keys[..self.unlocked_len], self.timeouts);
+        let result = lock.send(self.sender, self.lock_deadline()).await;
+        // If the outcome is unknown, the keys may be locked and must be released later.
+        if lock_order::may_be_locked(&result) {
+            self.unlocked_len = lock.first_requested();
         }
-        self.learn(lock, told?)
+        self.record_lock_result(lock, result?)
     }
 
-    /// Takes in what a range has told with its locks.
-    fn learn(&mut self, lock: Lock<'_>, told: LockedKeys) -> Result<(), Failed> {
-        let LockedKeys { held, reads } = told;
-        self.held &= held;
-        self.read_bytes += bytes_of(&reads);
+    /// Records the condition result and the reads from a lock response.
+    fn record_lock_result(
+        &mut self,
+        lock: LockOp<'_>,
+        locked: LockKeysResponse,
+    ) -> Result<(), RequestError> {
+        let LockKeysResponse {
+            conditions_met,
+            reads,
+        } = locked;
+        self.conditions_met &= conditions_met;
+        self.read_bytes += value_bytes(&reads);
         if self.read_bytes > MAX_TXN_BYTES {
-            return Err(Failed::new(Code::AnswerTooLarge, Failure::AnswerTooLarge));
+            return Err(RequestError::new(
+                FailureCode::ResponseTooLarge,
+                AttemptFailure::ResponseTooLarge,
+            ));
         }
-        if !(self.has_room)(self.read_bytes) {
-            return Err(Failed::new(Code::Overloaded, Failure::NoRoom));
+        if !(self.reserve_reads)(self.read_bytes) {
+            return Err(RequestError::new(
+                FailureCode::Overloaded,
+                AttemptFailure::RouterOverloaded,
+            ));
         }
         self.reads.extend(lock.into_reads().into_iter().zip(reads));
         Ok(())
     }
 
-    /// By when a lock has to be granted that is asked for now.
-    fn lock_by(&self) -> Instant {
-        let (now, deadline) = (clock::now(), self.job.deadline);
-        match self.is_hurried {
-            true => now + PROMPTLY.min(deadline.saturating_duration_since(now) / 2),
+    /// Returns the deadline for a lock request that is sent now.
+    fn lock_deadline(&self) -> Instant {
+        let (now, deadline) = (clock::now(), self.ctx.deadline);
+        match self.fail_fast {
+            true => now + FAIL_FAST_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2),
             false => deadline,
         }
     }
 
-    /// Under which the transaction commits.
-    fn condition(&self) -> Condition {
-        match self.job.keys.get(self.free) {
-            Some(from) => Condition::Prepared(Box::new(Prepared {
+    /// Returns the condition for the commit request.
+    fn commit_condition(&self) -> Condition {
+        match self.ctx.keys.get(self.unlocked_len) {
+            Some(first_locked_key) => Condition::Prepared(Box::new(PreparedTxn {
                 txn: self.id,
-                from: from.clone(),
-                held: self.held,
+                first_locked_key: first_locked_key.clone(),
+                conditions_met: self.conditions_met,
             })),
-            // Ranges have merged.
+            // The ranges have merged, so no key is locked.
             None => Condition::None,
         }
     }
 
-    /// Has the locked keys finished, and waits until all are written that are to be, or the time is over: committed it is.
-    async fn settle(self, committed: Committed, rest: &mut JoinSet<()>) -> Done {
+    /// Starts committing the secondaries, and waits until all their writes are applied or the
+    /// deadline passes. The transaction is committed either way.
+    async fn finish_commit(
+        self,
+        committed: CommittedTxn,
+        cleanup_tasks: &mut JoinSet<()>,
+    ) -> TxnResult {
         failpoint::reached(Step::TxnDecided);
-        // Room or not: it is done, and its client has to be told.
-        let _ = (self.has_room)(self.read_bytes + bytes_of(&committed.reads));
-        let (job, condition) = (self.job, self.condition());
-        let mut elsewhere = Elsewhere {
+        // Ignore the memory budget: the transaction has committed and the client must get its
+        // result.
+        let _ = (self.reserve_reads)(self.read_bytes + value_bytes(&committed.reads));
+        let (ctx, condition) = (self.ctx, self.commit_condition());
+        let mut secondaries = SecondaryResults {
             reads: self.reads,
-            given: BTreeMap::new(),
+            revisions: BTreeMap::new(),
         };
-        if let Some(from) = job.keys.get(self.free) {
-            let left = job.txn.left(from, committed.held);
-            let (tell, mut told) = mpsc::channel(left.len().max(1));
-            let (sender, id, anchor) = (self.sender.another(), self.id, job.anchor.clone());
-            let locked = job.keys[self.free..].to_vec();
-            rest.spawn(async move {
-                if !settle(sender.another(), id, anchor.clone(), left, Some(tell)).await {
-                    come_back_to(&sender, id, anchor, locked);
+        if let Some(first_locked_key) = ctx.keys.get(self.unlocked_len) {
+            let pending = ctx
+                .txn
+                .secondary_actions(first_locked_key, committed.conditions_met);
+            let (revision_tx, mut revision_rx) = mpsc::channel(pending.len().max(1));
+            let (sender, id, anchor) = (self.sender.clone_handle(), self.id, ctx.anchor.clone());
+            let locked = ctx.keys[self.unlocked_len..].to_vec();
+            cleanup_tasks.spawn(async move {
+                if !commit_secondaries(
+                    sender.clone_handle(),
+                    id,
+                    anchor.clone(),
+                    pending,
+                    Some(revision_tx),
+                )
+                .await
+                {
+                    schedule_cleanup(&sender, id, anchor, locked);
                 }
             });
-            while let Ok(Some((key, revision))) = clock::timeout_at(job.deadline, told.recv()).await {
-                elsewhere.given.insert(key, revision);
+            while let Ok(Some((key, revision))) =
+                clock::timeout_at(ctx.deadline, revision_rx.recv()).await
+            {
+                secondaries.revisions.insert(key, revision);
             }
         }
-        Done::new(&job.txn, &condition, committed, elsewhere)
+        TxnResult::new(&ctx.txn, &condition, committed, secondaries)
     }
 
-    /// Has the keys let go that are locked, or may be.
-    fn leave(self, next: Next, rest: &mut JoinSet<()>) {
-        let mut locked = self.astray;
-        locked.extend_from_slice(&self.job.keys[self.free..]);
+    /// Spawns a task that cleans up the keys that are or may be locked.
+    fn clean_up(self, next: NextStep, cleanup_tasks: &mut JoinSet<()>) {
+        let mut locked = self.stray_locks;
+        locked.extend_from_slice(&self.ctx.keys[self.unlocked_len..]);
         if locked.is_empty() {
             return;
         }
-        let (sender, id, anchor) = (self.sender.another(), self.id, self.job.anchor.clone());
-        rest.spawn(async move {
-            let are_free = match next {
-                Next::Resolve => {
-                    resolve(sender.another(), id, anchor.clone(), locked.clone(), PATIENCE).await
+        let (sender, id, anchor) = (self.sender.clone_handle(), self.id, self.ctx.anchor.clone());
+        cleanup_tasks.spawn(async move {
+            let is_released = match next {
+                NextStep::Resolve => {
+                    resolve_txn(
+                        sender.clone_handle(),
+                        id,
+                        anchor.clone(),
+                        locked.clone(),
+                        CLEANUP_TIMEOUT,
+                    )
+                    .await
                 }
-                _ => release(sender.another(), id, locked.clone()).await,
+                _ => release_locks(sender.clone_handle(), id, locked.clone()).await,
             };
-            if !are_free {
-                come_back_to(&sender, id, anchor, locked);
+            if !is_released {
+                schedule_cleanup(&sender, id, anchor, locked);
             }
         });
     }
 }
 
-/// Of the values.
-fn bytes_of(records: &[Option<Record>]) -> usize {
+/// Returns the total size of the records' values.
+fn value_bytes(records: &[Option<Record>]) -> usize {
     let records = records.iter().flatten();
     records.map(|record| record.value.len()).sum()
 }
@@ -296,38 +355,66 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_in_doubt_is_never_let_go_of() {
-        let given_up = Failure::GivenUp { floor: Revision(7) };
+    fn ambiguous_commit_is_always_resolved() {
+        let aborted = AttemptFailure::TxnAborted { floor: Revision(7) };
         let table = [
-            (Code::CrossRange, Failure::CrossRange, Next::LockMore),
-            (Code::Unavailable, given_up, Next::BeginAnew),
-            (Code::Unavailable, Failure::Locked, Next::GiveUp),
-            (Code::TokenReused, Failure::TokenReused, Next::GiveUp),
-            (Code::DiskFull, Failure::DiskFull, Next::GiveUp),
+            (
+                FailureCode::CrossRange,
+                AttemptFailure::CrossRange,
+                NextStep::LockMore,
+            ),
+            (FailureCode::Unavailable, aborted, NextStep::Restart),
+            (
+                FailureCode::Unavailable,
+                AttemptFailure::Locked,
+                NextStep::Fail,
+            ),
+            (
+                FailureCode::IdempotencyKeyReused,
+                AttemptFailure::IdempotencyKeyReused,
+                NextStep::Fail,
+            ),
+            (
+                FailureCode::DiskFull,
+                AttemptFailure::DiskFull,
+                NextStep::Fail,
+            ),
         ];
         for (code, failure, next) in table {
-            assert_eq!(after_commit(&Failed::new(code, failure)), next, "{failure:?}");
-            let code = Code::OutcomeUnknown;
             assert_eq!(
-                after_commit(&Failed::new(code, failure)),
-                Next::Resolve,
+                after_commit_failure(&RequestError::new(code, failure)),
+                next,
+                "{failure:?}"
+            );
+            let code = FailureCode::OutcomeUnknown;
+            assert_eq!(
+                after_commit_failure(&RequestError::new(code, failure)),
+                NextStep::Resolve,
                 "{failure:?}"
             );
         }
-        let (code, failure) = (Code::OutcomeUnknown, Failure::ReadsLost);
-        assert_eq!(after_commit(&Failed::new(code, failure)), Next::Resolve);
+        let (code, failure) = (FailureCode::OutcomeUnknown, AttemptFailure::ReadsLost);
+        assert_eq!(
+            after_commit_failure(&RequestError::new(code, failure)),
+            NextStep::Resolve
+        );
     }
 
     #[test]
-    fn a_lock_in_doubt_is_not_asked_for_again() {
-        let (code, failure) = (Code::OutcomeUnknown, Failure::Lost);
-        for are_astray in [false, true] {
-            let next = after_lock(&Failed::new(code, failure), are_astray);
-            assert_eq!(next, Next::BeginAnew);
+    fn ambiguous_lock_restarts_with_new_id() {
+        let (code, failure) = (FailureCode::OutcomeUnknown, AttemptFailure::ConnectionLost);
+        for has_stray_locks in [false, true] {
+            let next = after_lock_failure(&RequestError::new(code, failure), has_stray_locks);
+            assert_eq!(next, NextStep::Restart);
         }
-        let (code, failure) = (Code::Unsupported, Failure::Unsupported);
-        for (are_astray, next) in [(false, Next::GiveUp), (true, Next::TakeTurns)] {
-            assert_eq!(after_lock(&Failed::new(code, failure), are_astray), next);
+        let (code, failure) = (FailureCode::Unsupported, AttemptFailure::Unsupported);
+        for (has_stray_locks, next) in
+            [(false, NextStep::Fail), (true, NextStep::RestartSequential)]
+        {
+            assert_eq!(
+                after_lock_failure(&RequestError::new(code, failure), has_stray_locks),
+                next
+            );
         }
     }
 }

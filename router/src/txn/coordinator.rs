@@ -1,155 +1,188 @@
-//! Carrying a transaction out over several ranges: one attempt after the other, until one has committed, one more would not help, or nobody
-//! waits for it any more.
+//! The 2PC coordinator: retries a cross-range transaction until an attempt commits, another attempt
+//! would not help, or the client stops waiting.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::txn::TxnId;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::attempt::{Attempt, Next};
-use super::lock_order::Order;
-use super::requests::{AskAnchor, insist, pause};
-use super::{Done, HasRoom, Job, at_once};
-use crate::dispatch::retry::{Code, Failure};
-use crate::dispatch::sender::{Failed, Sender};
-use crate::metrics::Across;
+use super::attempt::{NextStep, TxnAttempt};
+use super::lock_order::LockStrategy;
+use super::requests::{AnchorOp, back_off, send_despite_overload};
+use super::{ReserveReadBytes, TxnContext, TxnResult, try_one_phase};
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::metrics::CrossRangeTxnResult;
 
-/// Does so in a task of its own, which comes to its end even if whoever waits leaves: nobody else would free what it has locked so soon.
-pub(super) async fn carry_out(
-    sender: &Sender,
-    job: Job,
-    room: impl Send + 'static,
-    has_room: HasRoom,
-) -> Result<Done, Failed> {
-    let _waiting = job.client_gone.clone().drop_guard();
-    let told = begin(sender, job, room, has_room)?;
-    told.await
-        .unwrap_or(Err(Failed::new(Code::OutcomeUnknown, Failure::Closed)))
+/// Runs the transaction in its own task, which completes even if the caller is dropped. Any other
+/// way of releasing its locks would take longer.
+pub(super) async fn execute(
+    sender: &RequestSender,
+    ctx: TxnContext,
+    reservation: impl Send + 'static,
+    reserve_reads: ReserveReadBytes,
+) -> Result<TxnResult, RequestError> {
+    let _cancel_on_drop = ctx.client_disconnected.clone().drop_guard();
+    let result_rx = spawn_coordinator(sender, ctx, reservation, reserve_reads)?;
+    result_rx.await.unwrap_or(Err(RequestError::new(
+        FailureCode::OutcomeUnknown,
+        AttemptFailure::ShuttingDown,
+    )))
 }
 
-/// Out of line: the task passes over the stack on its way, and would take 7 kB of it below every request.
+/// Not inlined: the task's future is built on the stack, which would add 7 kB to the stack frame of
+/// every request.
 #[inline(never)]
-fn begin(
-    sender: &Sender,
-    job: Job,
-    room: impl Send + 'static,
-    has_room: HasRoom,
-) -> Result<oneshot::Receiver<Result<Done, Failed>>, Failed> {
-    let Some(place) = sender.transactions().place() else {
-        return Err(Failed::new(Code::Overloaded, Failure::NoRoom));
+fn spawn_coordinator(
+    sender: &RequestSender,
+    ctx: TxnContext,
+    reservation: impl Send + 'static,
+    reserve_reads: ReserveReadBytes,
+) -> Result<oneshot::Receiver<Result<TxnResult, RequestError>>, RequestError> {
+    let Some(permit) = sender.txn_manager().try_acquire_permit() else {
+        return Err(RequestError::new(
+            FailureCode::Overloaded,
+            AttemptFailure::RouterOverloaded,
+        ));
     };
-    let (tell, told) = oneshot::channel();
-    let sender = sender.another();
+    let (result_tx, result_rx) = oneshot::channel();
+    let sender = sender.clone_handle();
     tokio::spawn(async move {
-        let _kept = (room, place);
-        let mut rest = JoinSet::new();
-        let ended = attempts(&sender, &job, has_room, &mut rest).await;
-        sender.metrics().went_across(match ended {
-            Ok(_) => Across::Committed,
-            Err(_) => Across::Failed,
+        let _guards = (reservation, permit);
+        let mut cleanup_tasks = JoinSet::new();
+        let result = run_attempts(&sender, &ctx, reserve_reads, &mut cleanup_tasks).await;
+        sender.metrics().record_cross_range_txn(match result {
+            Ok(_) => CrossRangeTxnResult::Committed,
+            Err(_) => CrossRangeTxnResult::Failed,
         });
-        let _ = tell.send(ended);
-        while rest.join_next().await.is_some() {}
+        let _ = result_tx.send(result);
+        while cleanup_tasks.join_next().await.is_some() {}
     });
-    Ok(told)
+    Ok(result_rx)
 }
 
-async fn attempts(
-    sender: &Sender,
-    job: &Job,
-    mut has_room: HasRoom,
-    rest: &mut JoinSet<()>,
-) -> Result<Done, Failed> {
-    let (mut failures, mut unanswered) = (0, 0);
-    let is_named = job.once.is_some();
-    // Those behind the first wait for whoever is in the way, so that no transaction lets others go first for ever.
-    let mut order = Order::SideBySide;
+async fn run_attempts(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    mut reserve_reads: ReserveReadBytes,
+    cleanup_tasks: &mut JoinSet<()>,
+) -> Result<TxnResult, RequestError> {
+    let (mut failures, mut timeouts) = (0, 0);
+    let has_idempotency_key = ctx.idempotency_key.is_some();
+    // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
+    // starves.
+    let mut order = LockStrategy::Parallel;
     loop {
-        // It may be a repetition, and need not wait for every range then: what became of the first, the anchor's alone knows.
-        let is_hurried = is_named && failures == 0;
-        let attempt = Attempt::new(sender, job, unanswered, is_hurried, order, &mut has_room);
+        // This may be a client's retry, which need not wait for every range: only the anchor range
+        // knows the outcome of the original.
+        let fail_fast = has_idempotency_key && failures == 0;
+        let attempt = TxnAttempt::new(sender, ctx, timeouts, fail_fast, order, &mut reserve_reads);
         let id = attempt.id;
-        order = Order::InTurn;
-        let (next, failed) = match attempt.run(rest).await {
-            Ok(done) => return Ok(done),
-            Err(ended) => ended,
+        order = LockStrategy::Sequential;
+        let (next, error) = match attempt.run(cleanup_tasks).await {
+            Ok(result) => return Ok(result),
+            Err(failure) => failure,
         };
-        if let Failure::GivenUp { floor } = failed.failure {
-            sender.transactions().learn(floor);
+        if let AttemptFailure::TxnAborted { floor } = error.failure {
+            sender.txn_manager().advance_clock(floor);
         }
-        if job.client_gone.is_cancelled() {
-            return Err(failed);
+        if ctx.client_disconnected.is_cancelled() {
+            return Err(error);
         }
-        unanswered += u32::from(failed.failure == Failure::NoAnswerInTime);
-        let found = match next {
-            Next::Resolve if is_named => find_out(sender, job, id, &failed).await?,
-            _ if is_named && may_be_done(next, &failed, is_hurried) => match at_once(sender, job).await {
-                // The range has looked for the name before it says so, whatever became of an earlier answer.
-                Err(failed) if failed.failure == Failure::CrossRange => None,
-                asked => asked?,
-            },
+        timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
+        let prior_result = match next {
+            NextStep::Resolve if has_idempotency_key => {
+                resolve_ambiguous_commit(sender, ctx, id, &error).await?
+            }
+            _ if has_idempotency_key && may_have_committed_before(next, &error, fail_fast) => {
+                match try_one_phase(sender, ctx).await {
+                    // The range checks the idempotency key before it returns this error, regardless
+                    // of any earlier lost response.
+                    Err(error) if error.failure == AttemptFailure::CrossRange => None,
+                    lookup => lookup?,
+                }
+            }
             _ => None,
         };
-        if let Some(done) = found {
-            return Ok(done);
+        if let Some(result) = prior_result {
+            return Ok(result);
         }
-        let goes_on = match next {
-            Next::BeginAnew | Next::TakeTurns => true,
-            // A commit in doubt without a name stays so: a range that has forgotten its router refuses it in the same way, carried out or
-            // not.
-            Next::Resolve => is_named,
-            // It was not given all the time that there is.
-            Next::GiveUp => is_hurried && failed.code == Code::Unavailable,
-            Next::LockMore => false,
+        let should_retry = match next {
+            NextStep::Restart | NextStep::RestartSequential => true,
+            // Without an idempotency key an ambiguous commit stays ambiguous: a range that has
+            // dropped the router's session rejects it in the same way whether or not it was
+            // applied.
+            NextStep::Resolve => has_idempotency_key,
+            // The attempt failed fast and did not use the full deadline.
+            NextStep::Fail => fail_fast && error.code == FailureCode::Unavailable,
+            NextStep::LockMore => false,
         };
-        if !goes_on {
-            return Err(failed);
+        if !should_retry {
+            return Err(error);
         }
-        // The next attempt would meet what this one has locked.
-        let unlocked = async { while rest.join_next().await.is_some() {} };
-        let _ = clock::timeout_at(job.deadline, unlocked).await;
-        // One that takes turns waits where somebody is in its way, and not before.
-        if next != Next::TakeTurns {
+        // The next attempt would conflict with this attempt's locks.
+        let unlocked = async { while cleanup_tasks.join_next().await.is_some() {} };
+        let _ = clock::timeout_at(ctx.deadline, unlocked).await;
+        // A switch to sequential locking needs no backoff, because it waits at the conflicting
+        // lock.
+        if next != NextStep::RestartSequential {
             failures += 1;
-            pause(failures, job.deadline).await;
+            back_off(failures, ctx.deadline).await;
         }
-        if job.client_gone.is_cancelled() || clock::now() >= job.deadline {
-            // Nothing is in doubt but locks.
-            return Err(Failed {
-                code: Code::Unavailable,
-                ..failed
+        if ctx.client_disconnected.is_cancelled() || clock::now() >= ctx.deadline {
+            // Only locks are in doubt. The transaction has not committed.
+            return Err(RequestError {
+                code: FailureCode::Unavailable,
+                ..error
             });
         }
-        sender.metrics().went_across(Across::GivenUp);
+        sender
+            .metrics()
+            .record_cross_range_txn(CrossRangeTxnResult::Restarted);
     }
 }
 
-/// Whether a transaction with a client's name may have been carried out before: then its range gives up whatever else comes under the name. And
-/// no other failure may be told as "not applied" before that is known; after the first attempt nobody has asked yet.
-fn may_be_done(next: Next, failed: &Failed, is_first: bool) -> bool {
+/// Returns true if a transaction with an idempotency key may have been committed by an earlier
+/// request. The anchor range then aborts any other attempt with that key. No other failure may be
+/// reported as "not applied" until this has been checked, and after the first attempt it has not
+/// been checked yet.
+fn may_have_committed_before(next: NextStep, error: &RequestError, is_first: bool) -> bool {
     match next {
-        Next::BeginAnew => is_first || matches!(failed.failure, Failure::GivenUp { .. }),
-        Next::GiveUp => failed.code != Code::TokenReused,
-        Next::LockMore | Next::TakeTurns | Next::Resolve => false,
+        NextStep::Restart => is_first || matches!(error.failure, AttemptFailure::TxnAborted { .. }),
+        NextStep::Fail => error.code != FailureCode::IdempotencyKeyReused,
+        NextStep::LockMore | NextStep::RestartSequential | NextStep::Resolve => false,
     }
 }
 
-/// What became of a commit in doubt under a client's name. None if it has not happened and never will.
+/// Determines the outcome of an ambiguous commit that has an idempotency key. Returns `None` if it
+/// has not committed and never will.
 ///
 /// # Errors
-/// Nobody can tell.
-async fn find_out(sender: &Sender, job: &Job, id: TxnId, failed: &Failed) -> Result<Option<Done>, Failed> {
-    // From then on a copy of the commit that is still on its way comes too late.
-    let mut decide = AskAnchor::decide(job.anchor.clone(), id);
-    if insist(sender, &mut decide, job.deadline).await.is_err() {
-        return Err(failed.clone());
+/// The outcome cannot be determined.
+async fn resolve_ambiguous_commit(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    id: TxnId,
+    error: &RequestError,
+) -> Result<Option<TxnResult>, RequestError> {
+    // After this, the range rejects any copy of the commit that is still in flight.
+    let mut decide = AnchorOp::decide(ctx.anchor.clone(), id);
+    if send_despite_overload(sender, &mut decide, ctx.deadline)
+        .await
+        .is_err()
+    {
+        return Err(error.clone());
     }
-    // The range has looked for the commit's number before it refused it like this. A name alone is forgotten early where a clock is wrong.
-    let is_unheard_of = matches!(failed.failure, Failure::GivenUp { .. } | Failure::CrossRange);
-    match at_once(sender, job).await {
-        Ok(Some(done)) => Ok(Some(done)),
-        Ok(None) if is_unheard_of => Ok(None),
-        // Whatever this failure says, it is not about the commit.
-        _ => Err(failed.clone()),
+    // The range checks the commit's sequence number before it returns these errors. The idempotency
+    // key alone is not proof, because it expires early if a clock is wrong.
+    let is_known_uncommitted = matches!(
+        error.failure,
+        AttemptFailure::TxnAborted { .. } | AttemptFailure::CrossRange
+    );
+    match try_one_phase(sender, ctx).await {
+        Ok(Some(result)) => Ok(Some(result)),
+        Ok(None) if is_known_uncommitted => Ok(None),
+        // A failure of the lookup says nothing about the commit, so return the original error.
+        _ => Err(error.clone()),
     }
 }

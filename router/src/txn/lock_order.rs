@@ -1,157 +1,172 @@
-//! In which order ranges are asked to lock a transaction's keys: side by side where nobody is in the way, else one after the other, from the
-//! largest keys down. Pure.
+//! Lock ordering for cross-range transactions: ranges are locked in parallel if there are no
+//! conflicts, otherwise sequentially from the largest key down. Performs no I/O.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use holdfast_common::types::key::Key;
 
-use crate::dispatch::retry::Code;
-use crate::dispatch::sender::Failed;
+use crate::dispatch::retry::FailureCode;
+use crate::dispatch::sender::RequestError;
 
-/// Ranges that are asked side by side, at most: each may answer with as much as a transaction may read.
-const MAX_ABREAST: usize = 16;
+/// Maximum number of ranges locked in parallel. Each response can be as large as a transaction's
+/// whole read limit.
+const MAX_PARALLEL_RANGES: usize = 16;
 
-/// Transactions that don't try that once one has locked keys in vain.
-const CAREFUL: u32 = 8;
+/// Number of transactions that skip parallel locking after one has had to release its parallel
+/// locks.
+const SEQUENTIAL_TXNS_AFTER_CONFLICT: u32 = 8;
 
-/// How the ranges of one transaction are asked.
+/// Strategy for sending a transaction's lock requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
-    /// Many at a time, of which none waits for anybody.
-    SideBySide,
-    /// From the largest keys down, and each waits for whoever holds some.
-    InTurn,
+pub(super) enum LockStrategy {
+    /// Several ranges at a time, without waiting for conflicting locks.
+    Parallel,
+    /// One range at a time from the largest key down, waiting for conflicting locks.
+    Sequential,
 }
 
-/// Cuts those of some ascending keys that lie in other ranges than the first into parts, from the largest down: one for each range, and
-/// [`MAX_ABREAST`] at most.
-pub(super) fn parts(keys: &[Key], lie_together: impl Fn(&Key, &Key) -> bool) -> Vec<Range<usize>> {
+/// Groups the sorted `keys` by range, from the largest down, and omits the range of the first key.
+/// Returns at most [`MAX_PARALLEL_RANGES`] index ranges.
+pub(super) fn group_by_range(
+    keys: &[Key],
+    in_same_range: impl Fn(&Key, &Key) -> bool,
+) -> Vec<Range<usize>> {
     let (mut parts, mut end) = (Vec::new(), keys.len());
-    while parts.len() < MAX_ABREAST
+    while parts.len() < MAX_PARALLEL_RANGES
         && let [first, .., last] = &keys[..end]
-        && !lie_together(first, last)
+        && !in_same_range(first, last)
     {
-        let start = keys[..end].partition_point(|key| !lie_together(key, last));
+        let start = keys[..end].partition_point(|key| !in_same_range(key, last));
         parts.push(start..end);
         end = start;
     }
     parts
 }
 
-/// How many parts are locked, of which their ranges told this: the first ones, and nothing behind them. So whoever goes on to wait for the next
-/// holds only larger keys than that has.
+/// Returns the number of leading groups that were locked, provided that no later group was. A
+/// transaction that then waits for the next group holds only larger keys.
 ///
 /// # Errors
-/// One behind a part that is not locked is, or may be.
-pub(super) fn locked<T>(told: &[Result<T, Failed>]) -> Result<usize, Failed> {
-    let locked = told.iter().take_while(|told| told.is_ok()).count();
-    let is_astray = told[locked..].iter().any(may_be_locked);
-    let failures = told.iter().filter_map(|told| told.as_ref().err());
-    // Doubt comes first: it says more of what follows than a refusal.
-    match failures.max_by_key(|failed| failed.code == Code::OutcomeUnknown) {
-        Some(failed) if is_astray => Err(failed.clone()),
+/// A group after the locked prefix is or may be locked.
+pub(super) fn locked_prefix_len<T>(
+    results: &[Result<T, RequestError>],
+) -> Result<usize, RequestError> {
+    let locked = results.iter().take_while(|results| results.is_ok()).count();
+    let has_stray_locks = results[locked..].iter().any(may_be_locked);
+    let failures = results.iter().filter_map(|results| results.as_ref().err());
+    // Prefer an unknown outcome to a rejection, because it determines the next step.
+    match failures.max_by_key(|error| error.code == FailureCode::OutcomeUnknown) {
+        Some(error) if has_stray_locks => Err(error.clone()),
         _ => Ok(locked),
     }
 }
 
-/// Whether keys may be locked of which their range told this.
-pub(super) fn may_be_locked<T>(told: &Result<T, Failed>) -> bool {
-    match told {
+/// Returns true if the keys of a lock request with this result may be locked.
+pub(super) fn may_be_locked<T>(result: &Result<T, RequestError>) -> bool {
+    match result {
         Ok(_) => true,
-        Err(failed) => failed.code == Code::OutcomeUnknown,
+        Err(error) => error.code == FailureCode::OutcomeUnknown,
     }
 }
 
-/// Whether transactions have been in each other's way lately. While they are, what they lock side by side is locked in vain too often.
+/// Tracks recent lock contention. Under contention, parallel locks too often have to be released
+/// unused.
 #[derive(Debug, Default)]
-pub(super) struct Crowd(AtomicU32);
+pub(super) struct ContentionTracker(AtomicU32);
 
-impl Crowd {
-    /// One has locked keys in vain.
-    pub(super) fn noticed(&self) {
-        self.0.store(CAREFUL, Ordering::Relaxed);
+impl ContentionTracker {
+    /// Records that a transaction had to release its parallel locks.
+    pub(super) fn record_conflict(&self) {
+        self.0
+            .store(SEQUENTIAL_TXNS_AFTER_CONFLICT, Ordering::Relaxed);
     }
 
-    /// Whether a transaction that comes now may ask side by side. If not, it has been careful, and that is one less to be.
-    pub(super) fn lets_pass(&self) -> bool {
-        let one_less = |careful: u32| careful.checked_sub(1);
-        let was_careful = self
+    /// Returns true if a new transaction may lock in parallel. Otherwise counts it as one of those
+    /// that must lock sequentially.
+    pub(super) fn allow_parallel(&self) -> bool {
+        let decrement = |count: u32| count.checked_sub(1);
+        let decremented = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
-        was_careful.is_err()
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement);
+        decremented.is_err()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::retry::Failure;
+    use crate::dispatch::retry::AttemptFailure;
 
     fn keys(names: &[&str]) -> Vec<Key> {
-        let key = |name: &&str| Key::new((*name).to_owned()).expect("a key");
+        let key = |name: &&str| Key::new((*name).to_owned()).expect("valid key");
         names.iter().map(key).collect()
     }
 
-    /// Each range has the keys that begin with one letter.
-    fn have_one_letter(first: &Key, last: &Key) -> bool {
+    /// Treats keys with the same first letter as one range.
+    fn same_first_letter(first: &Key, last: &Key) -> bool {
         first.as_bytes()[0] == last.as_bytes()[0]
     }
 
     #[test]
-    fn each_range_has_its_part_but_that_of_the_first_key() {
-        let parts_of = |names: &[&str]| parts(&keys(names), have_one_letter);
+    fn keys_are_grouped_by_range_except_anchor_range() {
+        let parts_of = |names: &[&str]| group_by_range(&keys(names), same_first_letter);
         let expected = [5..6, 3..5, 2..3];
         assert_eq!(parts_of(&["a1", "a2", "c1", "d1", "d2", "e1"]), expected);
         assert!(parts_of(&["a1", "a2"]).is_empty() && parts_of(&["a1"]).is_empty());
     }
 
     #[test]
-    fn only_so_many_ranges_are_asked_at_a_time() {
+    fn parallel_ranges_are_limited() {
         let names: Vec<String> = ('A'..='Z').map(String::from).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let parts = parts(&keys(&names), have_one_letter);
-        assert_eq!((parts.len(), parts.last()), (MAX_ABREAST, Some(&(10..11))));
+        let parts = group_by_range(&keys(&names), same_first_letter);
+        assert_eq!(
+            (parts.len(), parts.last()),
+            (MAX_PARALLEL_RANGES, Some(&(10..11)))
+        );
     }
 
-    /// Whether ranges have locked their part, refused, or are in doubt.
-    fn told(letters: &str) -> Vec<Result<(), Failed>> {
-        let failed = |code| {
-            let failure = Failure::Locked;
-            Err(Failed::new(code, failure))
+    /// Builds one lock result per letter: `l` locked, `r` rejected, `d` in doubt.
+    fn lock_results(letters: &str) -> Vec<Result<(), RequestError>> {
+        let error = |code| {
+            let failure = AttemptFailure::Locked;
+            Err(RequestError::new(code, failure))
         };
-        let told = letters.chars().map(|letter| match letter {
+        let results = letters.chars().map(|letter| match letter {
             'l' => Ok(()),
-            'r' => failed(Code::Unavailable),
-            _ => failed(Code::OutcomeUnknown),
+            'r' => error(FailureCode::Unavailable),
+            _ => error(FailureCode::OutcomeUnknown),
         });
-        told.collect()
+        results.collect()
     }
 
     #[test]
-    fn nothing_is_held_that_is_smaller_than_what_is_waited_for() {
+    fn txn_never_waits_while_holding_smaller_keys() {
         for (letters, expected) in [
             ("ll", Ok(2)),
             ("lrr", Ok(1)),
             ("rr", Ok(0)),
-            ("rl", Err(Code::Unavailable)),
-            ("lrlr", Err(Code::Unavailable)),
-            ("ldr", Err(Code::OutcomeUnknown)),
-            ("rd", Err(Code::OutcomeUnknown)),
-            ("rdlr", Err(Code::OutcomeUnknown)),
+            ("rl", Err(FailureCode::Unavailable)),
+            ("lrlr", Err(FailureCode::Unavailable)),
+            ("ldr", Err(FailureCode::OutcomeUnknown)),
+            ("rd", Err(FailureCode::OutcomeUnknown)),
+            ("rdlr", Err(FailureCode::OutcomeUnknown)),
         ] {
-            let locked = locked(&told(letters)).map_err(|failed| failed.code);
+            let locked = locked_prefix_len(&lock_results(letters)).map_err(|error| error.code);
             assert_eq!(locked, expected, "{letters}");
         }
     }
 
     #[test]
-    fn who_has_locked_in_vain_makes_others_careful_for_a_while() {
-        let crowd = Crowd::default();
-        assert!(crowd.lets_pass() && crowd.lets_pass());
-        crowd.noticed();
-        let careful = (0..100).take_while(|_| !crowd.lets_pass()).count();
-        assert_eq!(careful, CAREFUL as usize);
-        assert!(crowd.lets_pass());
+    fn conflict_disables_parallel_locking_temporarily() {
+        let contention = ContentionTracker::default();
+        assert!(contention.allow_parallel() && contention.allow_parallel());
+        contention.record_conflict();
+        let count = (0..100)
+            .take_while(|_| !contention.allow_parallel())
+            .count();
+        assert_eq!(count, SEQUENTIAL_TXNS_AFTER_CONFLICT as usize);
+        assert!(contention.allow_parallel());
     }
 }

@@ -1,8 +1,12 @@
-//! Locks that somebody has left behind. Whoever waits for a key tries again, and each time is told who holds it; whoever watches it is told,
-//! too. A transaction that this router has been meeting for a while is dealt with: the range of its anchor decides it, and it is finished, or its
-//! keys let go.
+//! The lock resolver: cleans up the locks of abandoned transactions.
 //!
-//! Only so many are dealt with at a time. Those that can't be done with, because a range has no leader, say, have to leave places to others.
+//! A request that hits a lock is retried, and every rejection names the lock holder. Watch streams
+//! report lock holders too. Once the same transaction has been blocking this router for a while,
+//! the router asks its anchor range for the outcome, and then either commits its secondaries or
+//! releases its locks.
+//!
+//! The number of concurrent resolutions is limited. Transactions that cannot be resolved, for
+//! example because a range has no leader, must not starve the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,249 +16,306 @@ use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
-use holdfast_common::proto::txn::{Holder, TxnId};
+use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::clock::Clock;
-use super::lock_order::Crowd;
-use super::requests::{AskAnchor, insist};
-use super::secondaries::{PATIENCE, release, settle};
-use crate::dispatch::sender::Sender;
-use crate::metrics::Resolved;
+use super::clock::TxnClock;
+use super::lock_order::ContentionTracker;
+use super::requests::{AnchorOp, send_despite_overload};
+use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
+use crate::dispatch::sender::RequestSender;
+use crate::metrics::LockResolution;
 
-/// Transactions that are known to hold others up, at most.
-const MAX_MET: usize = 1_024;
+/// Maximum number of tracked blocking transactions.
+const MAX_TRACKED_TXNS: usize = 1_024;
 
-/// Transactions that are dealt with at a time.
+/// Maximum number of concurrent resolutions.
 const MAX_RESOLVING: usize = 16;
 
-/// While so many are, none is dealt with again that could not be done with.
-const MAX_RESOLVING_AGAIN: usize = MAX_RESOLVING / 2;
+/// A failed resolution is retried only while fewer than this many are running.
+const MAX_RESOLVING_RETRIES: usize = MAX_RESOLVING / 2;
 
-/// How often the pause before it is dealt with again doubles. It begins with a quarter of the patience, and ends with twice as much: once the
-/// range can serve, its transactions should not be in anybody's way for much longer.
-const MAX_DOUBLINGS: u32 = 3;
+/// Number of times that the backoff after a failed resolution doubles. It grows from a quarter of
+/// the lock timeout to twice the lock timeout: once the range is available again, its transactions
+/// should not block requests much longer.
+const MAX_BACKOFF_DOUBLINGS: u32 = 3;
 
-/// Keys that are remembered of a transaction that was met, at most.
-const MAX_KEYS: usize = 16;
+/// Maximum number of conflicting keys recorded per transaction.
+const MAX_KEYS_PER_TXN: usize = 16;
 
-/// Transactions of its own to which a router comes back, at most, and how often it does. The pause before is as long as ranges were asked, and
-/// doubles.
-const MAX_LEFT_OVER: usize = 64;
-const MAX_RETURNS: u32 = 6;
+/// Maximum number of the router's own transactions with a deferred cleanup, and the number of
+/// retries for each. The backoff starts at the cleanup timeout and doubles.
+const MAX_DEFERRED_CLEANUPS: usize = 64;
+const MAX_CLEANUP_RETRIES: u32 = 6;
 
-/// Transactions over several ranges that are under way at a time: those of clients who have left are, too.
-const MAX_UNDER_WAY: u32 = 4_096;
+/// Maximum number of in-flight cross-range transactions, including those whose clients have
+/// disconnected.
+const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
 
-/// What a router knows of transactions over several ranges: its own and those of others.
+/// The router's state for cross-range transactions, both its own and those of other routers.
 #[derive(Debug)]
-pub(crate) struct Transactions {
-    clock: Clock,
-    places: Arc<Semaphore>,
-    left_over: Arc<Semaphore>,
-    met: Mutex<Met>,
-    crowd: Crowd,
-    /// How long a transaction may hold others up.
-    patience: Duration,
+pub(crate) struct TxnManager {
+    clock: TxnClock,
+    in_flight_permits: Arc<Semaphore>,
+    cleanup_permits: Arc<Semaphore>,
+    conflicts: Mutex<ConflictTracker>,
+    contention: ContentionTracker,
+    /// Time for which a transaction may block other requests before it is resolved.
+    lock_timeout: Duration,
 }
 
-impl Transactions {
-    /// Knows of none yet.
-    pub(crate) fn new(patience: Duration) -> Self {
+impl TxnManager {
+    /// Creates a manager with no transactions.
+    pub(crate) fn new(lock_timeout: Duration) -> Self {
         Self {
-            clock: Clock::new(clock::random_id()),
-            places: Arc::new(Semaphore::new(MAX_UNDER_WAY as usize)),
-            left_over: Arc::new(Semaphore::new(MAX_LEFT_OVER)),
-            met: Mutex::default(),
-            crowd: Crowd::default(),
-            patience,
+            clock: TxnClock::new(clock::random_id()),
+            in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
+            cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
+            conflicts: Mutex::default(),
+            contention: ContentionTracker::default(),
+            lock_timeout,
         }
     }
 
-    /// Names an attempt that begins now.
-    pub(super) fn begin(&self) -> TxnId {
-        self.clock.begin(clock::wall_ms())
+    /// Returns the ID for an attempt that starts now.
+    pub(super) fn next_id(&self) -> TxnId {
+        self.clock.next_id(clock::wall_ms())
     }
 
-    /// Attempts that began by `floor` don't commit any more.
-    pub(super) fn learn(&self, floor: Revision) {
-        self.clock.learn(floor);
+    /// Advances the clock past `floor`. Attempts that started at or before it can no longer commit.
+    pub(super) fn advance_clock(&self, floor: Revision) {
+        self.clock.advance_to(floor);
     }
 
-    /// Whether those of this router are in each other's way, or in that of others.
-    pub(super) fn crowd(&self) -> &Crowd {
-        &self.crowd
+    /// Returns the tracker of recent lock contention for this router's transactions.
+    pub(super) fn contention(&self) -> &ContentionTracker {
+        &self.contention
     }
 
-    /// A place among those that are under way, if there is one.
-    pub(super) fn place(&self) -> Option<OwnedSemaphorePermit> {
-        self.places.clone().try_acquire_owned().ok()
+    /// Returns a permit for one in-flight transaction, or `None` at the limit.
+    pub(super) fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.in_flight_permits.clone().try_acquire_owned().ok()
     }
 
-    /// Waits until none is under way, and nothing is left to do of any.
-    pub(crate) async fn are_over(&self) {
-        // The places are never closed.
-        let _ = self.places.acquire_many(MAX_UNDER_WAY).await;
+    /// Waits until no transaction holds an in-flight permit, which includes committing or releasing
+    /// its secondaries.
+    pub(crate) async fn wait_idle(&self) {
+        // The semaphore is never closed.
+        let _ = self
+            .in_flight_permits
+            .acquire_many(MAX_IN_FLIGHT_TXNS)
+            .await;
     }
 }
 
-/// Takes note of a lock that was met, and has its transaction dealt with when it is time.
-pub(crate) fn meet(sender: &Sender, holder: &Holder) {
-    meet_for(sender, holder, sender.transactions().patience);
+/// Records a lock conflict, and starts resolving the holder once it has been blocking for the lock
+/// timeout.
+pub(crate) fn on_lock_conflict(sender: &RequestSender, holder: &LockInfo) {
+    track_conflict(sender, holder, sender.txn_manager().lock_timeout);
 }
 
-/// As [`meet`], by somebody who has waited long enough.
-pub(crate) fn see_to(sender: &Sender, holder: &Holder) {
-    meet_for(sender, holder, Duration::ZERO);
+/// Like [`on_lock_conflict`], for a caller that has already waited long enough.
+pub(crate) fn resolve_lock_now(sender: &RequestSender, holder: &LockInfo) {
+    track_conflict(sender, holder, Duration::ZERO);
 }
 
-/// Has a transaction dealt with that is met for the first time only when it has gone on for so long.
-fn meet_for(sender: &Sender, holder: &Holder, at_first: Duration) {
-    let Transactions { met, patience, .. } = sender.transactions();
-    let patience = *patience;
-    let Some(keys) = met.lock().meet(holder, clock::now(), at_first) else {
+/// Records a lock conflict and spawns a resolution if one is due. A transaction seen for the first
+/// time becomes due after `initial_delay`.
+fn track_conflict(sender: &RequestSender, holder: &LockInfo, initial_delay: Duration) {
+    let TxnManager {
+        conflicts,
+        lock_timeout,
+        ..
+    } = sender.txn_manager();
+    let lock_timeout = *lock_timeout;
+    let Some(keys) = conflicts
+        .lock()
+        .record_conflict(holder, clock::now(), initial_delay)
+    else {
         return;
     };
-    let (sender, Holder { key, txn, anchor }) = (sender.another(), holder.clone());
-    tracing::info!(%key, %anchor, begun = ?txn.begun, "a transaction holds a key for too long");
+    let (sender, LockInfo { key, txn, anchor }) = (sender.clone_handle(), holder.clone());
+    tracing::info!(%key, %anchor, started_at = ?txn.started_at, "transaction has held a lock for \
+        too long; resolving it");
     tokio::spawn(async move {
-        // As long as a store has for a first attempt: if that was too short, it is not the last.
-        let is_done = resolve(sender.another(), txn, anchor, keys, 2 * patience).await;
-        let mut met = sender.transactions().met.lock();
-        met.dealt_with(txn, is_done, clock::now(), patience);
+        // Same timeout as a first attempt. If that is too short, a later conflict retries.
+        let is_resolved =
+            resolve_txn(sender.clone_handle(), txn, anchor, keys, 2 * lock_timeout).await;
+        let mut conflicts = sender.txn_manager().conflicts.lock();
+        conflicts.finish_resolving(txn, is_resolved, clock::now(), lock_timeout);
     });
 }
 
-/// Has a transaction of this router done with later, once a range can serve again that could not in time. Nobody else may ever ask for its keys.
-pub(super) fn come_back_to(sender: &Sender, id: TxnId, anchor: Key, keys: Vec<Key>) {
-    // Without a place it is left to whoever meets its locks.
-    let Ok(place) = sender.transactions().left_over.clone().try_acquire_owned() else {
+/// Retries the cleanup of one of this router's transactions in the background, after a range was
+/// unavailable. Otherwise its locks might stay, because no other request may ever touch those keys.
+pub(super) fn schedule_cleanup(sender: &RequestSender, id: TxnId, anchor: Key, keys: Vec<Key>) {
+    // Without a permit, the locks are resolved by the next request that hits them.
+    let Ok(permit) = sender
+        .txn_manager()
+        .cleanup_permits
+        .clone()
+        .try_acquire_owned()
+    else {
         return;
     };
-    let sender = sender.another();
+    let sender = sender.clone_handle();
     tokio::spawn(async move {
-        let _place = place;
-        for doublings in 0..MAX_RETURNS {
-            clock::sleep(clock::jittered(PATIENCE * (1 << doublings))).await;
-            if resolve(sender.another(), id, anchor.clone(), keys.clone(), PATIENCE).await {
+        let _permit = permit;
+        for doublings in 0..MAX_CLEANUP_RETRIES {
+            clock::sleep(clock::jittered(CLEANUP_TIMEOUT * (1 << doublings))).await;
+            if resolve_txn(
+                sender.clone_handle(),
+                id,
+                anchor.clone(),
+                keys.clone(),
+                CLEANUP_TIMEOUT,
+            )
+            .await
+            {
                 return;
             }
         }
     });
 }
 
-/// Finishes what a transaction has left to do; or sees to it that it never commits, and lets these keys of it go. False if the range of its
-/// anchor has not decided it within `patience`, or a key stays locked.
+/// Resolves a transaction. If it committed, applies its pending actions. Otherwise ensures that it
+/// never commits and releases `keys`. Returns false if the anchor range does not decide within
+/// `timeout`, or if a key stays locked.
 ///
-/// The type has a name, since this sends, and sending can lead to this.
-pub(super) fn resolve(
-    sender: Sender,
+/// The future is boxed because it is recursive: it sends requests, and sending can trigger a
+/// resolution.
+pub(super) fn resolve_txn(
+    sender: RequestSender,
     id: TxnId,
     anchor: Key,
     keys: Vec<Key>,
-    patience: Duration,
+    timeout: Duration,
 ) -> BoxFuture<'static, bool> {
     Box::pin(async move {
-        let mut decide = AskAnchor::decide(anchor.clone(), id);
-        let (is_done, outcome) = match insist(&sender, &mut decide, clock::now() + patience).await {
-            Ok(WriteOutcome::Decided(Some(left))) => {
-                let is_done = settle(sender.another(), id, anchor, left.actions, None).await;
-                (is_done, Resolved::Finished)
-            }
-            Ok(WriteOutcome::Decided(None)) => {
-                let is_done = release(sender.another(), id, keys).await;
-                (is_done, Resolved::Released)
-            }
-            // Whoever meets it next tries again.
-            Ok(_) => return false,
-            Err(error) => {
-                tracing::debug!(%anchor, %error, "a transaction can't be decided now");
-                return false;
-            }
-        };
-        if is_done {
-            sender.metrics().lock_resolved(outcome);
+        let mut decide = AnchorOp::decide(anchor.clone(), id);
+        let (is_resolved, outcome) =
+            match send_despite_overload(&sender, &mut decide, clock::now() + timeout).await {
+                Ok(WriteOutcome::Decided(Some(pending))) => {
+                    let is_resolved = commit_secondaries(
+                        sender.clone_handle(),
+                        id,
+                        anchor,
+                        pending.actions,
+                        None,
+                    )
+                    .await;
+                    (is_resolved, LockResolution::Finished)
+                }
+                Ok(WriteOutcome::Decided(None)) => {
+                    let is_resolved = release_locks(sender.clone_handle(), id, keys).await;
+                    (is_resolved, LockResolution::Released)
+                }
+                // The next request that hits the lock retries.
+                Ok(_) => return false,
+                Err(error) => {
+                    tracing::debug!(%anchor, %error, "cannot determine transaction status");
+                    return false;
+                }
+            };
+        if is_resolved {
+            sender.metrics().record_lock_resolution(outcome);
         }
-        is_done
+        is_resolved
     })
 }
 
-/// Transactions whose locks were met. Pure.
+/// Tracks the transactions whose locks have blocked requests. Performs no I/O.
 #[derive(Debug, Default)]
-struct Met {
-    known: BTreeMap<TxnId, Meetings>,
-    /// How many meetings there were.
-    count: u64,
-    /// Those that are being dealt with.
+struct ConflictTracker {
+    entries: BTreeMap<TxnId, ConflictEntry>,
+    /// Total number of conflicts. Serves as a logical clock for LRU eviction.
+    conflict_count: u64,
+    /// Transactions that are being resolved.
     resolving: BTreeSet<TxnId>,
 }
 
 #[derive(Debug)]
-struct Meetings {
-    /// From when on it is dealt with if it is met.
+struct ConflictEntry {
+    /// Time from which a conflict triggers resolution.
     due: Instant,
-    /// How often it could not be done with.
+    /// Number of failed resolutions.
     failures: u32,
-    /// Whether it had to be dealt with, and was.
-    is_over: bool,
-    /// Its keys that were met since it was dealt with.
+    /// True if the transaction needed resolution and was resolved.
+    is_resolved: bool,
+    /// Conflicting keys seen since the last resolution started.
     keys: BTreeSet<Key>,
-    /// The number of the last meeting.
-    last: u64,
+    /// Value of the conflict counter at the latest conflict.
+    last_conflict: u64,
 }
 
-impl Met {
-    /// If it is time to deal with the transaction that holds a key: which of its keys were met.
-    fn meet(&mut self, holder: &Holder, now: Instant, patience: Duration) -> Option<Vec<Key>> {
+impl ConflictTracker {
+    /// Records a conflict. If the holder should be resolved now, returns its conflicting keys.
+    fn record_conflict(
+        &mut self,
+        holder: &LockInfo,
+        now: Instant,
+        lock_timeout: Duration,
+    ) -> Option<Vec<Key>> {
         let txn = holder.txn;
-        if !self.known.contains_key(&txn) && self.known.len() >= MAX_MET {
-            // Not the one met first: that is the one that was abandoned.
-            let longest_ago = self.known.iter().min_by_key(|(_, meetings)| meetings.last);
-            if let Some(txn) = longest_ago.map(|(txn, _)| *txn) {
-                self.known.remove(&txn);
+        if !self.entries.contains_key(&txn) && self.entries.len() >= MAX_TRACKED_TXNS {
+            // Evict the least recently seen entry, not the oldest: the oldest is the abandoned one.
+            let least_recent = self
+                .entries
+                .iter()
+                .min_by_key(|(_, entry)| entry.last_conflict);
+            if let Some(txn) = least_recent.map(|(txn, _)| *txn) {
+                self.entries.remove(&txn);
             }
         }
-        let is_suspect = self.is_suspect(txn);
-        self.count += 1;
-        let meetings = self.known.entry(txn).or_insert(Meetings {
-            due: now + patience,
+        let is_likely_abandoned = self.is_likely_abandoned(txn);
+        self.conflict_count += 1;
+        let entry = self.entries.entry(txn).or_insert(ConflictEntry {
+            due: now + lock_timeout,
             failures: 0,
-            is_over: false,
+            is_resolved: false,
             keys: BTreeSet::new(),
-            last: 0,
+            last_conflict: 0,
         });
-        meetings.last = self.count;
-        if meetings.keys.len() < MAX_KEYS {
-            meetings.keys.insert(holder.key.clone());
+        entry.last_conflict = self.conflict_count;
+        if entry.keys.len() < MAX_KEYS_PER_TXN {
+            entry.keys.insert(holder.key.clone());
         }
-        let (is_due, places) = match meetings.failures {
-            0 => (is_suspect || now >= meetings.due, MAX_RESOLVING),
-            _ => (now >= meetings.due, MAX_RESOLVING_AGAIN),
+        let (is_due, limit) = match entry.failures {
+            0 => (is_likely_abandoned || now >= entry.due, MAX_RESOLVING),
+            _ => (now >= entry.due, MAX_RESOLVING_RETRIES),
         };
-        let is_its_turn = is_due && self.resolving.len() < places && self.resolving.insert(txn);
-        is_its_turn.then(|| std::mem::take(&mut meetings.keys).into_iter().collect())
+        let should_resolve = is_due && self.resolving.len() < limit && self.resolving.insert(txn);
+        should_resolve.then(|| std::mem::take(&mut entry.keys).into_iter().collect())
     }
 
-    /// Whether its router has left one behind that it began no sooner: it has died, probably. If it has not, its transaction begins anew.
-    fn is_suspect(&self, txn: TxnId) -> bool {
-        let mut later = self.known.range(txn..);
-        later.any(|(other, meetings)| other.router == txn.router && meetings.is_over)
+    /// Returns true if the same router abandoned a transaction that started no earlier than `txn`,
+    /// which suggests that the router has crashed. If it is alive, it restarts the aborted
+    /// transaction.
+    fn is_likely_abandoned(&self, txn: TxnId) -> bool {
+        let mut later = self.entries.range(txn..);
+        later.any(|(other, entry)| other.router == txn.router && entry.is_resolved)
     }
 
-    /// It is not being dealt with any more. If it could not be done with, that has time.
-    fn dealt_with(&mut self, txn: TxnId, is_done: bool, now: Instant, patience: Duration) {
+    /// Records the end of a resolution, and backs off if it failed.
+    fn finish_resolving(
+        &mut self,
+        txn: TxnId,
+        is_resolved: bool,
+        now: Instant,
+        lock_timeout: Duration,
+    ) {
         self.resolving.remove(&txn);
-        let Some(meetings) = self.known.get_mut(&txn) else {
+        let Some(entry) = self.entries.get_mut(&txn) else {
             return;
         };
-        if is_done {
-            meetings.is_over = true;
+        if is_resolved {
+            entry.is_resolved = true;
         } else {
-            meetings.due = now + patience / 4 * (1 << meetings.failures.min(MAX_DOUBLINGS));
-            meetings.failures += 1;
+            entry.due = now + lock_timeout / 4 * (1 << entry.failures.min(MAX_BACKOFF_DOUBLINGS));
+            entry.failures += 1;
         }
     }
 }
@@ -265,105 +326,149 @@ mod tests {
 
     use super::*;
 
-    const PATIENT: Duration = Duration::from_secs(1);
+    const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-    fn id(begun: u64) -> TxnId {
+    fn id(started_at: u64) -> TxnId {
         TxnId {
-            begun: Revision(begun),
+            started_at: Revision(started_at),
             router: 1,
         }
     }
 
-    /// Holds this key.
-    fn holder(txn: TxnId, key: &'static str) -> Holder {
-        let [key, anchor] = [key, "a"].map(|key| Key::new(key).expect("a key"));
-        Holder { key, txn, anchor }
+    /// Returns a lock on `key` held by `txn`.
+    fn holder(txn: TxnId, key: &'static str) -> LockInfo {
+        let [key, anchor] = [key, "a"].map(|key| Key::new(key).expect("valid key"));
+        LockInfo { key, txn, anchor }
     }
 
-    impl Met {
-        /// Whether a transaction is to be dealt with that holds a key.
-        fn meets(&mut self, txn: TxnId, now: Instant, patience: Duration) -> bool {
-            self.meet(&holder(txn, "k"), now, patience).is_some()
+    impl ConflictTracker {
+        /// Records a conflict with `txn` and returns true if it should be resolved.
+        fn triggers_resolution(
+            &mut self,
+            txn: TxnId,
+            now: Instant,
+            lock_timeout: Duration,
+        ) -> bool {
+            self.record_conflict(&holder(txn, "k"), now, lock_timeout)
+                .is_some()
         }
     }
 
     #[test]
-    fn a_transaction_is_dealt_with_once_it_was_met_for_a_while() {
-        let (mut met, start) = (Met::default(), clock::now());
-        let later = start + PATIENT;
-        assert!(!met.meets(id(1), start, PATIENT));
-        assert!(!met.meets(id(2), later, PATIENT), "somebody else by now");
-        assert!(met.meets(id(1), later, PATIENT));
-        assert!(!met.meets(id(1), later, PATIENT), "it is being dealt with");
-        met.dealt_with(id(1), true, later, PATIENT);
-        assert!(met.meets(id(1), later, PATIENT), "it holds another key");
+    fn txn_is_resolved_after_lock_timeout() {
+        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        let later = start + LOCK_TIMEOUT;
+        assert!(!conflicts.triggers_resolution(id(1), start, LOCK_TIMEOUT));
+        assert!(
+            !conflicts.triggers_resolution(id(2), later, LOCK_TIMEOUT),
+            "different transaction"
+        );
+        assert!(conflicts.triggers_resolution(id(1), later, LOCK_TIMEOUT));
+        assert!(
+            !conflicts.triggers_resolution(id(1), later, LOCK_TIMEOUT),
+            "already being resolved"
+        );
+        conflicts.finish_resolving(id(1), true, later, LOCK_TIMEOUT);
+        assert!(
+            conflicts.triggers_resolution(id(1), later, LOCK_TIMEOUT),
+            "still holds another key"
+        );
     }
 
     #[test]
-    fn those_that_a_router_began_before_one_that_had_to_be_dealt_with_are_next() {
-        let (mut met, start) = (Met::default(), clock::now());
-        let later = start + PATIENT;
-        met.meets(id(5), start, PATIENT);
-        assert!(met.meets(id(5), later, PATIENT) && !met.meets(id(3), later, PATIENT));
-        met.dealt_with(id(5), true, later, PATIENT);
-        assert!(met.meets(id(3), later, PATIENT) && met.meets(id(4), later, PATIENT));
-        let of_another = TxnId { router: 2, ..id(4) };
-        assert!(!met.meets(id(6), later, PATIENT) && !met.meets(of_another, later, PATIENT));
-        met.dealt_with(id(4), false, later, PATIENT);
-        assert!(!met.meets(id(4), later, PATIENT), "it has time like others");
+    fn older_txns_of_failed_router_are_resolved_immediately() {
+        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        let later = start + LOCK_TIMEOUT;
+        conflicts.triggers_resolution(id(5), start, LOCK_TIMEOUT);
+        assert!(
+            conflicts.triggers_resolution(id(5), later, LOCK_TIMEOUT)
+                && !conflicts.triggers_resolution(id(3), later, LOCK_TIMEOUT)
+        );
+        conflicts.finish_resolving(id(5), true, later, LOCK_TIMEOUT);
+        assert!(
+            conflicts.triggers_resolution(id(3), later, LOCK_TIMEOUT)
+                && conflicts.triggers_resolution(id(4), later, LOCK_TIMEOUT)
+        );
+        let other_router = TxnId { router: 2, ..id(4) };
+        assert!(
+            !conflicts.triggers_resolution(id(6), later, LOCK_TIMEOUT)
+                && !conflicts.triggers_resolution(other_router, later, LOCK_TIMEOUT)
+        );
+        conflicts.finish_resolving(id(4), false, later, LOCK_TIMEOUT);
+        assert!(
+            !conflicts.triggers_resolution(id(4), later, LOCK_TIMEOUT),
+            "backs off like any other"
+        );
     }
 
     #[test]
-    fn all_keys_that_were_met_are_let_go_together() {
-        let (mut met, now) = (Met::default(), clock::now());
-        let later = now + PATIENT;
+    fn conflicting_keys_are_released_together() {
+        let (mut conflicts, now) = (ConflictTracker::default(), clock::now());
+        let later = now + LOCK_TIMEOUT;
         for key in ["x", "y", "x"] {
-            assert_eq!(met.meet(&holder(id(1), key), now, PATIENT), None);
+            assert_eq!(
+                conflicts.record_conflict(&holder(id(1), key), now, LOCK_TIMEOUT),
+                None
+            );
         }
         let keys = ["x", "y", "z"].map(|key| holder(id(1), key).key);
-        assert_eq!(met.meet(&holder(id(1), "z"), later, PATIENT), Some(keys.to_vec()));
+        assert_eq!(
+            conflicts.record_conflict(&holder(id(1), "z"), later, LOCK_TIMEOUT),
+            Some(keys.to_vec())
+        );
     }
 
     #[test]
-    fn one_that_can_not_be_decided_is_dealt_with_ever_less_often() {
-        let (mut met, mut now) = (Met::default(), clock::now());
-        met.meets(id(1), now, PATIENT);
-        now += PATIENT;
-        for pause in [250, 500, 1_000, 2_000, 2_000].map(Duration::from_millis) {
-            assert!(met.meets(id(1), now, PATIENT), "before {pause:?}");
-            met.dealt_with(id(1), false, now, PATIENT);
-            let just_before = now + pause - Duration::from_millis(1);
-            assert!(!met.meets(id(1), just_before, PATIENT), "{pause:?}");
-            now += pause;
+    fn failed_resolution_backs_off_exponentially() {
+        let (mut conflicts, mut now) = (ConflictTracker::default(), clock::now());
+        conflicts.triggers_resolution(id(1), now, LOCK_TIMEOUT);
+        now += LOCK_TIMEOUT;
+        for backoff in [250, 500, 1_000, 2_000, 2_000].map(Duration::from_millis) {
+            assert!(
+                conflicts.triggers_resolution(id(1), now, LOCK_TIMEOUT),
+                "before {backoff:?}"
+            );
+            conflicts.finish_resolving(id(1), false, now, LOCK_TIMEOUT);
+            let just_before = now + backoff - Duration::from_millis(1);
+            assert!(
+                !conflicts.triggers_resolution(id(1), just_before, LOCK_TIMEOUT),
+                "{backoff:?}"
+            );
+            now += backoff;
         }
     }
 
     #[test]
-    fn those_that_can_not_be_decided_leave_places_to_others() {
-        let (mut met, now) = (Met::default(), clock::now());
-        for begun in 0..100 {
-            assert!(met.meets(id(begun), now, Duration::ZERO));
-            met.dealt_with(id(begun), false, now, Duration::ZERO);
+    fn failed_resolutions_do_not_starve_others() {
+        let (mut conflicts, now) = (ConflictTracker::default(), clock::now());
+        for started_at in 0..100 {
+            assert!(conflicts.triggers_resolution(id(started_at), now, Duration::ZERO));
+            conflicts.finish_resolving(id(started_at), false, now, Duration::ZERO);
         }
-        let mut places = |begun: Range<u64>| {
-            let due = begun.filter(|begun| met.meets(id(*begun), now, Duration::ZERO));
+        let mut count_started = |started_at: Range<u64>| {
+            let due = started_at.filter(|started_at| {
+                conflicts.triggers_resolution(id(*started_at), now, Duration::ZERO)
+            });
             due.count()
         };
-        assert_eq!(places(0..100), MAX_RESOLVING_AGAIN);
-        assert_eq!(places(100..200), MAX_RESOLVING - MAX_RESOLVING_AGAIN);
+        assert_eq!(count_started(0..100), MAX_RESOLVING_RETRIES);
+        assert_eq!(
+            count_started(100..200),
+            MAX_RESOLVING - MAX_RESOLVING_RETRIES
+        );
     }
 
     #[test]
-    fn many_others_do_not_hide_one_that_is_met_again_and_again() {
-        let (mut met, start) = (Met::default(), clock::now());
-        met.meets(id(1), start, PATIENT);
-        for begun in 2..10_000 {
-            met.meets(id(begun), start, PATIENT);
-            if begun % 1_000 == 0 {
-                met.meets(id(1), start, PATIENT);
+    fn recurring_conflict_is_not_evicted() {
+        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        conflicts.triggers_resolution(id(1), start, LOCK_TIMEOUT);
+        for started_at in 2..10_000 {
+            conflicts.triggers_resolution(id(started_at), start, LOCK_TIMEOUT);
+            if started_at % 1_000 == 0 {
+                conflicts.triggers_resolution(id(1), start, LOCK_TIMEOUT);
             }
         }
-        assert_eq!(met.known.len(), MAX_MET);
-        assert!(met.meets(id(1), start + PATIENT, PATIENT));
+        assert_eq!(conflicts.entries.len(), MAX_TRACKED_TXNS);
+        assert!(conflicts.triggers_resolution(id(1), start + LOCK_TIMEOUT, LOCK_TIMEOUT));
     }
 }

@@ -1,14 +1,18 @@
-//! Transactions, over however many ranges hold their keys (`docs/internals/transactions.md`).
+//! Transactions over any number of ranges, using two-phase commit (2PC) where needed
+//! (`docs/internals/transactions.md`).
 //!
-//! Where one range has them all, a transaction is a write like any other. Else the range of the smallest key, the **anchor**, decides. What
-//! lies in other ranges is locked before, and written after that, key by key.
+//! If one range holds all keys, the transaction is a single write (one-phase commit). Otherwise the
+//! range of the smallest key, the **anchor**, decides the outcome. Keys in other ranges, the
+//! *secondaries*, are locked before the commit and written individually after it.
 //!
-//! * `attempt` does all this once, under one id; `across` begins anew where it came to nothing. They decide by pure functions.
-//! * `order` says which ranges are asked for locks at the same time, and what follows from their answers. Pure.
-//! * `steps` are the requests that it takes.
-//! * `finish` writes and lets go of locked keys.
-//! * `abandoned` deals with locks that others have left behind.
-//! * `clock` gives the ids. Pure.
+//! * `attempt` runs the protocol once, under one transaction ID, and `coordinator` retries failed
+//!   attempts. Both make their decisions in pure functions.
+//! * `lock_order` decides which ranges are locked in parallel and interprets their responses.
+//!   Performs no I/O.
+//! * `requests` defines the requests of the protocol.
+//! * `secondaries` commits or releases locked keys.
+//! * `lock_resolver` resolves abandoned locks.
+//! * `clock` allocates transaction IDs. Performs no I/O.
 
 mod attempt;
 mod clock;
@@ -21,156 +25,184 @@ mod secondaries;
 use std::collections::BTreeMap;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Act, Committed, Condition, Once, Record, Txn};
+use holdfast_common::proto::kv::{
+    ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
+};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::lock_resolver::{Transactions, meet, see_to};
-use crate::dispatch::retry::{Code, Failure};
-use crate::dispatch::sender::{Failed, Sender};
+pub(crate) use self::lock_resolver::{TxnManager, on_lock_conflict, resolve_lock_now};
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
 
-/// What became of a transaction.
+/// Result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Done {
-    /// Whether the conditions held, and so which branch was taken.
-    pub held: bool,
-    /// The largest that it has given or seen; none if not all of them are known.
+pub(crate) struct TxnResult {
+    /// True if the conditions held, which determines the branch taken.
+    pub succeeded: bool,
+    /// Largest revision that the transaction wrote or read, or `None` if any of them is unknown.
     pub revision: Option<Revision>,
-    /// One for each action of the branch taken.
-    pub results: Vec<Told>,
+    /// One result per action of the branch taken.
+    pub results: Vec<ActionResult>,
 }
 
-/// What became of an action.
+/// Result of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
-    /// The record has this revision, if that is known.
+pub(crate) enum ActionResult {
+    /// The key was written, with this revision if it is known.
     Written(Option<Revision>),
-    /// There is no record any more.
-    Removed,
-    /// What was read.
-    Found(Option<Record>),
+    /// The key was deleted.
+    Deleted,
+    /// The record that was read, if the key exists.
+    Read(Option<Record>),
 }
 
-/// Takes room for so many bytes of what was read, in all; false if there is none. Dropped, it gives the room back.
-type HasRoom = Box<dyn FnMut(usize) -> bool + Send>;
+/// Grows a memory reservation to the given total of bytes read. Returns false if the budget is
+/// exhausted. Dropping it releases the reservation.
+type ReserveReadBytes = Box<dyn FnMut(usize) -> bool + Send>;
 
-/// Carries out a transaction that names at least one key. `room` is kept until nothing of it is left to do, also when nobody waits any more;
-/// `has_room` takes some for what it has read and holds while it waits for other ranges.
+/// Executes a transaction that has at least one key.
+///
+/// `reservation` is held until all of the transaction's work is done, even if the client stops
+/// waiting. `reserve_reads` accounts for read results that are buffered while waiting for other
+/// ranges.
 ///
 /// # Errors
-/// As with any write: nothing was applied, unless the code is [`Code::OutcomeUnknown`].
-pub(crate) async fn carry_out(
-    sender: &Sender,
+/// As for any write, nothing was applied unless the code is [`FailureCode::OutcomeUnknown`].
+pub(crate) async fn execute(
+    sender: &RequestSender,
     txn: Txn,
-    once: Option<Once>,
+    idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
-    room: impl Send + 'static,
-    has_room: impl FnMut(usize) -> bool + Send + 'static,
-) -> Result<Done, Failed> {
-    let Some(job) = Job::new(txn, once, deadline) else {
-        return Err(Failed::new(Code::Internal, Failure::Invalid));
+    reservation: impl Send + 'static,
+    reserve_reads: impl FnMut(usize) -> bool + Send + 'static,
+) -> Result<TxnResult, RequestError> {
+    let Some(ctx) = TxnContext::new(txn, idempotency_key, deadline) else {
+        return Err(RequestError::new(
+            FailureCode::Internal,
+            AttemptFailure::InvalidRequest,
+        ));
     };
-    let last = job.keys.last().unwrap_or(&job.anchor);
-    if sender.lie_together(job.anchor.as_bytes(), last.as_bytes())
-        && let Some(done) = at_once(sender, &job).await?
+    let last = ctx.keys.last().unwrap_or(&ctx.anchor);
+    if sender.in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
+        && let Some(result) = try_one_phase(sender, &ctx).await?
     {
-        return Ok(done);
+        return Ok(result);
     }
-    coordinator::carry_out(sender, job, room, Box::new(has_room)).await
+    coordinator::execute(sender, ctx, reservation, Box::new(reserve_reads)).await
 }
 
-/// Carries it out if one range has all keys. Under a client's name this also tells what became of it before, over however many ranges that
-/// was. None if it did neither.
-async fn at_once(sender: &Sender, job: &Job) -> Result<Option<Done>, Failed> {
-    match requests::commit(sender, job, Condition::None).await {
+/// Commits in one phase if one range holds all keys. With an idempotency key, this also returns the
+/// result of an earlier execution, even one that spanned several ranges. Returns `None` if neither
+/// applies.
+async fn try_one_phase(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+) -> Result<Option<TxnResult>, RequestError> {
+    match requests::commit(sender, ctx, Condition::None).await {
         Ok(committed) => {
-            let done = Done::new(&job.txn, &Condition::None, committed, Elsewhere::default());
-            Ok(Some(done))
+            let result = TxnResult::new(
+                &ctx.txn,
+                &Condition::None,
+                committed,
+                SecondaryResults::default(),
+            );
+            Ok(Some(result))
         }
-        Err(failed) if failed.code == Code::CrossRange => Ok(None),
-        Err(failed) => Err(failed),
+        Err(error) if error.code == FailureCode::CrossRange => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
-/// What is to be carried out.
-struct Job {
+/// A transaction to execute, with the state shared by its attempts.
+struct TxnContext {
     txn: Txn,
-    /// The client's name for it.
-    once: Option<Once>,
-    /// Every key once, ascending.
+    /// Idempotency key supplied by the client.
+    idempotency_key: Option<IdempotencyKey>,
+    /// All keys, sorted and deduplicated.
     keys: Vec<Key>,
-    /// The first of them.
+    /// The smallest key.
     anchor: Key,
     deadline: Instant,
-    /// Cancelled when nobody waits for it any more.
-    client_gone: CancellationToken,
+    /// Cancelled when the client stops waiting.
+    client_disconnected: CancellationToken,
 }
 
-impl Job {
-    fn new(txn: Txn, once: Option<Once>, deadline: Instant) -> Option<Self> {
+impl TxnContext {
+    fn new(txn: Txn, idempotency_key: Option<IdempotencyKey>, deadline: Instant) -> Option<Self> {
         let mut keys: Vec<Key> = txn.keys().cloned().collect();
         keys.sort_unstable();
         keys.dedup();
         let anchor = keys.first()?.clone();
         Some(Self {
             txn,
-            once,
+            idempotency_key,
             keys,
             anchor,
             deadline,
-            client_gone: CancellationToken::new(),
+            client_disconnected: CancellationToken::new(),
         })
     }
 }
 
-/// What is known of a transaction's keys in other ranges than its anchor's.
+/// Results for the keys outside the anchor range.
 #[derive(Debug, Default)]
-struct Elsewhere {
-    /// What either branch reads.
+struct SecondaryResults {
+    /// Records read by either branch.
     reads: BTreeMap<Key, Option<Record>>,
-    /// Which revision was given with each key that was written; zero where there was nothing to remove.
-    given: BTreeMap<Key, Revision>,
+    /// Revision assigned to each written key. Zero for a deletion of an absent key.
+    revisions: BTreeMap<Key, Revision>,
 }
 
-impl Done {
-    /// Puts together what the anchor's range says and what is known from `elsewhere`: of the keys that `condition` defers.
-    fn new(txn: &Txn, condition: &Condition, committed: Committed, mut elsewhere: Elsewhere) -> Self {
-        let Committed {
-            held,
+impl TxnResult {
+    /// Combines the anchor range's result with the results for the secondaries, which are the keys
+    /// that `condition` defers.
+    fn new(
+        txn: &Txn,
+        condition: &Condition,
+        committed: CommittedTxn,
+        mut secondaries: SecondaryResults,
+    ) -> Self {
+        let CommittedTxn {
+            conditions_met: succeeded,
             revision,
             reads,
         } = committed;
-        // Of what was carried out before over several ranges, no revision is remembered.
-        let own = Some(revision).filter(|revision| *revision != Revision::ZERO);
-        let (mut reads, mut largest) = (reads.into_iter(), own);
-        let mut results = Vec::with_capacity(txn.branch(held).len());
-        for action in txn.branch(held) {
-            let is_own = !condition.defers(&action.key);
-            let given = if is_own {
-                own
+        // The range keeps no revision for a replayed cross-range transaction.
+        let anchor_revision = Some(revision).filter(|revision| *revision != Revision::ZERO);
+        let (mut reads, mut max_revision) = (reads.into_iter(), anchor_revision);
+        let mut results = Vec::with_capacity(txn.branch(succeeded).len());
+        for action in txn.branch(succeeded) {
+            let in_anchor_range = !condition.is_secondary(&action.key);
+            let assigned = if in_anchor_range {
+                anchor_revision
             } else {
-                elsewhere.given.get(&action.key).copied()
+                secondaries.revisions.get(&action.key).copied()
             };
-            let (told, seen) = match &action.act {
-                Act::Put { .. } => (Told::Written(given), given),
-                Act::Delete => (Told::Removed, given),
-                Act::Get => {
-                    let record = if is_own {
+            let (result, observed) = match &action.kind {
+                ActionKind::Put { .. } => (ActionResult::Written(assigned), assigned),
+                ActionKind::Delete => (ActionResult::Deleted, assigned),
+                ActionKind::Get => {
+                    let record = if in_anchor_range {
                         reads.next().flatten()
                     } else {
-                        elsewhere.reads.remove(&action.key).flatten()
+                        secondaries.reads.remove(&action.key).flatten()
                     };
-                    let seen = record.as_ref().map_or(Revision::ZERO, |record| record.revision);
-                    (Told::Found(record), Some(seen))
+                    let observed = record
+                        .as_ref()
+                        .map_or(Revision::ZERO, |record| record.revision);
+                    (ActionResult::Read(record), Some(observed))
                 }
             };
-            largest = largest.zip(seen).map(|(largest, seen)| largest.max(seen));
-            results.push(told);
+            max_revision = max_revision
+                .zip(observed)
+                .map(|(max_revision, observed)| max_revision.max(observed));
+            results.push(result);
         }
         Self {
-            held,
-            revision: largest,
+            succeeded,
+            revision: max_revision,
             results,
         }
     }
@@ -180,12 +212,12 @@ impl Done {
 mod tests {
     use bytes::Bytes;
     use holdfast_common::proto::kv::Action;
-    use holdfast_common::proto::txn::{Prepared, TxnId};
+    use holdfast_common::proto::txn::{PreparedTxn, TxnId};
 
     use super::*;
 
     fn key(name: &'static str) -> Key {
-        Key::new(name).expect("a key")
+        Key::new(name).expect("valid key")
     }
 
     fn record(revision: u64) -> Record {
@@ -196,21 +228,24 @@ mod tests {
         }
     }
 
-    /// Reads, writes and removes a key here, and one from "m" on.
+    /// Reads, writes and deletes one key in the anchor range and one key at or after "m".
     fn txn() -> Txn {
-        let put = Act::Put {
+        let put = ActionKind::Put {
             value: Bytes::new(),
             ttl_ms: 0,
         };
         let acts = [
-            ("a", Act::Get),
-            ("z", Act::Get),
+            ("a", ActionKind::Get),
+            ("z", ActionKind::Get),
             ("b", put.clone()),
             ("y", put),
-            ("c", Act::Delete),
-            ("x", Act::Delete),
+            ("c", ActionKind::Delete),
+            ("x", ActionKind::Delete),
         ];
-        let action = |(name, act)| Action { key: key(name), act };
+        let action = |(name, act)| Action {
+            key: key(name),
+            kind: act,
+        };
         Txn {
             conditions: Vec::new(),
             then: acts.into_iter().map(action).collect(),
@@ -218,69 +253,83 @@ mod tests {
         }
     }
 
-    fn done(given: &[(&'static str, u64)]) -> Done {
-        let condition = Condition::Prepared(Box::new(Prepared {
+    fn result_with(revisions: &[(&'static str, u64)]) -> TxnResult {
+        let condition = Condition::Prepared(Box::new(PreparedTxn {
             txn: TxnId {
-                begun: Revision(1),
+                started_at: Revision(1),
                 router: 1,
             },
-            from: key("m"),
-            held: true,
+            first_locked_key: key("m"),
+            conditions_met: true,
         }));
-        let committed = Committed {
-            held: true,
+        let committed = CommittedTxn {
+            conditions_met: true,
             revision: Revision(20),
             reads: vec![Some(record(10))],
         };
-        let elsewhere = Elsewhere {
+        let secondaries = SecondaryResults {
             reads: BTreeMap::from([(key("z"), Some(record(40)))]),
-            given: given
+            revisions: revisions
                 .iter()
                 .map(|(name, revision)| (key(name), Revision(*revision)))
                 .collect(),
         };
-        Done::new(&txn(), &condition, committed, elsewhere)
+        TxnResult::new(&txn(), &condition, committed, secondaries)
     }
 
     #[test]
-    fn what_ranges_tell_is_put_together_in_the_order_of_the_branch() {
+    fn results_are_merged_in_branch_order() {
         let expected = |written| {
             vec![
-                Told::Found(Some(record(10))),
-                Told::Found(Some(record(40))),
-                Told::Written(Some(Revision(20))),
-                Told::Written(written),
-                Told::Removed,
-                Told::Removed,
+                ActionResult::Read(Some(record(10))),
+                ActionResult::Read(Some(record(40))),
+                ActionResult::Written(Some(Revision(20))),
+                ActionResult::Written(written),
+                ActionResult::Deleted,
+                ActionResult::Deleted,
             ]
         };
-        let all = done(&[("x", 0), ("y", 30)]);
+        let all = result_with(&[("x", 0), ("y", 30)]);
         assert_eq!(all.results, expected(Some(Revision(30))));
-        assert_eq!(all.revision, Some(Revision(40)), "the largest, if only seen");
-        let some = done(&[("x", 50)]);
+        assert_eq!(
+            all.revision,
+            Some(Revision(40)),
+            "the maximum includes revisions that were only read"
+        );
+        let some = result_with(&[("x", 50)]);
         assert_eq!((some.results, some.revision), (expected(None), None));
-        let others = done(&[("y", 30)]);
-        assert_eq!(others.revision, None, "the removal has one that is not known");
+        let others = result_with(&[("y", 30)]);
+        assert_eq!(others.revision, None, "the deletion's revision is unknown");
     }
 
     #[test]
-    fn a_repetition_without_a_revision_tells_none() {
+    fn replay_without_revision_reports_none() {
         let mut txn = txn();
-        txn.then.retain(|action| action.act.writes());
-        let committed = Committed {
-            held: true,
+        txn.then.retain(|action| action.kind.is_write());
+        let committed = CommittedTxn {
+            conditions_met: true,
             revision: Revision::ZERO,
             reads: Vec::new(),
         };
-        let done = Done::new(&txn, &Condition::None, committed, Elsewhere::default());
-        let written = || Told::Written(None);
-        let expected = vec![written(), written(), Told::Removed, Told::Removed];
-        assert_eq!((done.revision, done.results), (None, expected));
+        let result = TxnResult::new(
+            &txn,
+            &Condition::None,
+            committed,
+            SecondaryResults::default(),
+        );
+        let written = || ActionResult::Written(None);
+        let expected = vec![
+            written(),
+            written(),
+            ActionResult::Deleted,
+            ActionResult::Deleted,
+        ];
+        assert_eq!((result.revision, result.results), (None, expected));
     }
 
     #[test]
-    fn the_smallest_key_is_the_anchor() {
-        let job = Job::new(txn(), None, holdfast_common::env::clock::now()).expect("keys");
-        assert_eq!((job.anchor, job.keys.len()), (key("a"), 6));
+    fn smallest_key_is_anchor() {
+        let ctx = TxnContext::new(txn(), None, holdfast_common::env::clock::now()).expect("keys");
+        assert_eq!((ctx.anchor, ctx.keys.len()), (key("a"), 6));
     }
 }

@@ -1,189 +1,220 @@
-//! The requests that a transaction over several ranges takes.
+//! The requests of the 2PC protocol: lock, commit, and the status and cleanup requests to the
+//! anchor range.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Committed, Condition, Mutation, Txn, WriteOutcome, WriteRequest};
-use holdfast_common::proto::txn::{LockKeys, LockedKeys, TxnId, TxnStep};
+use holdfast_common::proto::kv::{
+    CommittedTxn, Condition, Mutation, Txn, WriteOutcome, WriteRequest,
+};
+use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, TxnId, TxnStep};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 
-use super::Job;
-use crate::dispatch::retry::{Code, Failure, pause_before_anew};
-use crate::dispatch::sender::{Failed, Operation, Sender};
-use crate::kv::point::{Write, lane_of};
-use crate::routing::directory::{Ask, Place};
+use super::TxnContext;
+use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
+use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::kv::point::{WriteOp, lane_for_size};
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
-/// Has the anchor's range carry out what `condition` leaves to it.
+/// Commits at the anchor range, which executes the actions that `condition` does not defer.
 ///
 /// # Errors
-/// [`Code::CrossRange`]: it does not have all the keys that this is.
-pub(super) async fn commit(sender: &Sender, job: &Job, condition: Condition) -> Result<Committed, Failed> {
-    let mutation = Mutation::Txn(Box::new(job.txn.clone()));
-    let write = Write::new(sender, job.anchor.clone(), condition, mutation);
-    let mut write = write.under(job.once.clone());
-    match sender.send(&mut write, job.deadline).await? {
+/// [`FailureCode::CrossRange`] if the anchor range does not hold all keys of those actions.
+pub(super) async fn commit(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    condition: Condition,
+) -> Result<CommittedTxn, RequestError> {
+    let mutation = Mutation::Txn(Box::new(ctx.txn.clone()));
+    let write = WriteOp::new(sender, ctx.anchor.clone(), condition, mutation);
+    let mut write = write.with_idempotency_key(ctx.idempotency_key.clone());
+    match sender.send(&mut write, ctx.deadline).await? {
         WriteOutcome::Committed(committed) => Ok(*committed),
-        _ => Err(NONSENSE),
+        _ => Err(INVALID_RESPONSE),
     }
 }
 
-/// Sends what lets locked keys go, or leads to that. Unlike others it comes again for as long as its range has too much to do: there is less to
-/// do once the keys are free.
-pub(super) async fn insist<O: Operation>(
-    sender: &Sender,
+/// Sends a request that releases locks or leads to their release. Unlike other requests, it is
+/// retried until the deadline while the range is overloaded, because releasing the locks reduces
+/// the load.
+pub(super) async fn send_despite_overload<O: Operation>(
+    sender: &RequestSender,
     operation: &mut O,
     deadline: Instant,
-) -> Result<O::Answer, Failed> {
+) -> Result<O::Response, RequestError> {
     let mut failures = 0;
     loop {
-        let ended = sender.send(operation, deadline).await;
-        let is_turned_away = matches!(&ended, Err(failed) if failed.code == Code::Overloaded);
-        if !is_turned_away || clock::now() >= deadline {
-            return ended;
+        let result = sender.send(operation, deadline).await;
+        let is_overloaded = matches!(&result, Err(error) if error.code == FailureCode::Overloaded);
+        if !is_overloaded || clock::now() >= deadline {
+            return result;
         }
         failures += 1;
-        pause(failures, deadline).await;
+        back_off(failures, deadline).await;
     }
 }
 
-/// Returns when it is time to begin anew after so many failures, at the latest at the deadline.
-pub(super) async fn pause(failures: u32, deadline: Instant) {
-    let pause = clock::jittered(pause_before_anew(failures));
-    clock::sleep_until(deadline.min(clock::now() + pause)).await;
+/// Sleeps for the restart backoff after `failures` failures, at most until the deadline.
+pub(super) async fn back_off(failures: u32, deadline: Instant) {
+    let delay = clock::jittered(restart_backoff(failures));
+    clock::sleep_until(deadline.min(clock::now() + delay)).await;
 }
 
-/// What an answer comes to that the sender does not let through.
-pub(super) const NONSENSE: Failed = Failed::new(Code::OutcomeUnknown, Failure::Nonsense);
+/// Error for a response of the wrong kind, which the sender's validation should already have
+/// rejected.
+pub(super) const INVALID_RESPONSE: RequestError =
+    RequestError::new(FailureCode::OutcomeUnknown, AttemptFailure::InvalidResponse);
 
-/// Locks the largest of some keys, with all others of them that lie in its range.
+/// Locks the largest of the given keys, together with the others that are in the same range.
 ///
-/// It is sent once: a copy that comes late could lock keys for a transaction that is long over.
-pub(super) struct Lock<'a> {
-    job: &'a Job,
+/// It is not resent after an unknown outcome: a delayed copy could lock keys for a transaction that
+/// finished long ago.
+pub(super) struct LockOp<'a> {
+    ctx: &'a TxnContext,
     id: TxnId,
-    /// Ascending.
+    /// Sorted in ascending order.
     keys: &'a [Key],
     last: &'a Key,
-    /// Whether it waits for whoever holds one of them, and for a range that can't serve.
-    waits: bool,
-    /// From which of them on they were asked for.
-    asked: usize,
-    /// Which of those are read.
+    /// True if the request waits for conflicting locks and unavailable ranges.
+    wait_on_conflict: bool,
+    /// Index of the first key included in the last request.
+    first_requested: usize,
+    /// Keys that the last request reads.
     reads: Vec<Key>,
     lane: Lane,
-    /// See [`Operation::unanswered`].
-    unanswered: u32,
+    /// See [`Operation::prior_timeouts`].
+    prior_timeouts: u32,
 }
 
-impl<'a> Lock<'a> {
-    /// For the transaction with this id, the last of these keys of it, after so many locks that were not answered in time.
-    pub(super) fn new(job: &'a Job, id: TxnId, keys: &'a [Key], unanswered: u32) -> Self {
+impl<'a> LockOp<'a> {
+    /// Creates a request that locks the last of `keys` for transaction `id`. `prior_timeouts` is
+    /// the number of earlier lock requests that timed out.
+    pub(super) fn new(
+        ctx: &'a TxnContext,
+        id: TxnId,
+        keys: &'a [Key],
+        prior_timeouts: u32,
+    ) -> Self {
         Self {
-            job,
+            ctx,
             id,
             keys,
-            // There is one.
-            last: keys.last().unwrap_or(&job.anchor),
-            waits: true,
-            asked: keys.len(),
+            // `keys` is never empty.
+            last: keys.last().unwrap_or(&ctx.anchor),
+            wait_on_conflict: true,
+            first_requested: keys.len(),
             reads: Vec::new(),
             lane: Lane::Fast,
-            unanswered,
+            prior_timeouts,
         }
     }
 
-    /// The same for all of these keys or none, and at once or not at all: other ranges are asked for others at the same time.
-    pub(super) fn side_by_side(job: &'a Job, id: TxnId, keys: &'a [Key], unanswered: u32) -> Self {
+    /// Creates a request for parallel locking. It locks all of `keys` or none, and fails instead of
+    /// waiting, because other ranges are being locked concurrently.
+    pub(super) fn parallel(
+        ctx: &'a TxnContext,
+        id: TxnId,
+        keys: &'a [Key],
+        prior_timeouts: u32,
+    ) -> Self {
         Self {
-            waits: false,
-            ..Self::new(job, id, keys, unanswered)
+            wait_on_conflict: false,
+            ..Self::new(ctx, id, keys, prior_timeouts)
         }
     }
 
-    /// From which key on they are locked, or may be, once it was sent.
-    pub(super) fn asked(&self) -> usize {
-        self.asked
+    /// Returns the index of the first key that is or may be locked after the request was sent.
+    pub(super) fn first_requested(&self) -> usize {
+        self.first_requested
     }
 
-    /// The keys that are read, in the order of [`LockedKeys::reads`].
+    /// Returns the keys that are read, in the order of [`LockKeysResponse::reads`].
     pub(super) fn into_reads(self) -> Vec<Key> {
         self.reads
     }
 
-    /// Locks them by `deadline`.
-    pub(super) async fn send(&mut self, sender: &Sender, deadline: Instant) -> Result<LockedKeys, Failed> {
+    /// Sends the lock request and returns its result by `deadline`.
+    pub(super) async fn send(
+        &mut self,
+        sender: &RequestSender,
+        deadline: Instant,
+    ) -> Result<LockKeysResponse, RequestError> {
         match sender.send(self, deadline).await? {
             WriteOutcome::Locked(locked) => Ok(*locked),
-            _ => Err(NONSENSE),
+            _ => Err(INVALID_RESPONSE),
         }
     }
 }
 
-impl Operation for Lock<'_> {
-    type Answer = WriteOutcome;
-    const WRITES: bool = true;
-    const REPEATS: bool = false;
+impl Operation for LockOp<'_> {
+    type Response = WriteOutcome;
+    const IS_WRITE: bool = true;
+    const RETRY_IF_AMBIGUOUS: bool = false;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(self.last.as_bytes())
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.last.as_bytes())
     }
 
     fn method(&self) -> u16 {
         method::KV_WRITE
     }
 
-    fn ask(&self) -> Ask {
-        Ask::Leader
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {
         self.lane
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &Route) -> Bytes {
         let start = route.span.start();
-        self.asked = match self.waits {
+        self.first_requested = match self.wait_on_conflict {
             true => self.keys.partition_point(|key| key.as_bytes() < start),
-            // A range that has split refuses.
+            // Request all keys. If the range has split, it rejects the request.
             false => 0,
         };
-        let keys = &self.keys[self.asked..];
-        let lock = lock_keys(&self.job.txn, self.id, &self.job.anchor, keys);
+        let keys = &self.keys[self.first_requested..];
+        let lock = lock_keys(&self.ctx.txn, self.id, &self.ctx.anchor, keys);
         self.reads = lock.reads.clone();
-        let request = unnamed(route, self.last, TxnStep::Lock(Box::new(lock)));
+        let request = sessionless_request(route, self.last, TxnStep::Lock(Box::new(lock)));
         let request = proto::encode(&request);
-        self.lane = lane_of(request.len());
+        self.lane = lane_for_size(request.len());
         request
     }
 
-    fn unanswered(&self) -> u32 {
-        self.unanswered
+    fn prior_timeouts(&self) -> u32 {
+        self.prior_timeouts
     }
 
     fn is_awaited(&self) -> bool {
-        // Who holds other keys already frees them soonest by going on.
-        let holds_others = self.keys.len() < self.job.keys.len();
-        self.waits && (holds_others || !self.job.client_gone.is_cancelled())
+        // A transaction that already holds locks releases them soonest by continuing.
+        let holds_others = self.keys.len() < self.ctx.keys.len();
+        self.wait_on_conflict && (holds_others || !self.ctx.client_disconnected.is_cancelled())
     }
 
-    fn accepts(&self, outcome: &WriteOutcome) -> bool {
+    fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         matches!(outcome, WriteOutcome::Locked(locked) if locked.reads.len() == self.reads.len())
     }
 }
 
-/// What a transaction has to do with some of its keys, which are ascending.
+/// Builds the conditions, reads and writes of `txn` that concern the sorted `keys`.
 fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key]) -> LockKeys {
-    let is_asked = |key: &Key| keys.binary_search(key).is_ok();
-    let conditions = txn.conditions.iter().filter(|(key, _)| is_asked(key));
-    let acted_on = |writes: bool| -> Vec<Key> {
-        let actions = txn.actions().filter(|action| action.act.writes() == writes);
-        let keys = actions.map(|action| &action.key).filter(|key| is_asked(key));
+    let is_requested = |key: &Key| keys.binary_search(key).is_ok();
+    let conditions = txn.conditions.iter().filter(|(key, _)| is_requested(key));
+    let keys_where = |writes: bool| -> Vec<Key> {
+        let actions = txn
+            .actions()
+            .filter(|action| action.kind.is_write() == writes);
+        let keys = actions
+            .map(|action| &action.key)
+            .filter(|key| is_requested(key));
         let keys: BTreeSet<&Key> = keys.collect();
         keys.into_iter().cloned().collect()
     };
@@ -191,57 +222,57 @@ fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key]) -> LockKeys {
         txn: id,
         anchor: anchor.clone(),
         conditions: conditions.cloned().collect(),
-        reads: acted_on(false),
-        writes: acted_on(true),
+        reads: keys_where(false),
+        writes: keys_where(true),
     }
 }
 
-/// Asks the range of a transaction's anchor to decide it, or to forget it.
-pub(super) struct AskAnchor {
+/// A request to the anchor range to decide a transaction or to delete its record.
+pub(super) struct AnchorOp {
     anchor: Key,
     step: TxnStep,
 }
 
-impl AskAnchor {
-    /// What became of it? If it has not committed, it never will.
+impl AnchorOp {
+    /// Requests the transaction's outcome. If it has not committed, this aborts it.
     pub(super) fn decide(anchor: Key, id: TxnId) -> Self {
         let step = TxnStep::Decide(id);
         Self { anchor, step }
     }
 
-    /// All of it is done.
+    /// Deletes the transaction record once all secondaries are finished.
     pub(super) fn forget(anchor: Key, id: TxnId) -> Self {
         let step = TxnStep::Forget(id);
         Self { anchor, step }
     }
 }
 
-impl Operation for AskAnchor {
-    type Answer = WriteOutcome;
-    const WRITES: bool = true;
+impl Operation for AnchorOp {
+    type Response = WriteOutcome;
+    const IS_WRITE: bool = true;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(self.anchor.as_bytes())
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.anchor.as_bytes())
     }
 
     fn method(&self) -> u16 {
         method::KV_WRITE
     }
 
-    fn ask(&self) -> Ask {
-        Ask::Leader
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {
-        // The answer may have all that the transaction writes.
+        // The response may contain all of the transaction's writes.
         Lane::Bulk
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
-        proto::encode(&unnamed(route, &self.anchor, self.step.clone()))
+    fn encode_request(&mut self, route: &Route) -> Bytes {
+        proto::encode(&sessionless_request(route, &self.anchor, self.step.clone()))
     }
 
-    fn accepts(&self, outcome: &WriteOutcome) -> bool {
+    fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         match outcome {
             WriteOutcome::Decided(_) => matches!(self.step, TxnStep::Decide(_)),
             WriteOutcome::WasAbsent => matches!(self.step, TxnStep::Forget(_)),
@@ -250,8 +281,8 @@ impl Operation for AskAnchor {
     }
 }
 
-/// A step of which its range need not remember that it was taken.
-fn unnamed(route: &Route, key: &Key, step: TxnStep) -> WriteRequest {
+/// Builds a request without a session, for a step that the range need not deduplicate.
+fn sessionless_request(route: &Route, key: &Key, step: TxnStep) -> WriteRequest {
     WriteRequest {
         target: route.target(),
         session: SessionId::NONE,
@@ -267,7 +298,7 @@ fn unnamed(route: &Route, key: &Key, step: TxnStep) -> WriteRequest {
 mod tests {
     use std::sync::Arc;
 
-    use holdfast_common::proto::kv::{Act, Action};
+    use holdfast_common::proto::kv::{Action, ActionKind};
     use holdfast_common::types::ids::RangeId;
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch};
@@ -276,28 +307,34 @@ mod tests {
     use super::*;
 
     fn key(name: &'static str) -> Key {
-        Key::new(name).expect("a key")
+        Key::new(name).expect("valid key")
     }
 
-    fn action(name: &'static str, act: Act) -> Action {
-        Action { key: key(name), act }
+    fn action(name: &'static str, act: ActionKind) -> Action {
+        Action {
+            key: key(name),
+            kind: act,
+        }
     }
 
-    fn job() -> Job {
+    fn txn_context() -> TxnContext {
         let txn = Txn {
             conditions: vec![(key("a"), Condition::Exists), (key("p"), Condition::Absent)],
             then: vec![
-                action("z", Act::Delete),
-                action("n", Act::Get),
-                action("c", Act::Get),
+                action("z", ActionKind::Delete),
+                action("n", ActionKind::Get),
+                action("c", ActionKind::Get),
             ],
-            otherwise: vec![action("n", Act::Delete), action("z", Act::Delete)],
+            otherwise: vec![
+                action("n", ActionKind::Delete),
+                action("z", ActionKind::Delete),
+            ],
         };
-        Job::new(txn, None, clock::now()).expect("keys")
+        TxnContext::new(txn, None, clock::now()).expect("keys")
     }
 
     fn route(start: &'static str) -> Route {
-        let span = Span::new(start, "").expect("a span");
+        let span = Span::new(start, "").expect("valid span");
         let epoch = Epoch {
             bounds: 1,
             membership: 1,
@@ -312,17 +349,18 @@ mod tests {
     }
 
     const ID: TxnId = TxnId {
-        begun: Revision(1),
+        started_at: Revision(1),
         router: 1,
     };
 
-    /// What a range is asked to lock of all keys, and the key by which it is found.
-    fn asked(job: &Job, start: &'static str) -> (LockKeys, Key) {
-        asked_by(Lock::new(job, ID, &job.keys, 0), start)
+    /// Returns the lock request that a range starting at `start` receives, and its routing key.
+    fn lock_request(ctx: &TxnContext, start: &'static str) -> (LockKeys, Key) {
+        encoded_lock(LockOp::new(ctx, ID, &ctx.keys, 0), start)
     }
 
-    fn asked_by(mut lock: Lock<'_>, start: &'static str) -> (LockKeys, Key) {
-        let request: WriteRequest = proto::decode(&lock.request(&route(start))).expect("a request");
+    fn encoded_lock(mut lock: LockOp<'_>, start: &'static str) -> (LockKeys, Key) {
+        let request: WriteRequest =
+            proto::decode(&lock.encode_request(&route(start))).expect("valid request");
         match request.mutation {
             Mutation::Step(TxnStep::Lock(lock)) => (*lock, request.key),
             other => panic!("{other:?}"),
@@ -330,36 +368,44 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_asked_for_all_keys_that_it_has() {
-        let job = job();
-        let (lock, by) = asked(&job, "m");
+    fn lock_request_includes_all_keys_in_range() {
+        let ctx = txn_context();
+        let (lock, routing_key) = lock_request(&ctx, "m");
         assert_eq!(lock.conditions, [(key("p"), Condition::Absent)]);
         assert_eq!(
             (lock.reads, lock.writes),
             (vec![key("n")], vec![key("n"), key("z")])
         );
-        assert_eq!((lock.anchor, by), (key("a"), key("z")));
-        // It has split since.
-        let (lock, _) = asked(&job, "x");
+        assert_eq!((lock.anchor, routing_key), (key("a"), key("z")));
+        // After a split.
+        let (lock, _) = lock_request(&ctx, "x");
         assert_eq!(
             (lock.conditions, lock.reads, lock.writes),
             (vec![], vec![], vec![key("z")])
         );
-        // Or merged.
-        let (lock, _) = asked(&job, "");
-        assert_eq!((lock.conditions.len(), lock.reads), (2, vec![key("c"), key("n")]));
+        // After a merge.
+        let (lock, _) = lock_request(&ctx, "");
+        assert_eq!(
+            (lock.conditions.len(), lock.reads),
+            (2, vec![key("c"), key("n")])
+        );
     }
 
-    /// Of what it lacked, its router would not know.
+    /// If the request were trimmed to the range, the coordinator would not notice the missing keys.
     #[test]
-    fn a_range_beside_others_is_asked_for_all_of_its_part() {
-        let job = job();
-        let part = &job.keys[2..];
+    fn parallel_lock_request_includes_whole_group() {
+        let ctx = txn_context();
+        let part = &ctx.keys[2..];
         assert_eq!(part, [key("n"), key("p"), key("z")]);
         for start in ["m", "x", ""] {
-            let (lock, by) = asked_by(Lock::side_by_side(&job, ID, part, 0), start);
+            let (lock, routing_key) = encoded_lock(LockOp::parallel(&ctx, ID, part, 0), start);
             assert_eq!(
-                (lock.conditions.len(), lock.reads, lock.writes.len(), by),
+                (
+                    lock.conditions.len(),
+                    lock.reads,
+                    lock.writes.len(),
+                    routing_key
+                ),
                 (1, vec![key("n")], 2, key("z")),
                 "{start}"
             );

@@ -1,4 +1,5 @@
-//! Finishing locked keys, each by a write of its own. That unlocks the key in the same moment, and does nothing if somebody else was first.
+//! Commits or releases secondary keys, with one write per key. The write atomically removes the
+//! lock, and has no effect if another router has already resolved it.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Act, Action, Condition, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{TxnId, TxnStep};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
@@ -14,125 +15,142 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::requests::{AskAnchor, insist};
-use crate::dispatch::sender::{Failed, Sender};
-use crate::kv::point::Write;
+use super::requests::{AnchorOp, send_despite_overload};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::kv::point::WriteOp;
 
-/// How long ranges are asked to free what is locked, in one go.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for one pass of committing or releasing a transaction's locks.
+pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keys of a transaction that are finished at a time.
-const AT_A_TIME: usize = 64;
+/// Maximum number of keys per transaction that are finished concurrently.
+const MAX_CONCURRENT_KEYS: usize = 64;
 
-/// How long a key takes one of those places at first. If its range can't serve, it has to leave it to keys of others.
-const FIRST_TURN: Duration = Duration::from_secs(1);
+/// Time for which a key may hold a permit on its first try. If its range is unavailable, it must
+/// yield to keys in other ranges.
+const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who is told which revision a key was given; zero if there was nothing to remove.
-pub(super) type Tell = mpsc::Sender<(Key, Revision)>;
+/// Channel for the revision assigned to each key. Zero means a deletion of an absent key.
+pub(super) type RevisionSender = mpsc::Sender<(Key, Revision)>;
 
-/// Does what a transaction that has committed has left to do, and has its anchor's range forget it. Whoever is told knows all that will be known
-/// when `tell` is dropped. False if a key stays locked.
-pub(super) async fn settle(
-    sender: Sender,
+/// Applies the pending actions of a committed transaction, then asks the anchor range to delete the
+/// transaction record. All revisions that will be reported have been sent once `revision_tx` is
+/// dropped. Returns false if a key stays locked.
+pub(super) async fn commit_secondaries(
+    sender: RequestSender,
     id: TxnId,
     anchor: Key,
-    left: Vec<Action>,
-    tell: Option<Tell>,
+    actions: Vec<Action>,
+    revision_tx: Option<RevisionSender>,
 ) -> bool {
-    let deadline = clock::now() + PATIENCE;
-    let has_writes = left.iter().any(|action| action.act.writes());
-    if !finish_all(&sender, id, left, deadline, tell).await {
+    let deadline = clock::now() + CLEANUP_TIMEOUT;
+    let has_writes = actions.iter().any(|action| action.kind.is_write());
+    if !finish_all(&sender, id, actions, deadline, revision_tx).await {
         return false;
     }
     failpoint::reached(Step::TxnFinished);
-    // Only for the sake of writes is it remembered.
-    if has_writes && let Err(error) = insist(&sender, &mut AskAnchor::forget(anchor, id), deadline).await {
-        tracing::debug!(%error, "a transaction that is done is still remembered");
+    // The anchor range keeps a record only if there are pending writes.
+    if has_writes
+        && let Err(error) =
+            send_despite_overload(&sender, &mut AnchorOp::forget(anchor, id), deadline).await
+    {
+        tracing::debug!(%error, "cannot delete the record of a finished transaction");
     }
     true
 }
 
-/// Lets keys go of a transaction that never commits. False if one stays locked.
-pub(super) async fn release(sender: Sender, id: TxnId, keys: Vec<Key>) -> bool {
-    let kept = keys.into_iter().map(|key| Action { key, act: Act::Get });
-    finish_all(&sender, id, kept.collect(), clock::now() + PATIENCE, None).await
-}
-
-/// Whether ranges have answered for all of them.
-async fn finish_all(
-    sender: &Sender,
-    id: TxnId,
-    mut left: Vec<Action>,
-    deadline: Instant,
-    tell: Option<Tell>,
-) -> bool {
-    // A client waits for what is written, not for what is only let go.
-    left.sort_by_key(|action| !action.act.writes());
-    let places = Semaphore::new(AT_A_TIME);
-    let finishing = left.into_iter().map(|action| {
-        let tell = tell.clone().filter(|_| action.act.writes());
-        finish(sender, id, action, deadline, &places, tell)
+/// Releases the locks of a transaction that will never commit. Returns false if a key stays locked.
+pub(super) async fn release_locks(sender: RequestSender, id: TxnId, keys: Vec<Key>) -> bool {
+    let unlock_actions = keys.into_iter().map(|key| Action {
+        key,
+        kind: ActionKind::Get,
     });
-    let mut under_way: FuturesUnordered<_> = finishing.collect();
-    drop(tell);
-    let mut are_finished = true;
-    while let Some(is_finished) = under_way.next().await {
-        are_finished &= is_finished;
-    }
-    are_finished
+    finish_all(
+        &sender,
+        id,
+        unlock_actions.collect(),
+        clock::now() + CLEANUP_TIMEOUT,
+        None,
+    )
+    .await
 }
 
-/// Whether its range has answered. Whoever is told learns which revision the key was given, unless somebody else has finished it.
-async fn finish(
-    sender: &Sender,
+/// Finishes all keys. Returns true if every key's range responded.
+async fn finish_all(
+    sender: &RequestSender,
+    id: TxnId,
+    mut actions: Vec<Action>,
+    deadline: Instant,
+    revision_tx: Option<RevisionSender>,
+) -> bool {
+    // Writes go first: the client waits for them, but not for keys that are only unlocked.
+    actions.sort_by_key(|action| !action.kind.is_write());
+    let permits = Semaphore::new(MAX_CONCURRENT_KEYS);
+    let writes = actions.into_iter().map(|action| {
+        let revision_tx = revision_tx.clone().filter(|_| action.kind.is_write());
+        finish_key(sender, id, action, deadline, &permits, revision_tx)
+    });
+    let mut in_flight: FuturesUnordered<_> = writes.collect();
+    drop(revision_tx);
+    let mut all_finished = true;
+    while let Some(is_finished) = in_flight.next().await {
+        all_finished &= is_finished;
+    }
+    all_finished
+}
+
+/// Finishes one key and returns true if its range responded. Reports the assigned revision on
+/// `revision_tx`, unless another router finished the key first.
+async fn finish_key(
+    sender: &RequestSender,
     id: TxnId,
     action: Action,
     deadline: Instant,
-    places: &Semaphore,
-    tell: Option<Tell>,
+    permits: &Semaphore,
+    revision_tx: Option<RevisionSender>,
 ) -> bool {
-    let Action { key, act } = action;
+    let Action { key, kind: act } = action;
     let mutation = match act {
-        Act::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
-        Act::Delete => Mutation::Delete,
-        Act::Get => Mutation::Step(TxnStep::Keep),
+        ActionKind::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
+        ActionKind::Delete => Mutation::Delete,
+        ActionKind::Get => Mutation::Step(TxnStep::Unlock),
     };
-    let mut write = Write::new(sender, key.clone(), Condition::Locked(id), mutation);
-    let mut outcome = in_turn(sender, &mut write, places, FIRST_TURN, deadline).await;
+    let mut write = WriteOp::new(sender, key.clone(), Condition::Locked(id), mutation);
+    let mut outcome =
+        send_with_permit(sender, &mut write, permits, FIRST_TRY_TIMEOUT, deadline).await;
     if outcome.is_err() {
-        outcome = in_turn(sender, &mut write, places, PATIENCE, deadline).await;
+        outcome = send_with_permit(sender, &mut write, permits, CLEANUP_TIMEOUT, deadline).await;
     }
     let outcome = match outcome {
         Ok(outcome) => outcome,
         Err(error) => {
-            tracing::debug!(%key, %error, "a key stays locked for now");
+            tracing::debug!(%key, %error, "cannot release lock; key stays locked for now");
             return false;
         }
     };
-    let given = match outcome {
+    let assigned = match outcome {
         WriteOutcome::Created(revision)
         | WriteOutcome::Replaced(revision)
         | WriteOutcome::Deleted(revision) => Some(revision),
         WriteOutcome::WasAbsent => Some(Revision::ZERO),
         _ => None,
     };
-    if let (Some(tell), Some(given)) = (tell, given) {
-        // There is room for all. Who was to be told may have left.
-        let _ = tell.try_send((key, given));
+    if let (Some(revision_tx), Some(assigned)) = (revision_tx, assigned) {
+        // The channel has capacity for all keys. The receiver may have been dropped.
+        let _ = revision_tx.try_send((key, assigned));
     }
     true
 }
 
-/// Sends it once it has a place, which it may take for so long. Places are given in the order in which they are asked for, so nobody has a second
-/// one before all others had their first.
-async fn in_turn(
-    sender: &Sender,
-    write: &mut Write<'_>,
-    places: &Semaphore,
-    longest: Duration,
+/// Acquires a permit and sends the write, holding the permit for at most `timeout`. Permits are
+/// granted in FIFO order, so no key gets a second try before all others have had their first.
+async fn send_with_permit(
+    sender: &RequestSender,
+    write: &mut WriteOp<'_>,
+    permits: &Semaphore,
+    timeout: Duration,
     deadline: Instant,
-) -> Result<WriteOutcome, Failed> {
-    // They are never closed.
-    let _place = places.acquire().await;
-    insist(sender, write, deadline.min(clock::now() + longest)).await
+) -> Result<WriteOutcome, RequestError> {
+    // The semaphore is never closed.
+    let _permit = permits.acquire().await;
+    send_despite_overload(sender, write, deadline.min(clock::now() + timeout)).await
 }

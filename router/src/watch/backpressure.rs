@@ -1,7 +1,8 @@
-//! Whose news a client is told next: one item of one range at a time.
+//! Backpressure for watches: a client is sent one batch from one range at a time.
 //!
-//! So a client who is behind costs a router one item, however many ranges have something for it. What they have is kept for a moment at
-//! most, where there is room. Then it stays with them, who remember it, until it is their turn.
+//! A slow client therefore costs the router one batch, regardless of how many ranges have changes
+//! for it. Other batches are buffered briefly, if memory allows. After that they are dropped, and
+//! their ranges retain the changes until the subscriber gets a permit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,83 +11,110 @@ use holdfast_common::env::clock;
 use holdfast_common::rpc::STREAM_WINDOW;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::http::memory_budget::{Budget, Reservation};
+use crate::http::memory_budget::{BodyBudget, Reservation};
 
-/// How long an item is kept until it is its turn: usually that comes at once.
-const MOMENT: Duration = Duration::from_secs(1);
+/// Maximum time that a batch is buffered while waiting for a permit. Usually the permit is
+/// available immediately.
+const MAX_BUFFER_TIME: Duration = Duration::from_secs(1);
 
-/// An item up to this size, bytes, is kept so long in any case: there are no more of them than streams.
-const SMALL_BYTES: usize = 16 * 1024;
+/// Batches of up to this many bytes may wait regardless of the memory budget, since there is at
+/// most one per stream.
+const SMALL_BATCH_BYTES: usize = 16 * 1024;
 
-/// What a store tells in one item is seldom larger, bytes. If it is, it takes room among all the values on their way through the router.
-const USUAL_BYTES: usize = 256 * 1024;
+/// Batches rarely exceed this many bytes. A larger one is charged to the router's memory budget for
+/// in-flight values.
+const LARGE_BATCH_BYTES: usize = 256 * 1024;
 
-/// The turns of a client.
+/// Grants one client's send permit to one batch at a time.
 #[derive(Debug)]
-pub(super) struct Turns {
-    next: Arc<Semaphore>,
-    budget: Budget,
+pub(super) struct SendLimiter {
+    slot: Arc<Semaphore>,
+    budget: BodyBudget,
 }
 
-/// An item's turn, until it is dropped: when the client was told all of it.
+/// Permit to send one batch. Drop it once the whole batch has been sent to the client.
 #[derive(Debug)]
-pub(super) struct Turn {
-    _next: OwnedSemaphorePermit,
-    room: Reservation,
+pub(super) struct SendPermit {
+    _slot: OwnedSemaphorePermit,
+    reservation: Reservation,
 }
 
-impl Turns {
-    /// Large items take room in this budget.
-    pub(super) fn new(budget: Budget) -> Self {
-        let next = Arc::new(Semaphore::new(1));
-        Self { next, budget }
+impl SendLimiter {
+    /// Creates a limiter that charges large batches to `budget`.
+    pub(super) fn new(budget: BodyBudget) -> Self {
+        let slot = Arc::new(Semaphore::new(1));
+        Self { slot, budget }
     }
 
-    /// The turn of an item of so many bytes, if it comes soon enough to keep the item for it.
-    pub(super) async fn soon(&self, bytes: usize) -> Option<Turn> {
-        let (next, kept) = (self.next.clone(), self.room_to_wait(bytes));
-        let next = match &kept {
-            Some(_) => clock::timeout(MOMENT, next.acquire_owned()).await.ok()?.ok()?,
-            None => next.try_acquire_owned().ok()?,
+    /// Acquires the permit for a batch of `bytes` bytes. Returns `None` if the batch cannot be
+    /// buffered until the permit is available.
+    pub(super) async fn acquire_with_timeout(&self, bytes: usize) -> Option<SendPermit> {
+        let (slot, wait_reservation) = (self.slot.clone(), self.reserve_while_waiting(bytes));
+        let slot = match &wait_reservation {
+            Some(_) => clock::timeout(MAX_BUFFER_TIME, slot.acquire_owned())
+                .await
+                .ok()?
+                .ok()?,
+            None => slot.try_acquire_owned().ok()?,
         };
-        drop(kept);
-        let room = self.budget.reserve(0)?;
-        self.enlarged(Turn { _next: next, room }, bytes)
+        drop(wait_reservation);
+        let reservation = self.budget.reserve(0)?;
+        self.grow(
+            SendPermit {
+                _slot: slot,
+                reservation,
+            },
+            bytes,
+        )
     }
 
-    /// The turn of an item that holds no changes, if it is nobody else's.
-    pub(super) fn now(&self) -> Option<Turn> {
-        let next = self.next.clone().try_acquire_owned().ok()?;
-        let room = self.budget.reserve(0)?;
-        Some(Turn { _next: next, room })
+    /// Acquires the permit for an empty batch, if it is free.
+    pub(super) fn try_acquire(&self) -> Option<SendPermit> {
+        let slot = self.slot.clone().try_acquire_owned().ok()?;
+        let reservation = self.budget.reserve(0)?;
+        Some(SendPermit {
+            _slot: slot,
+            reservation,
+        })
     }
 
-    /// Room for an item that waits, and for what its stream may bring meanwhile; none if less than half of all would be left for others.
-    fn room_to_wait(&self, bytes: usize) -> Option<Reservation> {
-        if bytes <= SMALL_BYTES {
+    /// Reserves memory for a waiting batch and for what its stream may deliver meanwhile. Returns
+    /// `None` if that would leave less than half of the budget for others.
+    fn reserve_while_waiting(&self, bytes: usize) -> Option<Reservation> {
+        if bytes <= SMALL_BATCH_BYTES {
             return self.budget.reserve(0);
         }
-        let (needed, spared) = (bytes + STREAM_WINDOW, self.budget.limit() / 2);
-        let has_room = self.budget.has_room_for(needed + spared);
-        has_room.then(|| self.budget.reserve(needed)).flatten()
+        let (needed, headroom) = (bytes + STREAM_WINDOW, self.budget.limit() / 2);
+        let fits = self.budget.has_capacity_for(needed + headroom);
+        fits.then(|| self.budget.reserve(needed)).flatten()
     }
 
-    /// Waits for the turn of an item of so many bytes, of which nothing is kept meanwhile.
-    pub(super) async fn wait(&self, bytes: usize) -> Option<Turn> {
-        let next = self.next.clone().acquire_owned().await.ok()?;
-        let room = self.budget.wait_for(self.counted(bytes)).await;
-        Some(Turn { _next: next, room })
+    /// Waits for the permit and the memory for a batch of `bytes` bytes. The caller must not buffer
+    /// the batch meanwhile.
+    pub(super) async fn acquire(&self, bytes: usize) -> Option<SendPermit> {
+        let slot = self.slot.clone().acquire_owned().await.ok()?;
+        let reservation = self
+            .budget
+            .reserve_when_available(self.charged_bytes(bytes))
+            .await;
+        Some(SendPermit {
+            _slot: slot,
+            reservation,
+        })
     }
 
-    /// A turn with room for an item of so many bytes, if there is.
-    pub(super) fn enlarged(&self, mut turn: Turn, bytes: usize) -> Option<Turn> {
-        let more = self.counted(bytes).saturating_sub(turn.room.bytes());
-        turn.room.grow(more).then_some(turn)
+    /// Grows a permit's reservation to fit a batch of `bytes` bytes. Returns `None` if the budget
+    /// is exhausted.
+    pub(super) fn grow(&self, mut permit: SendPermit, bytes: usize) -> Option<SendPermit> {
+        let extra = self
+            .charged_bytes(bytes)
+            .saturating_sub(permit.reservation.bytes());
+        permit.reservation.grow(extra).then_some(permit)
     }
 
-    /// The room that an item takes, bytes: at most all that there is.
-    fn counted(&self, bytes: usize) -> usize {
-        match bytes > USUAL_BYTES {
+    /// Returns the bytes charged for a batch, capped at the whole budget.
+    fn charged_bytes(&self, bytes: usize) -> usize {
+        match bytes > LARGE_BATCH_BYTES {
             true => bytes.min(self.budget.limit()),
             false => 0,
         }
@@ -100,34 +128,48 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_item_waits_for_its_turn_if_it_is_small_or_there_is_room() {
-        for (room, waits) in [(0, SMALL_BYTES), (4 * STREAM_WINDOW, USUAL_BYTES)] {
-            let turns = Turns::new(Budget::new(room));
-            let first = turns.soon(USUAL_BYTES).await.expect("nobody is told anything");
-            assert!(turns.soon(waits + room + 1).await.is_none());
-            let mut waiting = Box::pin(turns.soon(waits));
+    async fn batch_waits_if_small_or_within_budget() {
+        for (limit, batch_bytes) in [
+            (0, SMALL_BATCH_BYTES),
+            (4 * STREAM_WINDOW, LARGE_BATCH_BYTES),
+        ] {
+            let limiter = SendLimiter::new(BodyBudget::new(limit));
+            let first = limiter
+                .acquire_with_timeout(LARGE_BATCH_BYTES)
+                .await
+                .expect("permit is free");
+            assert!(
+                limiter
+                    .acquire_with_timeout(batch_bytes + limit + 1)
+                    .await
+                    .is_none()
+            );
+            let mut waiting = Box::pin(limiter.acquire_with_timeout(batch_bytes));
             assert!((&mut waiting).now_or_never().is_none());
-            assert!(turns.now().is_none());
+            assert!(limiter.try_acquire().is_none());
             drop(first);
-            drop(waiting.await.expect("its turn"));
-            assert!(turns.now().is_some());
+            drop(waiting.await.expect("permit is granted"));
+            assert!(limiter.try_acquire().is_some());
         }
     }
 
     #[tokio::test]
-    async fn a_large_item_takes_room_among_all_values() {
-        const ALL: usize = 10 * USUAL_BYTES;
-        let budget = Budget::new(ALL);
-        let turns = Turns::new(budget.clone());
-        let turn = turns.soon(ALL - 5).await.expect("room");
-        assert!(budget.has_room_for(5) && !budget.has_room_for(6));
-        drop(turn);
+    async fn large_batch_is_charged_to_budget() {
+        const LIMIT: usize = 10 * LARGE_BATCH_BYTES;
+        let budget = BodyBudget::new(LIMIT);
+        let limiter = SendLimiter::new(budget.clone());
+        let permit = limiter
+            .acquire_with_timeout(LIMIT - 5)
+            .await
+            .expect("batch fits the budget");
+        assert!(budget.has_capacity_for(5) && !budget.has_capacity_for(6));
+        drop(permit);
         let other = budget.reserve(5);
-        assert!(turns.soon(ALL).await.is_none());
-        let mut waiting = Box::pin(turns.wait(2 * ALL));
+        assert!(limiter.acquire_with_timeout(LIMIT).await.is_none());
+        let mut waiting = Box::pin(limiter.acquire(2 * LIMIT));
         assert!((&mut waiting).now_or_never().is_none());
         drop(other);
-        let turn = waiting.await.expect("all the room that there is");
-        assert!(!budget.has_room_for(1) && turns.enlarged(turn, 3 * ALL).is_some());
+        let permit = waiting.await.expect("whole budget is granted");
+        assert!(!budget.has_capacity_for(1) && limiter.grow(permit, 3 * LIMIT).is_some());
     }
 }

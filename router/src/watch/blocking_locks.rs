@@ -1,37 +1,44 @@
-//! Transactions over several ranges that hide watched keys, as signs of life name them. Of one that was abandoned, what it has yet to change is
-//! never told unless somebody sees to it, and nobody else may ever ask for its keys. Pure.
+//! Detects cross-range transactions that keep watched keys locked, as reported in the change feed's
+//! heartbeats. The pending writes of an abandoned transaction are not delivered until its locks are
+//! resolved, and no other request may ever touch those keys. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::feed::SIGN_OF_LIFE;
-use holdfast_common::proto::txn::{Holder, TxnId};
+use holdfast_common::proto::feed::KEEPALIVE_INTERVAL;
+use holdfast_common::proto::txn::{LockInfo, TxnId};
 
-/// For how long a watcher waits for one: from one sign to the next. Whoever asks for a key waits for less; but many watch, and a transaction
-/// over many ranges must come to its end.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Time that a watch waits before resolving a lock: in effect, from one heartbeat to the next.
+/// Point requests wait less, but watchers are numerous, and a transaction over many ranges needs
+/// time to finish.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(4);
 
-const _: () = assert!(PATIENCE.as_millis() < SIGN_OF_LIFE.as_millis());
+const _: () = assert!(LOCK_TIMEOUT.as_millis() < KEEPALIVE_INTERVAL.as_millis());
 
-/// Since when each was there that the last sign named.
+/// Time at which each transaction in the last heartbeat was first seen.
 #[derive(Debug, Default)]
-pub(super) struct Hidden(BTreeMap<TxnId, Instant>);
+pub(super) struct BlockingLocks(BTreeMap<TxnId, Instant>);
 
-impl Hidden {
-    /// Takes in whom a sign of life names, and tells who has been there for too long.
-    pub(super) fn take<'a>(&mut self, named: &'a [Holder], now: Instant) -> Vec<&'a Holder> {
-        if named.is_empty() {
-            return Vec::new(); // No sign of life, or nobody is there any more.
+impl BlockingLocks {
+    /// Records the lock holders in a heartbeat and returns those that have been present for too
+    /// long.
+    pub(super) fn update<'a>(
+        &mut self,
+        holders: &'a [LockInfo],
+        now: Instant,
+    ) -> Vec<&'a LockInfo> {
+        if holders.is_empty() {
+            return Vec::new(); // Not a heartbeat, or no locks remain.
         }
-        let before = std::mem::take(&mut self.0);
-        let since = |txn| before.get(&txn).copied().unwrap_or(now);
-        self.0 = named
+        let previous = std::mem::take(&mut self.0);
+        let first_seen = |txn| previous.get(&txn).copied().unwrap_or(now);
+        self.0 = holders
             .iter()
-            .map(|holder| (holder.txn, since(holder.txn)))
+            .map(|holder| (holder.txn, first_seen(holder.txn)))
             .collect();
-        let is_late = |holder: &&Holder| now - since(holder.txn) >= PATIENCE;
-        named.iter().filter(is_late).collect()
+        let is_overdue = |holder: &&LockInfo| now - first_seen(holder.txn) >= LOCK_TIMEOUT;
+        holders.iter().filter(is_overdue).collect()
     }
 }
 
@@ -44,28 +51,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_named_again_after_a_while_is_seen_to_whoever_comes_before() {
-        let named = |all: &[u64]| -> Vec<Holder> {
-            let holder = |begun: &u64| Holder {
-                key: Key::new("k").expect("a key"),
+    fn holder_reported_past_timeout_is_overdue() {
+        let to_holders = |txns: &[u64]| -> Vec<LockInfo> {
+            let holder = |begun: &u64| LockInfo {
+                key: Key::new("k").expect("valid key"),
                 txn: TxnId {
-                    begun: Revision(*begun),
+                    started_at: Revision(*begun),
                     router: 1,
                 },
-                anchor: Key::new("a").expect("a key"),
+                anchor: Key::new("a").expect("valid key"),
             };
-            all.iter().map(holder).collect()
+            txns.iter().map(holder).collect()
         };
-        let (mut hidden, begun) = (Hidden::default(), clock::now());
-        let mut late = |all: &[u64], after: Duration| -> Vec<u64> {
-            let all = named(all);
-            let late = hidden.take(&all, begun + after);
-            late.iter().map(|holder| holder.txn.begun.0).collect()
+        let (mut locks, begun) = (BlockingLocks::default(), clock::now());
+        let mut overdue = |txns: &[u64], after: Duration| -> Vec<u64> {
+            let txns = to_holders(txns);
+            let overdue = locks.update(&txns, begun + after);
+            overdue
+                .iter()
+                .map(|holder| holder.txn.started_at.0)
+                .collect()
         };
-        assert!(late(&[1, 2], Duration::ZERO).is_empty());
-        assert!(late(&[2, 3], Duration::from_millis(10)).is_empty());
-        assert!(late(&[], SIGN_OF_LIFE).is_empty());
-        assert_eq!(late(&[2, 3, 4], SIGN_OF_LIFE), [2, 3]);
-        assert!(late(&[1, 4], SIGN_OF_LIFE).is_empty());
+        assert!(overdue(&[1, 2], Duration::ZERO).is_empty());
+        assert!(overdue(&[2, 3], Duration::from_millis(10)).is_empty());
+        assert!(overdue(&[], KEEPALIVE_INTERVAL).is_empty());
+        assert_eq!(overdue(&[2, 3, 4], KEEPALIVE_INTERVAL), [2, 3]);
+        assert!(overdue(&[1, 4], KEEPALIVE_INTERVAL).is_empty());
     }
 }

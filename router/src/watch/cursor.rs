@@ -1,10 +1,14 @@
-//! How far a watcher has been told: for each part of the watched keys, through which revision. Pure.
+//! Watch cursors: for each part of the watched span, the revision through which changes have been
+//! delivered. Performs no I/O.
 //!
-//! As text it is what events have for an id, by which any router goes on: base64url of a byte that says how, and the postcard form, deflated
-//! where it is long. Like a scan's cursor it names keys, not ranges or routers, so it survives splits, merges, moves and restarts.
+//! The encoded cursor is the event ID, from which any router can resume. It is the base64url
+//! encoding of a format byte followed by the postcard payload, which is deflated if it is long.
+//! Like a scan cursor it refers to keys, not to ranges or routers, so it survives splits, merges,
+//! moves and restarts.
 //!
-//! It says all or there is none. To save room, neighbours could count as the one that lies further behind; but a range without news remembers
-//! nothing from before its last change, and would answer whoever asks for that one that it was forgotten.
+//! A cursor is encoded exactly or not at all. Rounding adjacent parts down to the lower revision
+//! would save space, but an idle range retains nothing from before its last change and would reject
+//! that revision as compacted.
 
 use std::io::{Read, Write};
 use std::iter;
@@ -19,92 +23,102 @@ use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
 use holdfast_common::types::revision::Revision;
 use serde::{Deserialize, Serialize};
 
-/// How what a token says is written: as it is, or deflated.
+/// Format bytes: plain or deflated payload.
 const PLAIN: u8 = 1;
 const DEFLATED: u8 = 2;
 
-/// Longest token, characters: with the name of its header it fits the 8 KiB that proxies take for one.
-const MAX_TOKEN_BYTES: usize = 8_000;
+/// Maximum length of an encoded cursor. With the header name, it fits the 8 KiB that proxies allow
+/// for a header.
+const MAX_TEXT_BYTES: usize = 8_000;
 
-/// What that is in bytes.
-const MAX_SAID_BYTES: usize = MAX_TOKEN_BYTES / 4 * 3;
+/// The same limit before base64 encoding, in bytes.
+const MAX_PAYLOAD_BYTES: usize = MAX_TEXT_BYTES / 4 * 3;
 
-/// Most memory that the parts of a token take, bytes: a client could make up far more than it sends.
+/// Maximum memory for the parts of a decoded cursor, in bytes. A crafted cursor could otherwise
+/// expand to far more than its encoded size.
 const MAX_PARTS_BYTES: usize = 256 * 1024;
 
-/// What a part takes beside its start, about. In a token it takes less.
-const PART_BYTES: usize = 64;
+/// Approximate memory per part, excluding its start key. The encoded form is smaller.
+const PART_OVERHEAD_BYTES: usize = 64;
 
-/// See the module.
+/// Resume position of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Cursor {
+pub(crate) struct WatchCursor {
     span: Span,
-    /// Where each part begins, up to the next, and through which revision all of it was told. The first begins with the span, and no two
-    /// neighbours are alike.
+    /// Start key of each part, and the revision through which it has been delivered. A part extends
+    /// to the start of the next. The first starts at the start of the span, and adjacent parts have
+    /// different revisions.
     parts: Vec<(Bytes, Revision)>,
 }
 
-/// The text is not a token for these keys.
+/// The text is not a valid cursor for the watched span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoToken {
-    /// No router makes such a token.
-    #[error("not a token of this cluster's routers")]
+pub(crate) enum InvalidWatchCursor {
+    /// The text was not produced by a router.
+    #[error("invalid watch cursor")]
     Malformed,
-    /// It belongs to other keys: of these nobody knows how far they were told.
-    #[error("it comes from a watch of other keys")]
-    OtherKeys,
+    /// The cursor belongs to a different span, so it gives no position for these keys.
+    #[error("the cursor belongs to a watch on different keys")]
+    SpanMismatch,
 }
 
-/// What a token says.
+/// Serialized form of a cursor.
 #[derive(Serialize, Deserialize)]
-struct Said {
-    /// See [`tag`].
-    span: u64,
-    /// How far the first part was told.
+struct EncodedCursor {
+    /// See [`span_hash`].
+    span_hash: u64,
+    /// Revision of the first part.
     first: Revision,
-    /// Of each further part: how many bytes its start has in common with the start before, the rest of them, and how far it was told.
+    /// For each further part: the length of the prefix that its start key shares with the previous
+    /// one, the rest of the key, and its revision.
     others: Vec<(u16, Bytes, Revision)>,
 }
 
-impl Cursor {
-    /// All of a span was told through the same revision.
-    pub(crate) fn new(span: Span, told: Revision) -> Self {
-        let parts = vec![(span.start().clone(), told)];
+impl WatchCursor {
+    /// Creates a cursor with the same revision for the whole span.
+    pub(crate) fn new(span: Span, revision: Revision) -> Self {
+        let parts = vec![(span.start().clone(), revision)];
         Self { span, parts }
     }
 
-    /// Through which revision a key was told; it has to lie in the span.
-    pub(crate) fn at(&self, key: &[u8]) -> Revision {
-        let behind = self.parts.partition_point(|(start, _)| start[..] <= *key);
-        let part = behind.checked_sub(1).map(|at| self.parts[at].1);
+    /// Returns the revision through which `key` has been delivered. The key must be in the span.
+    pub(crate) fn revision_at(&self, key: &[u8]) -> Revision {
+        let index = self.parts.partition_point(|(start, _)| start[..] <= *key);
+        let part = index.checked_sub(1).map(|at| self.parts[at].1);
         part.unwrap_or_default()
     }
 
-    /// Through which revision everything was told.
-    pub(crate) fn least(&self) -> Revision {
-        let told = self.parts.iter().map(|(_, told)| *told);
-        told.min().unwrap_or_default()
+    /// Returns the revision through which all keys have been delivered.
+    pub(crate) fn min_revision(&self) -> Revision {
+        let revision = self.parts.iter().map(|(_, revision)| *revision);
+        revision.min().unwrap_or_default()
     }
 
-    /// The part that lies furthest behind, and how far the one was told that lies furthest ahead; none if all are alike.
+    /// Returns the part with the lowest revision, and the highest revision of any part. Returns
+    /// `None` if all parts are level.
     pub(crate) fn lagging(&self) -> Option<(Span, Revision)> {
-        let least = self.least();
-        let at = self.parts.iter().position(|(_, told)| *told == least)?;
-        let most = self.parts.iter().map(|(_, told)| *told).max()?;
+        let min_revision = self.min_revision();
+        let at = self
+            .parts
+            .iter()
+            .position(|(_, revision)| *revision == min_revision)?;
+        let max_revision = self.parts.iter().map(|(_, revision)| *revision).max()?;
         let next = self.parts.get(at + 1).map(|(start, _)| start);
         let (start, end) = (&self.parts[at].0, next.unwrap_or(self.span.end()));
         let part = Span::new(start.clone(), end.clone()).ok()?;
-        (least < most).then_some((part, most))
+        (min_revision < max_revision).then_some((part, max_revision))
     }
 
-    /// The same for some of the keys.
-    pub(crate) fn of(&self, span: &Span) -> Self {
-        let from = self.parts.partition_point(|(start, _)| start <= span.start());
+    /// Returns the cursor restricted to `span`.
+    pub(crate) fn restrict_to(&self, span: &Span) -> Self {
+        let from = self
+            .parts
+            .partition_point(|(start, _)| start <= span.start());
         let to = match span.end().is_empty() {
             true => self.parts.len(),
             false => self.parts.partition_point(|(start, _)| start < span.end()),
         };
-        let first = (span.start().clone(), self.at(span.start()));
+        let first = (span.start().clone(), self.revision_at(span.start()));
         let others = self.parts[from..to].iter().cloned();
         Self {
             span: span.clone(),
@@ -112,135 +126,155 @@ impl Cursor {
         }
     }
 
-    /// A span was told through this revision, or further. Whether that is news.
-    pub(crate) fn raise(&mut self, span: &Span, told: Revision) -> bool {
+    /// Advances `span` to at least `revision`. Returns true if the cursor changed.
+    pub(crate) fn advance(&mut self, span: &Span, revision: Revision) -> bool {
         let Some(span) = self.span.intersection(span) else {
             return false;
         };
-        self.part_at(span.start());
+        self.split_at(span.start());
         if span.end() != self.span.end() {
-            self.part_at(span.end());
+            self.split_at(span.end());
         }
-        let mut is_news = false;
+        let mut advanced = false;
         for (start, part) in &mut self.parts {
-            if *part < told && span.contains(start) {
-                *part = told;
-                is_news = true;
+            if *part < revision && span.contains(start) {
+                *part = revision;
+                advanced = true;
             }
         }
-        self.parts.dedup_by_key(|(_, told)| *told);
-        is_news
+        self.parts.dedup_by_key(|(_, revision)| *revision);
+        advanced
     }
 
-    /// Has a part begin at a key.
-    fn part_at(&mut self, key: &Bytes) {
-        if let Err(place) = self.parts.binary_search_by(|(start, _)| start.cmp(key)) {
-            let told = self.at(key);
-            self.parts.insert(place, (key.clone(), told));
+    /// Ensures that a part starts at `key`.
+    fn split_at(&mut self, key: &Bytes) {
+        if let Err(index) = self.parts.binary_search_by(|(start, _)| start.cmp(key)) {
+            let revision = self.revision_at(key);
+            self.parts.insert(index, (key.clone(), revision));
         }
     }
 
-    /// Whether its token is short, so that it does no harm to give many.
+    /// Returns true if the encoded cursor is short enough to send with every revision.
     pub(crate) fn is_short(&self) -> bool {
-        const FEW: usize = 8;
-        const SHORT_BYTES: usize = 256;
+        const MAX_SHORT_PARTS: usize = 8;
+        const MAX_SHORT_BYTES: usize = 256;
         let starts = || self.parts.iter().map(|(start, _)| start.len());
-        self.parts.len() <= FEW && starts().skip(1).sum::<usize>() <= SHORT_BYTES
+        self.parts.len() <= MAX_SHORT_PARTS && starts().skip(1).sum::<usize>() <= MAX_SHORT_BYTES
     }
 
-    /// The text for the client; none if it would be too long.
-    pub(crate) fn token(&self) -> Option<String> {
-        if self.parts.iter().map(|(start, _)| size(start)).sum::<usize>() > MAX_PARTS_BYTES {
+    /// Encodes the cursor for the client. Returns `None` if it would be too long.
+    pub(crate) fn encode(&self) -> Option<String> {
+        if self
+            .parts
+            .iter()
+            .map(|(start, _)| part_size(start))
+            .sum::<usize>()
+            > MAX_PARTS_BYTES
+        {
             return None;
         }
         let ((_, first), others) = self.parts.split_first()?;
-        let mut before = self.span.start();
-        let others = others.iter().map(|(start, told)| {
-            let alike = before.iter().zip(start).take_while(|(a, b)| a == b).count();
-            before = start;
-            (alike as u16, start.slice(alike..), *told)
+        let mut previous = self.span.start();
+        let others = others.iter().map(|(start, revision)| {
+            let shared_len = previous
+                .iter()
+                .zip(start)
+                .take_while(|(a, b)| a == b)
+                .count();
+            previous = start;
+            (shared_len as u16, start.slice(shared_len..), *revision)
         });
-        let said = Said {
-            span: tag(&self.span),
+        let payload = EncodedCursor {
+            span_hash: span_hash(&self.span),
             first: *first,
             others: others.collect(),
         };
-        // Numbers and bytes always serialize.
-        let mut said = postcard::to_extend(&said, vec![PLAIN]).ok()?;
-        if said.len() > MAX_SAID_BYTES {
-            said = deflated(&said[1..])?;
+        // Serializing numbers and bytes cannot fail.
+        let mut payload = postcard::to_extend(&payload, vec![PLAIN]).ok()?;
+        if payload.len() > MAX_PAYLOAD_BYTES {
+            payload = deflate(&payload[1..])?;
         }
-        (said.len() <= MAX_SAID_BYTES).then(|| URL_SAFE_NO_PAD.encode(said))
+        (payload.len() <= MAX_PAYLOAD_BYTES).then(|| URL_SAFE_NO_PAD.encode(payload))
     }
 
-    /// Reads what a client sent back, who watches `span`.
+    /// Decodes a cursor sent by a client that watches `span`.
     ///
     /// # Errors
-    /// It is no token, or one for other keys.
-    pub(crate) fn decode(token: &[u8], span: &Span) -> Result<Self, NoToken> {
-        if token.len() > MAX_TOKEN_BYTES {
-            return Err(NoToken::Malformed);
+    /// The cursor is malformed or belongs to a different span.
+    pub(crate) fn decode(text: &[u8], span: &Span) -> Result<Self, InvalidWatchCursor> {
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(InvalidWatchCursor::Malformed);
         }
-        let mut said = URL_SAFE_NO_PAD.decode(token).map_err(|_| NoToken::Malformed)?;
-        if let Some((&DEFLATED, deflated)) = said.split_first() {
-            said = inflated(deflated).ok_or(NoToken::Malformed)?;
+        let mut payload = URL_SAFE_NO_PAD
+            .decode(text)
+            .map_err(|_| InvalidWatchCursor::Malformed)?;
+        if let Some((&DEFLATED, deflated)) = payload.split_first() {
+            payload = inflate(deflated).ok_or(InvalidWatchCursor::Malformed)?;
         }
-        let Some((&PLAIN, said)) = said.split_first() else {
-            return Err(NoToken::Malformed);
+        let Some((&PLAIN, payload)) = payload.split_first() else {
+            return Err(InvalidWatchCursor::Malformed);
         };
-        let (said, trailing): (Said, _) = postcard::take_from_bytes(said).map_err(|_| NoToken::Malformed)?;
+        let (payload, trailing): (EncodedCursor, _) =
+            postcard::take_from_bytes(payload).map_err(|_| InvalidWatchCursor::Malformed)?;
         if !trailing.is_empty() {
-            return Err(NoToken::Malformed);
+            return Err(InvalidWatchCursor::Malformed);
         }
-        if said.span != tag(span) {
-            return Err(NoToken::OtherKeys);
+        if payload.span_hash != span_hash(span) {
+            return Err(InvalidWatchCursor::SpanMismatch);
         }
-        let mut cursor = Self::new(span.clone(), said.first);
-        let mut before = span.start().clone();
-        let mut room = MAX_PARTS_BYTES - size(&before);
-        for (alike, rest, told) in said.others {
-            let alike = before.get(..usize::from(alike)).ok_or(NoToken::Malformed)?;
-            let start = Bytes::from([alike, &rest[..]].concat());
-            room = room.checked_sub(size(&start)).ok_or(NoToken::Malformed)?;
-            if start <= before || start.len() > MAX_BOUND_BYTES || !span.contains(&start) {
-                return Err(NoToken::Malformed);
+        let mut cursor = Self::new(span.clone(), payload.first);
+        let mut previous = span.start().clone();
+        let mut budget = MAX_PARTS_BYTES - part_size(&previous);
+        for (shared, suffix, revision) in payload.others {
+            let shared = previous
+                .get(..usize::from(shared))
+                .ok_or(InvalidWatchCursor::Malformed)?;
+            let start = Bytes::from([shared, &suffix[..]].concat());
+            budget = budget
+                .checked_sub(part_size(&start))
+                .ok_or(InvalidWatchCursor::Malformed)?;
+            if start <= previous || start.len() > MAX_BOUND_BYTES || !span.contains(&start) {
+                return Err(InvalidWatchCursor::Malformed);
             }
-            cursor.parts.push((start.clone(), told));
-            before = start;
+            cursor.parts.push((start.clone(), revision));
+            previous = start;
         }
-        cursor.parts.dedup_by_key(|(_, told)| *told);
+        cursor.parts.dedup_by_key(|(_, revision)| *revision);
         Ok(cursor)
     }
 }
 
-/// The memory that a part takes, bytes.
-fn size(start: &Bytes) -> usize {
-    start.len() + PART_BYTES
+/// Returns the memory used by a part, in bytes.
+fn part_size(start: &Bytes) -> usize {
+    start.len() + PART_OVERHEAD_BYTES
 }
 
-/// What a token says, behind the byte that says how. Bounds that are text shrink by a third and more.
-fn deflated(said: &[u8]) -> Option<Vec<u8>> {
+/// Compresses a payload and prepends the format byte. Text keys shrink by a third or more.
+fn deflate(payload: &[u8]) -> Option<Vec<u8>> {
     let mut encoder = DeflateEncoder::new(vec![DEFLATED], Compression::default());
-    // Writing to memory does not fail.
-    encoder.write_all(said).ok()?;
+    // Writing to memory cannot fail.
+    encoder.write_all(payload).ok()?;
     encoder.finish().ok()
 }
 
-/// The same as it was; cut where it is longer than any that a router makes.
-fn inflated(deflated: &[u8]) -> Option<Vec<u8>> {
-    let mut said = vec![PLAIN];
+/// Decompresses a payload into the plain format. Output longer than any valid cursor is truncated.
+fn inflate(deflated: &[u8]) -> Option<Vec<u8>> {
+    let mut payload = vec![PLAIN];
     let mut decoder = DeflateDecoder::new(deflated).take(MAX_PARTS_BYTES as u64);
-    decoder.read_to_end(&mut said).ok()?;
-    Some(said)
+    decoder.read_to_end(&mut payload).ok()?;
+    Some(payload)
 }
 
-/// Tells a span from others in a token, which may have no room for its bounds: their hash (FNV-1a), the same in every build.
-fn tag(span: &Span) -> u64 {
+/// Returns a hash (FNV-1a, stable across builds) that identifies a span in a cursor, where the
+/// bounds themselves may not fit.
+fn span_hash(span: &Span) -> u64 {
     const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0100_0000_01b3;
     let len = (span.start().len() as u64).to_be_bytes();
     let bytes = len.iter().chain(span.start()).chain(span.end());
-    bytes.fold(BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
+    bytes.fold(BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
+    })
 }
 
 #[cfg(test)]
@@ -252,128 +286,145 @@ mod tests {
     use super::*;
 
     fn span(start: &str, end: &str) -> Span {
-        Span::new(start.to_owned(), end.to_owned()).expect("a span")
+        Span::new(start.to_owned(), end.to_owned()).expect("valid span")
     }
 
-    /// A span with the bounds of one byte each.
+    /// Returns a span with one-byte bounds.
     fn bytes_between(from: u8, to: u8) -> Span {
-        Span::new(vec![from], vec![to]).expect("a span")
+        Span::new(vec![from], vec![to]).expect("valid span")
     }
 
-    /// What comes back of a cursor whose token a client has sent.
-    fn read(cursor: &Cursor) -> Result<Cursor, NoToken> {
-        let token = cursor.token().expect("a token");
-        assert!(token.len() <= MAX_TOKEN_BYTES, "{}", token.len());
-        Cursor::decode(token.as_bytes(), &cursor.span)
+    /// Encodes a cursor and decodes it again.
+    fn round_trip(cursor: &WatchCursor) -> Result<WatchCursor, InvalidWatchCursor> {
+        let text = cursor.encode().expect("valid cursor");
+        assert!(text.len() <= MAX_TEXT_BYTES, "{}", text.len());
+        WatchCursor::decode(text.as_bytes(), &cursor.span)
     }
 
-    /// Where parts begin, 32 digits each, and in which millisecond of a day they were told last.
-    fn of_parts(parts: &BTreeMap<u128, u64>) -> Cursor {
-        let mut cursor = Cursor::new(Span::everything(), Revision(7));
+    /// Builds a cursor from start keys (32 hex digits each) and the millisecond of the day through
+    /// which each part was delivered.
+    fn cursor_from_parts(parts: &BTreeMap<u128, u64>) -> WatchCursor {
+        let mut cursor = WatchCursor::new(Span::everything(), Revision(7));
         let part = |(start, ms): (&u128, &u64)| {
-            let told = Revision::at_millis(1_790_000_000_000 + ms);
-            (Bytes::from(format!("{start:032x}")), told)
+            let revision = Revision::at_millis(1_790_000_000_000 + ms);
+            (Bytes::from(format!("{start:032x}")), revision)
         };
         cursor.parts.extend(parts.iter().map(part));
-        cursor.parts.dedup_by_key(|(_, told)| *told);
+        cursor.parts.dedup_by_key(|(_, revision)| *revision);
         cursor
     }
 
     proptest! {
-        /// Against a map that has an entry for each key.
+        /// Compares with a model that stores a revision per key.
         #[test]
-        fn each_key_is_as_far_as_it_was_raised(
-            raises in prop::collection::vec((0..50u8, 1..20u8, 1..9u64), 0..40),
+        fn advance_matches_per_key_model(
+            advances in prop::collection::vec((0..50u8, 1..20u8, 1..9u64), 0..40),
         ) {
-            let mut cursor = Cursor::new(bytes_between(5, 45), Revision(3));
+            let mut cursor = WatchCursor::new(bytes_between(5, 45), Revision(3));
             let mut keys = [3; 60];
-            for (from, len, told) in raises {
-                let raised = usize::from(from)..usize::from(from + len).min(60);
+            for (from, len, revision) in advances {
+                let affected = usize::from(from)..usize::from(from + len).min(60);
                 let inside = keys[5..45].to_vec();
-                keys[raised].iter_mut().for_each(|key| *key = told.max(*key));
-                let is_news = cursor.raise(&bytes_between(from, from + len), Revision(told));
-                prop_assert_eq!(is_news, keys[5..45] != inside);
+                keys[affected].iter_mut().for_each(|key| *key = revision.max(*key));
+                let advanced = cursor.advance(&bytes_between(from, from + len), Revision(revision));
+                prop_assert_eq!(advanced, keys[5..45] != inside);
             }
             for key in 5..45u8 {
-                prop_assert_eq!(cursor.at(&[key]), Revision(keys[usize::from(key)]));
+                prop_assert_eq!(cursor.revision_at(&[key]), Revision(keys[usize::from(key)]));
             }
             prop_assert!(cursor.parts.windows(2).all(|two| two[0].0 < two[1].0 && two[0].1 != two[1].1));
-            let least = keys[5..45].iter().min().copied().unwrap_or_default();
-            prop_assert_eq!(cursor.least(), Revision(least));
-            let most = keys[5..45].iter().max().copied().unwrap_or_default();
+            let min = keys[5..45].iter().min().copied().unwrap_or_default();
+            prop_assert_eq!(cursor.min_revision(), Revision(min));
+            let max = keys[5..45].iter().max().copied().unwrap_or_default();
             match cursor.lagging() {
-                None => prop_assert_eq!(least, most),
+                None => prop_assert_eq!(min, max),
                 Some((part, furthest)) => {
-                    prop_assert_eq!(furthest, Revision(most));
-                    prop_assert_eq!(cursor.of(&part), Cursor::new(part, Revision(least)));
+                    prop_assert_eq!(furthest, Revision(max));
+                    prop_assert_eq!(cursor.restrict_to(&part), WatchCursor::new(part, Revision(min)));
                 }
             }
-            prop_assert_eq!(read(&cursor), Ok(cursor));
+            prop_assert_eq!(round_trip(&cursor), Ok(cursor));
         }
 
         #[test]
-        fn a_token_says_all_of_many_ranges_or_there_is_none(
+        fn large_cursor_is_encoded_exactly_or_not_at_all(
             parts in prop::collection::btree_map(any::<u128>(), 0..86_400_000u64, 180..200),
             too_many in prop::collection::btree_map(any::<u128>(), 0..86_400_000u64, 400..410),
         ) {
-            let cursor = of_parts(&parts);
-            prop_assert_eq!(read(&cursor), Ok(cursor));
-            prop_assert_eq!(of_parts(&too_many).token(), None);
+            let cursor = cursor_from_parts(&parts);
+            prop_assert_eq!(round_trip(&cursor), Ok(cursor));
+            prop_assert_eq!(cursor_from_parts(&too_many).encode(), None);
         }
     }
 
     proptest! {
         #[test]
-        fn what_clients_make_up_is_refused_or_harmless(token: Vec<u8>, rest: Vec<u8>) {
+        fn decoding_arbitrary_input_does_not_panic(text: Vec<u8>, garbage: Vec<u8>) {
             let all = Span::everything();
-            let _ = Cursor::decode(&token, &all);
-            for said in [Some([vec![PLAIN], rest.clone()].concat()), deflated(&rest)] {
-                let said = said.expect("bytes");
-                let _ = Cursor::decode(URL_SAFE_NO_PAD.encode(said).as_bytes(), &all);
+            let _ = WatchCursor::decode(&text, &all);
+            for payload in [Some([vec![PLAIN], garbage.clone()].concat()), deflate(&garbage)] {
+                let payload = payload.expect("bytes");
+                let _ = WatchCursor::decode(URL_SAFE_NO_PAD.encode(payload).as_bytes(), &all);
             }
         }
     }
 
     #[test]
-    fn a_token_is_good_for_its_own_keys_only() {
-        let mut cursor = Cursor::new(span("a", "x"), Revision(9));
-        cursor.raise(&span("m", "n"), Revision(12));
-        let token = cursor.token().expect("a token");
-        let read = |token: &str, start, end| Cursor::decode(token.as_bytes(), &span(start, end));
-        assert_eq!(read(&token, "a", "x"), Ok(cursor));
-        for (start, end) in [("a", "y"), ("b", "x"), ("", "x"), ("a", ""), ("", ""), ("ax", "")] {
-            assert_eq!(read(&token, start, end), Err(NoToken::OtherKeys), "{start} {end}");
+    fn cursor_is_valid_only_for_its_span() {
+        let mut cursor = WatchCursor::new(span("a", "x"), Revision(9));
+        cursor.advance(&span("m", "n"), Revision(12));
+        let text = cursor.encode().expect("valid cursor");
+        let decode =
+            |text: &str, start, end| WatchCursor::decode(text.as_bytes(), &span(start, end));
+        assert_eq!(decode(&text, "a", "x"), Ok(cursor));
+        for (start, end) in [
+            ("a", "y"),
+            ("b", "x"),
+            ("", "x"),
+            ("a", ""),
+            ("", ""),
+            ("ax", ""),
+        ] {
+            assert_eq!(
+                decode(&text, start, end),
+                Err(InvalidWatchCursor::SpanMismatch),
+                "{start} {end}"
+            );
         }
-        for damaged in [
+        for corrupt in [
             "",
             "AQ",
             "*",
-            &token[1..],
-            &format!("{token}AA"),
-            &token.replacen('A', "B", 1),
+            &text[1..],
+            &format!("{text}AA"),
+            &text.replacen('A', "B", 1),
         ] {
-            assert_eq!(read(damaged, "a", "x"), Err(NoToken::Malformed), "{damaged}");
+            assert_eq!(
+                decode(corrupt, "a", "x"),
+                Err(InvalidWatchCursor::Malformed),
+                "{corrupt}"
+            );
         }
     }
 
     #[test]
-    fn parts_that_are_none_are_refused() {
+    fn invalid_parts_are_rejected() {
         let all = span("b", "x");
-        let token = |others: &[(u16, &'static str, u64)]| {
+        let decodes = |others: &[(u16, &'static str, u64)]| {
             let other = |other: &(u16, &'static str, u64)| {
-                let (alike, rest, told) = *other;
-                (alike, Bytes::from(rest), Revision(told))
+                let (shared_len, suffix, revision) = *other;
+                (shared_len, Bytes::from(suffix), Revision(revision))
             };
-            let said = Said {
-                span: tag(&all),
+            let payload = EncodedCursor {
+                span_hash: span_hash(&all),
                 first: Revision(1),
                 others: others.iter().map(other).collect(),
             };
-            let encoded = postcard::to_extend(&said, vec![PLAIN]).expect("bytes");
-            Cursor::decode(URL_SAFE_NO_PAD.encode(encoded).as_bytes(), &all).is_ok()
+            let encoded = postcard::to_extend(&payload, vec![PLAIN]).expect("bytes");
+            WatchCursor::decode(URL_SAFE_NO_PAD.encode(encoded).as_bytes(), &all).is_ok()
         };
-        assert!(token(&[(0, "c", 2), (1, "a", 3)]));
-        for wrong in [
+        assert!(decodes(&[(0, "c", 2), (1, "a", 3)]));
+        for invalid_parts in [
             &[(0, "b", 2)][..],
             &[(0, "a", 2)],
             &[(0, "x", 2)],
@@ -381,47 +432,50 @@ mod tests {
             &[(2, "c", 2)],
             &[(0, "", 2)],
         ] {
-            assert!(!token(wrong), "{wrong:?}");
+            assert!(!decodes(invalid_parts), "{invalid_parts:?}");
         }
     }
 
     #[test]
-    fn the_longest_bounds_fit() {
-        let all = Span::new(vec![1; MAX_BOUND_BYTES], vec![9; MAX_BOUND_BYTES]).expect("a span");
-        let mut cursor = Cursor::new(all.clone(), Revision(u64::MAX - 9));
+    fn longest_bounds_fit() {
+        let all =
+            Span::new(vec![1; MAX_BOUND_BYTES], vec![9; MAX_BOUND_BYTES]).expect("valid span");
+        let mut cursor = WatchCursor::new(all.clone(), Revision(u64::MAX - 9));
         for byte in 2..9u8 {
-            let part = Span::new(vec![byte; MAX_BOUND_BYTES], Bytes::new()).expect("a span");
-            cursor.raise(&part, Revision(u64::MAX - 9 + u64::from(byte)));
+            let part = Span::new(vec![byte; MAX_BOUND_BYTES], Bytes::new()).expect("valid span");
+            cursor.advance(&part, Revision(u64::MAX - 9 + u64::from(byte)));
         }
-        assert!(!cursor.is_short() && Cursor::new(all, Revision(1)).is_short());
-        assert_eq!(read(&cursor), Ok(cursor));
+        assert!(!cursor.is_short() && WatchCursor::new(all, Revision(1)).is_short());
+        assert_eq!(round_trip(&cursor), Ok(cursor));
     }
 
-    /// Each start has all but its last byte in common with the one before.
+    /// Each start key shares all but its last byte with the previous one.
     #[test]
-    fn a_short_token_does_not_stand_for_much_memory() {
-        let mut cursor = Cursor::new(Span::everything(), Revision(1));
+    fn short_cursor_cannot_expand_past_memory_limit() {
+        let mut cursor = WatchCursor::new(Span::everything(), Revision(1));
         for byte in 1..=u8::MAX {
             let start = [&[b'k'; MAX_BOUND_BYTES - 1][..], &[byte]].concat();
-            cursor.parts.push((start.into(), Revision(u64::from(byte) + 1)));
+            cursor
+                .parts
+                .push((start.into(), Revision(u64::from(byte) + 1)));
         }
-        assert_eq!(cursor.token(), None);
+        assert_eq!(cursor.encode(), None);
         let starts = cursor.parts.iter().skip(1).enumerate();
-        let others = starts.map(|(at, (start, told))| {
-            let alike = if at == 0 { 0 } else { MAX_BOUND_BYTES - 1 };
-            (alike as u16, start.slice(alike..), *told)
+        let others = starts.map(|(at, (start, revision))| {
+            let shared_len = if at == 0 { 0 } else { MAX_BOUND_BYTES - 1 };
+            (shared_len as u16, start.slice(shared_len..), *revision)
         });
-        let said = Said {
-            span: tag(&cursor.span),
+        let payload = EncodedCursor {
+            span_hash: span_hash(&cursor.span),
             first: Revision(1),
             others: others.collect(),
         };
-        let encoded = postcard::to_extend(&said, vec![PLAIN]).expect("bytes");
-        let token = URL_SAFE_NO_PAD.encode(encoded);
-        assert!(token.len() <= MAX_TOKEN_BYTES);
+        let encoded = postcard::to_extend(&payload, vec![PLAIN]).expect("bytes");
+        let text = URL_SAFE_NO_PAD.encode(encoded);
+        assert!(text.len() <= MAX_TEXT_BYTES);
         assert_eq!(
-            Cursor::decode(token.as_bytes(), &cursor.span),
-            Err(NoToken::Malformed)
+            WatchCursor::decode(text.as_bytes(), &cursor.span),
+            Err(InvalidWatchCursor::Malformed)
         );
     }
 }

@@ -1,10 +1,15 @@
-//! Watching keys: what changes in them, told as it changes, wherever their ranges go (`docs/internals/watches.md`).
+//! Watches: streams the changes to a span of keys, across range splits, merges and moves
+//! (`docs/internals/watches.md`).
 //!
-//! * `cursor` says how far a client was told, and is what it comes back with. Pure.
-//! * `follow` has a task for each range, which asks its leader, and finds the next one. What it asks for is said by `part`. Pure.
-//! * `turn` bounds what waits for a client.
-//! * `telling` makes of what ranges tell what a client is told. Pure.
-//! * `hidden` says which transactions have hidden watched keys for too long. Pure.
+//! * `cursor` records how far the client has been served, and is what it resumes from. Performs no
+//!   I/O.
+//! * `range_subscriber` runs one task per range, which streams from the leader and follows leader
+//!   changes.
+//! * `subscription` tracks one range's progress and builds its requests. Performs no I/O.
+//! * `backpressure` limits the data buffered for a client.
+//! * `emitter` deduplicates changes and assigns event IDs. Performs no I/O.
+//! * `blocking_locks` detects transactions that have kept watched keys locked for too long.
+//!   Performs no I/O.
 
 mod backpressure;
 mod blocking_locks;
@@ -21,180 +26,197 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use self::backpressure::{Turn, Turns};
-use self::blocking_locks::Hidden;
-pub(crate) use self::cursor::Cursor;
-use self::emitter::Telling;
-use self::range_subscriber::{Beginning, Begun, Ended, Follower, Heard, Shared};
-use self::subscription::Part;
-use crate::dispatch::retry::{Code, Failure};
-use crate::dispatch::sender::{Failed, Sender};
-use crate::http::memory_budget::Budget;
+use self::backpressure::{SendLimiter, SendPermit};
+use self::blocking_locks::BlockingLocks;
+pub(crate) use self::cursor::WatchCursor;
+use self::emitter::EventEmitter;
+use self::range_subscriber::{
+    RangeBatch, RangeReady, RangeSubscriber, SubscriberContext, SubscriberExit, WatchStartup,
+};
+use self::subscription::RangeSubscription;
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::http::memory_budget::BodyBudget;
 
-/// Most ranges of a watch when it begins.
-const MAX_RANGES: usize = 256;
+/// Maximum number of ranges in a new watch.
+const MAX_INITIAL_RANGES: usize = 256;
 
-/// Most ranges of one that goes on: they may have split since it began.
-const MAX_RANGES_LATER: usize = 1_024;
+/// Maximum number of ranges in a running or resumed watch, whose ranges may have split since it
+/// started.
+const MAX_RESUMED_RANGES: usize = 1_024;
 
-/// What is watched.
+/// Parameters of a watch.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    /// The keys.
+pub(crate) struct WatchOptions {
+    /// Keys to watch.
     pub span: Span,
-    /// Leave the values out.
+    /// Omit values.
     pub keys_only: bool,
-    /// How far the client was told; none if what changes from now on is all that it wants.
-    pub from: Option<Cursor>,
-    /// How long a store may say nothing before another one is asked.
-    pub silence: Duration,
-    /// Where large values take room.
-    pub budget: Budget,
-    /// How many more ranges may be followed, over all watches.
-    pub feeds: Arc<Semaphore>,
+    /// Cursor to resume from, or `None` to receive only changes from now on.
+    pub resume_from: Option<WatchCursor>,
+    /// Maximum time without a message from a store before another replica is tried.
+    pub stream_timeout: Duration,
+    /// Memory budget for large values.
+    pub budget: BodyBudget,
+    /// Limit on range streams, shared by all watches.
+    pub stream_permits: Arc<Semaphore>,
 }
 
-/// Why a watch does not begin, or ends.
+/// Reason why a watch fails to start, or ends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    /// As other operations fail.
+    /// A request to a range failed.
     #[error(transparent)]
-    Failed(#[from] Failed),
-    /// There would be too many streams.
-    #[error("the keys lie in more ranges than one watch can follow: watch parts of them, each by itself")]
+    Failed(#[from] RequestError),
+    /// The watch would need too many range streams.
+    #[error("the keys span too many ranges for one watch: split it into several smaller watches")]
     TooManyRanges,
-    /// There are too many streams for other watches.
-    #[error("the watches of this router follow as many ranges as it can")]
-    NoPlace,
+    /// Other watches are using all of the router's range streams.
+    #[error("the router has reached its limit on watched ranges")]
+    TooManyStreams,
 }
 
-/// A watch that has begun. Dropped, it leaves nothing behind.
+/// A running watch. Dropping it stops all its tasks and streams.
 pub(crate) struct Watch {
-    sender: Arc<Sender>,
-    plan: Plan,
-    /// What the client is to be told.
-    pub telling: Telling,
-    /// Of the item that this comes from.
-    turn: Option<Turn>,
-    heard: mpsc::Receiver<Result<Heard, Ended>>,
-    /// The first follower's place.
-    _place: OwnedSemaphorePermit,
+    sender: Arc<RequestSender>,
+    options: WatchOptions,
+    /// Events that are ready to be sent to the client.
+    pub emitter: EventEmitter,
+    /// Permit of the batch that the emitter is working through.
+    send_permit: Option<SendPermit>,
+    batches: mpsc::Receiver<Result<RangeBatch, SubscriberExit>>,
+    /// Stream permit of the first subscriber.
+    _stream_permit: OwnedSemaphorePermit,
 }
 
 impl Watch {
-    /// Begins: returns when every range tells what changes in it from then on.
+    /// Starts a watch. Returns once every range is streaming its changes.
     ///
     /// # Errors
-    /// Some range does not until the deadline, or can't tell what has changed since the client was told; or there are too many.
-    pub(crate) async fn begin(sender: Sender, plan: Plan, deadline: Instant) -> Result<Self, Error> {
-        let most = match plan.from {
-            Some(_) => MAX_RANGES_LATER,
-            None => MAX_RANGES,
+    /// A range is not streaming by the deadline or no longer retains the changes after the cursor,
+    /// or there are too many ranges.
+    pub(crate) async fn start(
+        sender: RequestSender,
+        options: WatchOptions,
+        deadline: Instant,
+    ) -> Result<Self, Error> {
+        let max_ranges = match options.resume_from {
+            Some(_) => MAX_RESUMED_RANGES,
+            None => MAX_INITIAL_RANGES,
         };
-        let ranges = sender.parts(&plan.span, false, most + 1).len();
-        if ranges > most {
+        let ranges = sender
+            .split_by_range(&options.span, false, max_ranges + 1)
+            .len();
+        if ranges > max_ranges {
             return Err(Error::TooManyRanges);
         }
-        if ranges > plan.feeds.available_permits() {
-            return Err(Error::NoPlace);
+        if ranges > options.stream_permits.available_permits() {
+            return Err(Error::TooManyStreams);
         }
-        let place = plan.feeds.clone().try_acquire_owned();
-        let place = place.map_err(|_| Error::NoPlace)?;
+        let stream_permit = options.stream_permits.clone().try_acquire_owned();
+        let stream_permit = stream_permit.map_err(|_| Error::TooManyStreams)?;
         let sender = Arc::new(sender);
         loop {
-            let (says, begun) = mpsc::channel(1);
-            let beginning = Beginning {
-                begun: says,
-                deadline,
-            };
-            let heard = follow(&sender, &plan, plan.from.clone(), Some(beginning));
-            if let Some(begun) = gather(begun).await? {
+            let (ready_tx, ready) = mpsc::channel(1);
+            let startup = WatchStartup { ready_tx, deadline };
+            let batches = spawn_subscribers(
+                &sender,
+                &options,
+                options.resume_from.clone(),
+                Some(startup),
+            );
+            if let Some(ready) = wait_until_ready(ready).await? {
                 return Ok(Self {
-                    telling: Telling::new(first_cursor(&plan, &begun)),
+                    emitter: EventEmitter::new(initial_cursor(&options, &ready)),
                     sender,
-                    plan,
-                    turn: None,
-                    heard,
-                    _place: place,
+                    options,
+                    send_permit: None,
+                    batches,
+                    _stream_permit: stream_permit,
                 });
             }
         }
     }
 
-    /// Waits until something is heard, be it news or not. To be called when nothing is on hand; it may be dropped before it returns.
+    /// Waits for the next batch, which may contain no new changes. Call it only when the emitter is
+    /// drained. Cancel-safe.
     ///
     /// # Errors
-    /// The watch can't go on.
-    pub(crate) async fn listen(&mut self) -> Result<(), Error> {
-        // All of the last item was told.
-        self.turn = None;
-        match self.heard.recv().await {
-            Some(Ok((span, told, turn))) => {
-                self.telling.take(span, told);
-                self.turn = Some(turn);
+    /// The watch cannot continue.
+    pub(crate) async fn recv(&mut self) -> Result<(), Error> {
+        // The previous batch has been sent completely.
+        self.send_permit = None;
+        match self.batches.recv().await {
+            Some(Ok((span, delivered, send_permit))) => {
+                self.emitter.push_batch(span, delivered);
+                self.send_permit = Some(send_permit);
             }
-            Some(Err(Ended::Merged)) => {
-                let told = self.telling.cursor().clone();
-                self.heard = follow(&self.sender, &self.plan, Some(told), None);
+            Some(Err(SubscriberExit::Merged)) => {
+                let delivered = self.emitter.cursor().clone();
+                self.batches =
+                    spawn_subscribers(&self.sender, &self.options, Some(delivered), None);
             }
-            Some(Err(Ended::Failed(error))) => return Err(error),
+            Some(Err(SubscriberExit::Failed(error))) => return Err(error),
             None => {
-                let (code, failure) = (Code::Unavailable, Failure::Closed);
-                return Err(Failed::new(code, failure).into());
+                let (code, failure) = (FailureCode::Unavailable, AttemptFailure::ShuttingDown);
+                return Err(RequestError::new(code, failure).into());
             }
         }
         Ok(())
     }
 }
 
-/// Has all the keys followed from where they were told. It begins with one follower, who finds the others; they end when what they say is
-/// not received any more.
-fn follow(
-    sender: &Arc<Sender>,
-    plan: &Plan,
-    told: Option<Cursor>,
-    beginning: Option<Beginning>,
-) -> mpsc::Receiver<Result<Heard, Ended>> {
-    let (says, heard) = mpsc::channel(1);
-    let shared = Shared {
+/// Subscribes to all watched keys from `cursor`. Starts one subscriber, which spawns the others.
+/// They stop when the returned receiver is dropped.
+fn spawn_subscribers(
+    sender: &Arc<RequestSender>,
+    options: &WatchOptions,
+    cursor: Option<WatchCursor>,
+    startup: Option<WatchStartup>,
+) -> mpsc::Receiver<Result<RangeBatch, SubscriberExit>> {
+    let (batch_tx, batches) = mpsc::channel(1);
+    let shared = SubscriberContext {
         sender: sender.clone(),
-        watched: plan.span.clone(),
-        silence: plan.silence,
-        heard: says,
-        turns: Turns::new(plan.budget.clone()),
-        others: Arc::new(Semaphore::new(MAX_RANGES_LATER - 1)),
-        feeds: plan.feeds.clone(),
+        watched: options.span.clone(),
+        stream_timeout: options.stream_timeout,
+        batch_tx,
+        limiter: SendLimiter::new(options.budget.clone()),
+        subscriber_permits: Arc::new(Semaphore::new(MAX_RESUMED_RANGES - 1)),
+        stream_permits: options.stream_permits.clone(),
     };
-    let first = Follower {
+    let first = RangeSubscriber {
         shared: Arc::new(shared),
-        part: Part::new(plan.span.clone(), told, plan.keys_only),
-        hidden: Hidden::default(),
-        beginning,
-        _places: None,
+        subscription: RangeSubscription::new(options.span.clone(), cursor, options.keys_only),
+        blocking_locks: BlockingLocks::default(),
+        startup,
+        _permits: None,
     };
-    first.start();
-    heard
+    first.spawn();
+    batches
 }
 
-/// Waits until every range has begun; none if ranges have merged meanwhile.
-async fn gather(mut begun: mpsc::Receiver<Result<Begun, Ended>>) -> Result<Option<Vec<Begun>>, Error> {
+/// Waits until every range is streaming. Returns `None` if ranges merged in the meantime.
+async fn wait_until_ready(
+    mut ready: mpsc::Receiver<Result<RangeReady, SubscriberExit>>,
+) -> Result<Option<Vec<RangeReady>>, Error> {
     let mut ranges = Vec::new();
-    while let Some(begun) = begun.recv().await {
-        match begun {
+    while let Some(ready) = ready.recv().await {
+        match ready {
             Ok(range) => ranges.push(range),
-            Err(Ended::Merged) => return Ok(None),
-            Err(Ended::Failed(error)) => return Err(error),
+            Err(SubscriberExit::Merged) => return Ok(None),
+            Err(SubscriberExit::Failed(error)) => return Err(error),
         }
     }
     Ok(Some(ranges))
 }
 
-/// How far the client was told when all ranges have begun: as it says, or up to there. What changed before it knows of that is no news.
-fn first_cursor(plan: &Plan, begun: &[Begun]) -> Cursor {
-    plan.from.clone().unwrap_or_else(|| {
-        let mut cursor = Cursor::new(plan.span.clone(), Revision::ZERO);
-        for (span, through) in begun {
-            cursor.raise(span, *through);
+/// Returns the cursor at the start of the watch: the client's own, or else each range's current
+/// revision. Changes made before the client learns that the watch has started are not reported.
+fn initial_cursor(options: &WatchOptions, ready: &[RangeReady]) -> WatchCursor {
+    options.resume_from.clone().unwrap_or_else(|| {
+        let mut cursor = WatchCursor::new(options.span.clone(), Revision::ZERO);
+        for (span, through) in ready {
+            cursor.advance(span, *through);
         }
         cursor
     })

@@ -1,12 +1,15 @@
-//! Following what changes in the keys that one range has of a watch, wherever they go: a task for each range.
+//! Range subscribers: one task per range of a watch, which streams that range's changes across
+//! leader changes and splits.
 //!
-//! A follower asks the range's leader for a stream and passes on what that tells. When the stream ends or falls silent, it goes on from
-//! where it was, at whoever leads by then: it finds the way as every other operation does ([`Sender`]), but without a deadline once the
-//! watch has begun. Where a range has split, it leaves what it finds missing to another follower.
+//! A subscriber opens a stream to the range's leader and forwards its batches. If the stream ends
+//! or times out, the subscriber resumes from its last position at the current leader. It is routed
+//! like any other operation ([`Sender`]), but has no deadline once the watch has started. After a
+//! split, it spawns another subscriber for the keys that its range no longer holds.
 //!
-//! It holds next to nothing for a client who is behind: once there is news, the stream is let go of, and asked for again when it is its
-//! [turn](super::backpressure). What has changed meanwhile is the range's to remember. As long as there is none, it is listened to: where others
-//! change a lot, the range soon forgets what came behind the revision that was heard last.
+//! A subscriber buffers almost nothing for a slow client. When changes arrive, it drops the stream
+//! and reopens it once it has a [send permit](super::backpressure), and the range retains the
+//! changes in the meantime. While there are no changes it keeps reading, because under heavy writes
+//! to other keys the range soon evicts the history after the last revision received.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,265 +18,301 @@ use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::feed::{Refused, Told};
+use holdfast_common::proto::feed::{FeedBatch, FeedError};
 use holdfast_common::rpc::ResponseStream;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::Error;
-use super::backpressure::{Turn, Turns};
-use super::blocking_locks::Hidden;
-use super::subscription::Part;
-use crate::dispatch::retry::Failure;
-use crate::dispatch::sender::{Course, Operation, Sender, transport_failure};
-use crate::routing::directory::{Choice, beyond};
+use super::backpressure::{SendLimiter, SendPermit};
+use super::blocking_locks::BlockingLocks;
+use super::subscription::RangeSubscription;
+use crate::dispatch::retry::AttemptFailure;
+use crate::dispatch::sender::{Operation, RequestSender, RetryState, transport_failure};
+use crate::routing::directory::{Destination, remaining_span};
 use crate::txn;
 
-/// How long a follower waits for a place. When ranges have merged, those who followed them give theirs back in a moment.
-const CHANGE_OVER: Duration = Duration::from_secs(1);
+/// Maximum wait for a stream permit. After a merge, the old subscribers release theirs shortly.
+const STREAM_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The deadline of what has none.
-const FAR: Duration = Duration::from_secs(3600);
+/// Timeout used in place of no deadline.
+const NO_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// What has changed in a span, while it is the client's turn to hear of it.
-pub(super) type Heard = (Span, Told, Turn);
+/// A batch of changes in a span, with the permit to send it to the client.
+pub(super) type RangeBatch = (Span, FeedBatch, SendPermit);
 
-/// A range tells what changes in a span behind a revision.
-pub(super) type Begun = (Span, Revision);
+/// Notification that a range is streaming the changes in a span after a revision.
+pub(super) type RangeReady = (Span, Revision);
 
-/// Why a follower ends.
+/// Reason why a subscriber stops.
 #[derive(Debug)]
-pub(super) enum Ended {
-    /// Ranges have merged: there are more followers than ranges.
+pub(super) enum SubscriberExit {
+    /// Ranges have merged, so there are more subscribers than ranges.
     Merged,
-    /// The watch can't go on.
+    /// The watch cannot continue.
     Failed(Error),
 }
 
-/// Who waits for all ranges to tell what changes. He knows that they do when no follower has this any more.
+/// Startup handle of a watch. All ranges are streaming once every subscriber has dropped its clone.
 #[derive(Clone, Debug)]
-pub(super) struct Beginning {
-    /// Where it is said that one does.
-    pub begun: mpsc::Sender<Result<Begun, Ended>>,
-    /// By when it has to.
+pub(super) struct WatchStartup {
+    /// Channel on which a subscriber reports that its range is streaming.
+    pub ready_tx: mpsc::Sender<Result<RangeReady, SubscriberExit>>,
+    /// Deadline for that report.
     pub deadline: Instant,
 }
 
-/// What the followers of a watch share.
-pub(super) struct Shared {
-    /// Finds the way.
-    pub sender: Arc<Sender>,
-    /// All keys of the watch.
+/// State shared by the subscribers of one watch.
+pub(super) struct SubscriberContext {
+    /// Routes the stream requests.
+    pub sender: Arc<RequestSender>,
+    /// The whole span of the watch.
     pub watched: Span,
-    /// How long a store may say nothing.
-    pub silence: Duration,
-    /// Where everything goes that they hear. They end when nobody listens there.
-    pub heard: mpsc::Sender<Result<Heard, Ended>>,
-    /// Who has it go there next.
-    pub turns: Turns,
-    /// How many more followers there may be of this watch.
-    pub others: Arc<Semaphore>,
-    /// And of all watches.
-    pub feeds: Arc<Semaphore>,
+    /// Maximum time without a message from a store.
+    pub stream_timeout: Duration,
+    /// Channel for all received batches. The subscribers stop when it is closed.
+    pub batch_tx: mpsc::Sender<Result<RangeBatch, SubscriberExit>>,
+    /// Decides which subscriber may send next.
+    pub limiter: SendLimiter,
+    /// Limit on additional subscribers of this watch.
+    pub subscriber_permits: Arc<Semaphore>,
+    /// Limit on range streams, shared by all watches.
+    pub stream_permits: Arc<Semaphore>,
 }
 
-/// See the module.
-pub(super) struct Follower {
-    /// What it shares with the others.
-    pub shared: Arc<Shared>,
-    /// What it follows of the watched keys.
-    pub part: Part,
-    /// Who hides some of them.
-    pub hidden: Hidden,
-    /// Until its range tells what changes.
-    pub beginning: Option<Beginning>,
-    /// Its own places among those of the watch and of all; none for the first, whose place is the watch's.
-    pub _places: Option<[OwnedSemaphorePermit; 2]>,
+/// Task that streams the changes of one range for a watch.
+pub(super) struct RangeSubscriber {
+    /// State shared with the watch's other subscribers.
+    pub shared: Arc<SubscriberContext>,
+    /// This subscriber's span and its progress.
+    pub subscription: RangeSubscription,
+    /// Transactions that hold locks in the span.
+    pub blocking_locks: BlockingLocks,
+    /// Set until the range is streaming.
+    pub startup: Option<WatchStartup>,
+    /// Per-watch and router-wide permits. `None` for the first subscriber, whose permit the watch
+    /// holds.
+    pub _permits: Option<[OwnedSemaphorePermit; 2]>,
 }
 
-impl Follower {
-    /// Has it follow, as a task of the present runtime.
-    pub(super) fn start(mut self) {
+impl RangeSubscriber {
+    /// Spawns the subscriber on the current runtime.
+    pub(super) fn spawn(mut self) {
         let shared = self.shared.clone();
         tokio::spawn(async move {
-            let ended = tokio::select! {
+            let exit = tokio::select! {
                 biased;
-                () = shared.heard.closed() => return,
-                ended = self.follow() => ended,
+                () = shared.batch_tx.closed() => return,
+                exit = self.run() => exit,
             };
-            // Whoever has left need not know.
-            let _ = match &self.beginning {
-                Some(beginning) => beginning.begun.send(Err(ended)).await.is_ok(),
-                None => shared.heard.send(Err(ended)).await.is_ok(),
+            // The receiver may have been dropped.
+            let _ = match &self.startup {
+                Some(startup) => startup.ready_tx.send(Err(exit)).await.is_ok(),
+                None => shared.batch_tx.send(Err(exit)).await.is_ok(),
             };
         });
     }
 
-    /// Follows for as long as it can, and tells why it can't any more.
-    async fn follow(&mut self) -> Ended {
-        let (mut course, mut turn) = (self.course(), None);
+    /// Streams changes, with retries, and returns the reason for stopping.
+    async fn run(&mut self) -> SubscriberExit {
+        let (mut retry_state, mut permit) = (self.initial_retry_state(), None);
         loop {
-            let choice = self.shared.sender.choose(&self.part, &course);
-            let ended = match &choice {
-                Ok(choice) => {
-                    if let Err(ended) = self.fit(&choice.route.span).await {
-                        return ended;
+            let destination = self
+                .shared
+                .sender
+                .select_destination(&self.subscription, &retry_state);
+            let outcome = match &destination {
+                Ok(destination) => {
+                    if let Err(outcome) = self.fit_to_range(&destination.route.span).await {
+                        return outcome;
                     }
-                    self.listen(choice, turn.take(), &mut course).await
+                    self.forward_stream(destination, permit.take(), &mut retry_state)
+                        .await
                 }
-                Err(missing) => Err((*missing).into()),
+                Err(error) => Err((*error).into()),
             };
-            let failure = match ended {
+            let failure = match outcome {
                 Ok(next) => {
-                    turn = next;
+                    permit = next;
                     continue;
                 }
                 Err(failure) => {
-                    // Others need the turn while this one is on its way.
-                    turn = None;
+                    // Release the permit to other subscribers while this one reconnects.
+                    permit = None;
                     failure
                 }
             };
-            let (sender, deadline, asked) = (&self.shared.sender, self.deadline(), choice.ok());
-            let next = sender.judge(&self.part, asked.as_ref(), failure, &mut course, deadline);
+            let (sender, deadline, last_destination) =
+                (&self.shared.sender, self.deadline(), destination.ok());
+            let next = sender.on_failure(
+                &self.subscription,
+                last_destination.as_ref(),
+                failure,
+                &mut retry_state,
+                deadline,
+            );
             match next {
-                Ok((after, refresh)) => sender.prepare(&mut self.part, after, refresh, deadline).await,
-                Err(failed) => return Ended::Failed(failed.into()),
+                Ok((backoff, action)) => {
+                    sender
+                        .prepare_retry(&mut self.subscription, backoff, action, deadline)
+                        .await
+                }
+                Err(error) => return SubscriberExit::Failed(error.into()),
             }
         }
     }
 
-    /// Takes on exactly what the range has of the watched keys. Others take the rest; if it should take on more, or there is nobody else,
-    /// it ends.
-    async fn fit(&mut self, range: &Span) -> Result<(), Ended> {
-        let Some(here) = self.shared.watched.intersection(range) else {
+    /// Narrows the subscription to the watched keys in `range` and spawns a subscriber for the
+    /// rest. Fails if the range holds watched keys outside the subscription, or if no subscriber
+    /// can be spawned.
+    async fn fit_to_range(&mut self, range: &Span) -> Result<(), SubscriberExit> {
+        let Some(in_range) = self.shared.watched.intersection(range) else {
             return Ok(());
         };
-        if !self.part.span().covers(&here) {
-            return Err(Ended::Merged);
+        if !self.subscription.span().covers(&in_range) {
+            return Err(SubscriberExit::Merged);
         }
-        if let Some(rest) = beyond(self.part.span(), &here, false) {
-            let places = self.shared.places().await.map_err(Ended::Failed)?;
+        if let Some(remaining) = remaining_span(self.subscription.span(), &in_range, false) {
+            let permits = self
+                .shared
+                .acquire_permits()
+                .await
+                .map_err(SubscriberExit::Failed)?;
             let other = Self {
                 shared: self.shared.clone(),
-                part: self.part.split(here, rest),
-                hidden: Hidden::default(),
-                beginning: self.beginning.clone(),
-                _places: Some(places),
+                subscription: self.subscription.split(in_range, remaining),
+                blocking_locks: BlockingLocks::default(),
+                startup: self.startup.clone(),
+                _permits: Some(permits),
             };
-            other.start();
+            other.spawn();
         }
         Ok(())
     }
 
-    /// Passes on what the range tells. Ends without a failure when another stream is to be opened: because what lagged behind was told,
-    /// or the client was behind and is not any more.
-    async fn listen(
+    /// Opens a stream and forwards its batches. Returns `Ok` if a new stream must be opened, either
+    /// after a catch-up batch for a lagging part or because a slow client is ready again.
+    async fn forward_stream(
         &mut self,
-        choice: &Choice,
-        mut turn: Option<Turn>,
-        course: &mut Course,
-    ) -> Result<Option<Turn>, Failure> {
+        destination: &Destination,
+        mut permit: Option<SendPermit>,
+        retry_state: &mut RetryState,
+    ) -> Result<Option<SendPermit>, AttemptFailure> {
         let (shared, deadline) = (self.shared.clone(), self.deadline());
-        let opened = shared.sender.open(&mut self.part, choice, course, deadline);
-        let (mut items, mut by) = opened.await?;
-        // Whether the last item's turn did not come soon.
+        let opened =
+            shared
+                .sender
+                .open_stream(&mut self.subscription, destination, retry_state, deadline);
+        let (mut items, mut item_deadline) = opened.await?;
+        // True if the previous batch did not get a permit in time.
         let mut is_behind = false;
         loop {
-            let (told, bytes) = self.next_item(&mut items, choice, by).await?;
-            for holder in self.hidden.take(&told.held, clock::now()) {
-                txn::see_to(&shared.sender, holder);
+            let (batch, bytes) = self
+                .next_item(&mut items, destination, item_deadline)
+                .await?;
+            for holder in self.blocking_locks.update(&batch.locks, clock::now()) {
+                txn::resolve_lock_now(&shared.sender, holder);
             }
-            self.say_begun(told.through).await;
-            *course = self.course();
-            if self.part.is_new() {
-                // What came before is no news, and how far the range had come was just said.
-                self.part.take(told);
-                by = clock::now() + shared.silence;
+            self.report_ready(batch.through).await;
+            *retry_state = self.initial_retry_state();
+            if self.subscription.is_new() {
+                // A new watch skips earlier changes, and the range's position was just reported.
+                self.subscription.on_batch(batch);
+                item_deadline = clock::now() + shared.stream_timeout;
                 continue;
             }
-            let has_news = !told.changes.is_empty();
-            let kept = turn.take().and_then(|turn| shared.turns.enlarged(turn, bytes));
-            let turn = match kept {
-                Some(turn) => Some(turn),
-                None if is_behind && !has_news => shared.turns.now(),
-                None => shared.turns.soon(bytes).await,
+            let has_changes = !batch.changes.is_empty();
+            let reused = permit
+                .take()
+                .and_then(|permit| shared.limiter.grow(permit, bytes));
+            let permit = match reused {
+                Some(permit) => Some(permit),
+                None if is_behind && !has_changes => shared.limiter.try_acquire(),
+                None => shared.limiter.acquire_with_timeout(bytes).await,
             };
-            is_behind = turn.is_none();
-            if is_behind && has_news {
-                drop((items, told));
-                return Ok(shared.turns.wait(bytes).await);
+            is_behind = permit.is_none();
+            if is_behind && has_changes {
+                drop((items, batch));
+                return Ok(shared.limiter.acquire(bytes).await);
             }
-            let (span, told, goes_on) = self.part.take(told);
-            // Without a turn there is no news, and a later item says as well how far the range has come.
-            if let Some(turn) = turn {
-                // Whoever has left need not know.
-                let _ = shared.heard.send(Ok((span, told, turn))).await;
+            let (span, batch, should_continue) = self.subscription.on_batch(batch);
+            // A batch without a permit has no changes, and a later batch will report the range's
+            // progress too.
+            if let Some(permit) = permit {
+                // The receiver may have been dropped.
+                let _ = shared.batch_tx.send(Ok((span, batch, permit))).await;
             }
-            if !goes_on {
+            if !should_continue {
                 return Ok(None);
             }
-            by = clock::now() + shared.silence;
+            item_deadline = clock::now() + shared.stream_timeout;
         }
     }
 
-    /// The next item of the stream, if it comes in time and makes sense, and how many bytes it had.
+    /// Receives and validates the next batch. Returns it with its encoded size in bytes.
     async fn next_item(
         &self,
         items: &mut ResponseStream,
-        choice: &Choice,
-        by: Instant,
-    ) -> Result<(Told, usize), Failure> {
-        let item = match clock::timeout_at(by, items.next()).await {
+        destination: &Destination,
+        item_deadline: Instant,
+    ) -> Result<(FeedBatch, usize), AttemptFailure> {
+        let item = match clock::timeout_at(item_deadline, items.next()).await {
             Ok(Some(Ok(item))) => item,
-            Ok(Some(Err(error))) => return Err(transport_failure(choice, &error)),
-            // A store says why it ends a stream.
-            Ok(None) => return Err(Failure::Lost),
-            Err(_) => return Err(Failure::NoAnswerInTime),
+            Ok(Some(Err(error))) => return Err(transport_failure(destination, &error)),
+            // A store always sends a reason before it ends a stream.
+            Ok(None) => return Err(AttemptFailure::ConnectionLost),
+            Err(_) => return Err(AttemptFailure::ResponseTimeout),
         };
-        match proto::decode::<Result<Told, Refused>>(&item) {
-            Ok(Ok(told)) if self.part.accepts(&told) => Ok((told, item.len())),
-            Ok(Err(Refused::Range(error))) => Err(self.shared.sender.refused(choice, &error)),
-            Ok(Err(Refused::Forgotten)) => Err(Failure::Forgotten),
+        match proto::decode::<Result<FeedBatch, FeedError>>(&item) {
+            Ok(Ok(batch)) if self.subscription.is_valid_response(&batch) => Ok((batch, item.len())),
+            Ok(Err(FeedError::Range(error))) => {
+                Err(self.shared.sender.on_rejection(destination, &error))
+            }
+            Ok(Err(FeedError::Compacted)) => Err(AttemptFailure::Compacted),
             Ok(Ok(_)) | Err(_) => {
-                tracing::error!(store = %choice.store, "what a store tells of changes makes no sense");
-                Err(Failure::Nonsense)
+                tracing::error!(store = %destination.store, "invalid change feed batch from store");
+                Err(AttemptFailure::InvalidResponse)
             }
         }
     }
 
-    /// Says that its range tells what changes behind this revision, unless it has.
-    async fn say_begun(&mut self, through: Revision) {
-        if let Some(beginning) = self.beginning.take() {
-            let span = self.part.span().clone();
-            // Nobody waits any more where another range has failed.
-            let _ = beginning.begun.send(Ok((span, through))).await;
+    /// Reports, once, that the range is streaming the changes after `through`.
+    async fn report_ready(&mut self, through: Revision) {
+        if let Some(startup) = self.startup.take() {
+            let span = self.subscription.span().clone();
+            // The receiver is dropped if another range has failed.
+            let _ = startup.ready_tx.send(Ok((span, through))).await;
         }
     }
 
     fn deadline(&self) -> Instant {
-        let beginning = self.beginning.as_ref();
-        beginning.map_or_else(|| clock::now() + FAR, |beginning| beginning.deadline)
+        let startup = self.startup.as_ref();
+        startup.map_or_else(|| clock::now() + NO_DEADLINE, |startup| startup.deadline)
     }
 
-    /// What it has been through since it last heard something: nothing.
-    fn course(&self) -> Course {
-        match self.beginning {
-            Some(_) => Course::default(),
-            None => Course::patient(),
+    /// Returns an empty retry state, used at the start and after each received batch.
+    fn initial_retry_state(&self) -> RetryState {
+        match self.startup {
+            Some(_) => RetryState::default(),
+            None => RetryState::background(),
         }
     }
 }
 
-impl Shared {
-    /// Places for one more follower.
-    async fn places(&self) -> Result<[OwnedSemaphorePermit; 2], Error> {
-        let others = self.others.clone().try_acquire_owned();
-        let place = others.map_err(|_| Error::TooManyRanges)?;
-        match clock::timeout(CHANGE_OVER, self.feeds.clone().acquire_owned()).await {
-            Ok(Ok(feed)) => Ok([place, feed]),
-            _ => Err(Error::NoPlace),
+impl SubscriberContext {
+    /// Acquires the permits for one more subscriber.
+    async fn acquire_permits(&self) -> Result<[OwnedSemaphorePermit; 2], Error> {
+        let subscriber_permits = self.subscriber_permits.clone().try_acquire_owned();
+        let subscriber_permit = subscriber_permits.map_err(|_| Error::TooManyRanges)?;
+        match clock::timeout(
+            STREAM_PERMIT_TIMEOUT,
+            self.stream_permits.clone().acquire_owned(),
+        )
+        .await
+        {
+            Ok(Ok(stream_permit)) => Ok([subscriber_permit, stream_permit]),
+            _ => Err(Error::TooManyStreams),
         }
     }
 }

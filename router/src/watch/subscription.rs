@@ -1,125 +1,141 @@
-//! What a range is asked to tell of a part of the watched keys, and how far it has. Pure.
+//! One range's share of a watch: the span to request and the progress made on it. Performs no I/O.
 //!
-//! When ranges merge, one may have been told further than the other. What lies behind is then caught up first, by itself and no further
-//! than the rest: from there on a single stream tells all of the range, in the order of its log, and no transaction in pieces.
+//! After a merge, one side may have been delivered further than the other. The lagging side is then
+//! caught up separately, and only as far as the rest. From there a single stream delivers the whole
+//! range in log order, so no transaction is split.
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{FeedRequest, Told};
+use holdfast_common::proto::feed::{FeedBatch, FeedRequest};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
-use super::cursor::Cursor;
+use super::cursor::WatchCursor;
 use crate::dispatch::sender::Operation;
-use crate::routing::directory::{Ask, Place};
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
-/// See the module.
+/// Change feed request and progress for the watched keys in one range.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct RangeSubscription {
     span: Span,
-    /// How far it was told. None until something is heard, where only what comes from then on counts.
-    told: Option<Cursor>,
+    /// Progress so far. For a watch that starts from now, `None` until the first batch.
+    cursor: Option<WatchCursor>,
     keys_only: bool,
-    /// What was asked for last: all of the span; or what lags behind, and up to which revision.
-    asked: Span,
-    until: Option<Revision>,
+    /// Span of the last request: either the whole span, or a lagging part with the revision to
+    /// catch up to.
+    requested: Span,
+    catch_up_to: Option<Revision>,
 }
 
-impl Part {
-    /// These keys, which were told so far.
-    pub(super) fn new(span: Span, told: Option<Cursor>, keys_only: bool) -> Self {
+impl RangeSubscription {
+    /// Creates a subscription to `span` that resumes from `cursor`.
+    pub(super) fn new(span: Span, cursor: Option<WatchCursor>, keys_only: bool) -> Self {
         Self {
-            asked: span.clone(),
-            until: None,
+            requested: span.clone(),
+            catch_up_to: None,
             span,
-            told,
+            cursor,
             keys_only,
         }
     }
 
-    /// The keys.
+    /// Returns the subscribed span.
     pub(super) fn span(&self) -> &Span {
         &self.span
     }
 
-    /// Keeps only the keys `here`, and gives away the `rest`.
-    pub(super) fn split(&mut self, here: Span, rest: Span) -> Self {
-        let told = |span| self.told.as_ref().map(|told| told.of(span));
-        let (kept, given) = (told(&here), told(&rest));
-        *self = Self::new(here, kept, self.keys_only);
-        Self::new(rest, given, self.keys_only)
+    /// Narrows this subscription to `keep` and returns a new one for `remaining`.
+    pub(super) fn split(&mut self, keep: Span, remaining: Span) -> Self {
+        let cursor_for = |span| {
+            self.cursor
+                .as_ref()
+                .map(|cursor_for| cursor_for.restrict_to(span))
+        };
+        let (kept_cursor, split_cursor) = (cursor_for(&keep), cursor_for(&remaining));
+        *self = Self::new(keep, kept_cursor, self.keys_only);
+        Self::new(remaining, split_cursor, self.keys_only)
     }
 
-    /// Whether nothing was heard yet, and only what comes from then on counts.
+    /// Returns true if the watch starts from now and has not received a batch yet.
     pub(super) fn is_new(&self) -> bool {
-        self.told.is_none()
+        self.cursor.is_none()
     }
 
-    /// Takes in what was heard: what counts of it, for which keys, and whether the same stream tells what is wanted next.
-    pub(super) fn take(&mut self, mut heard: Told) -> (Span, Told, bool) {
-        if let Some(until) = self.until {
-            let count = heard.changes.partition_point(|change| change.revision <= until);
-            heard.changes.truncate(count);
-            heard.through = heard.through.min(until);
+    /// Records a batch. Returns the span that it covers, the batch truncated to the catch-up
+    /// revision, and whether the same stream can be used for the next batch.
+    pub(super) fn on_batch(&mut self, mut batch: FeedBatch) -> (Span, FeedBatch, bool) {
+        if let Some(catch_up_to) = self.catch_up_to {
+            let count = batch
+                .changes
+                .partition_point(|change| change.revision <= catch_up_to);
+            batch.changes.truncate(count);
+            batch.through = batch.through.min(catch_up_to);
         }
-        let told = self
-            .told
-            .get_or_insert_with(|| Cursor::new(self.span.clone(), heard.through));
-        let is_further = told.raise(&self.asked, heard.through);
-        if !is_further && self.until.is_some_and(|until| heard.through < until) {
-            // The range has not come as far as it was told: it was recovered from a replica without the newest entries, by a store whose
-            // clock is behind. With a right one all that was told before counts as forgotten. It is followed from where it is; the watch
-            // knows by its own cursor what comes again.
-            *told = Cursor::new(self.span.clone(), told.least());
+        let cursor = self
+            .cursor
+            .get_or_insert_with(|| WatchCursor::new(self.span.clone(), batch.through));
+        let advanced = cursor.advance(&self.requested, batch.through);
+        if !advanced
+            && self
+                .catch_up_to
+                .is_some_and(|catch_up_to| batch.through < catch_up_to)
+        {
+            // The range is behind the cursor: it was recovered from a replica that lacked the
+            // newest entries, on a store whose clock is behind. (With a correct clock, all earlier
+            // revisions would count as compacted.) Follow the range from its current position. The
+            // watch's own cursor filters out duplicates.
+            *cursor = WatchCursor::new(self.span.clone(), cursor.min_revision());
         }
-        (self.asked.clone(), heard, self.until.is_none())
+        (self.requested.clone(), batch, self.catch_up_to.is_none())
     }
 }
 
-impl Operation for Part {
-    type Answer = Told;
-    const WRITES: bool = false;
+impl Operation for RangeSubscription {
+    type Response = FeedBatch;
+    const IS_WRITE: bool = false;
 
-    fn place(&self) -> Place<'_> {
-        Place::At(self.span.start())
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.span.start())
     }
 
     fn method(&self) -> u16 {
         method::KV_FEED
     }
 
-    fn ask(&self) -> Ask {
-        Ask::Leader
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {
         Lane::Bulk
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
-        let lagging = self.told.as_ref().and_then(Cursor::lagging);
-        (self.asked, self.until) = match lagging {
-            Some((part, most)) => (part, Some(most)),
+    fn encode_request(&mut self, route: &Route) -> Bytes {
+        let lagging = self.cursor.as_ref().and_then(WatchCursor::lagging);
+        (self.requested, self.catch_up_to) = match lagging {
+            Some((part, max_revision)) => (part, Some(max_revision)),
             None => (self.span.clone(), None),
         };
-        let told = self.told.as_ref();
+        let cursor = self.cursor.as_ref();
         proto::encode(&FeedRequest {
             target: route.target(),
-            span: self.asked.clone(),
-            after: told.map(|told| told.at(self.asked.start())),
+            span: self.requested.clone(),
+            after: cursor.map(|cursor| cursor.revision_at(self.requested.start())),
             keys_only: self.keys_only,
         })
     }
 
-    fn accepts(&self, told: &Told) -> bool {
-        let changes = &told.changes;
+    fn is_valid_response(&self, batch: &FeedBatch) -> bool {
+        let changes = &batch.changes;
         changes.is_sorted_by_key(|change| change.revision)
-            && changes.last().is_none_or(|last| last.revision <= told.through)
+            && changes
+                .last()
+                .is_none_or(|last| last.revision <= batch.through)
             && changes
                 .iter()
-                .all(|change| self.asked.contains(change.key.as_bytes()))
+                .all(|change| self.requested.contains(change.key.as_bytes()))
     }
 }
 
@@ -127,7 +143,7 @@ impl Operation for Part {
 mod tests {
     use std::sync::Arc;
 
-    use holdfast_common::proto::feed::{Change, News};
+    use holdfast_common::proto::feed::{Change, ChangeKind};
     use holdfast_common::types::ids::RangeId;
     use holdfast_common::types::key::Key;
     use holdfast_common::types::range::{Descriptor, Epoch};
@@ -135,24 +151,25 @@ mod tests {
     use super::*;
 
     fn span(start: &str, end: &str) -> Span {
-        Span::new(start.to_owned(), end.to_owned()).expect("a span")
+        Span::new(start.to_owned(), end.to_owned()).expect("valid span")
     }
 
-    fn told(changes: &[(&'static str, u64)], through: u64) -> Told {
+    fn feed_batch(changes: &[(&'static str, u64)], through: u64) -> FeedBatch {
         let change = |(key, revision): &(&'static str, u64)| Change {
-            key: Key::new(*key).expect("a key"),
+            key: Key::new(*key).expect("valid key"),
             revision: Revision(*revision),
-            news: News::Deleted,
+            kind: ChangeKind::Deleted,
         };
-        Told {
+        FeedBatch {
             changes: changes.iter().map(change).collect(),
             through: Revision(through),
-            held: Vec::new(),
+            locks: Vec::new(),
         }
     }
 
-    /// What a part asks a range for that holds all keys: which of them, and after which revision.
-    fn asked(part: &mut Part) -> (Span, Option<u64>) {
+    /// Returns the span and the start revision that a subscription requests from a range that holds
+    /// all keys.
+    fn next_request(subscription: &mut RangeSubscription) -> (Span, Option<u64>) {
         let epoch = Epoch {
             bounds: 1,
             membership: 1,
@@ -164,66 +181,73 @@ mod tests {
             replicas: Vec::new(),
         };
         let route = Route::new(Span::everything(), Arc::new(descriptor), None);
-        let request: FeedRequest = proto::decode(&part.request(&route)).expect("a request");
+        let request: FeedRequest =
+            proto::decode(&subscription.encode_request(&route)).expect("valid request");
         (request.span, request.after.map(|after| after.0))
     }
 
     #[test]
-    fn a_part_goes_on_from_where_it_was_told() {
-        let mut part = Part::new(span("a", "z"), None, false);
-        assert_eq!(asked(&mut part), (span("a", "z"), None));
-        assert!(part.is_new());
-        let heard = part.take(told(&[], 5));
-        assert_eq!(heard, (span("a", "z"), told(&[], 5), true));
-        assert!(!part.is_new());
-        part.take(told(&[("b", 6), ("c", 7)], 8));
-        let mut rest = part.split(span("a", "m"), span("m", "z"));
-        part.take(told(&[], 9));
-        assert_eq!(asked(&mut part), (span("a", "m"), Some(9)));
-        assert_eq!(asked(&mut rest), (span("m", "z"), Some(8)));
+    fn subscription_resumes_from_its_cursor() {
+        let mut subscription = RangeSubscription::new(span("a", "z"), None, false);
+        assert_eq!(next_request(&mut subscription), (span("a", "z"), None));
+        assert!(subscription.is_new());
+        let batch = subscription.on_batch(feed_batch(&[], 5));
+        assert_eq!(batch, (span("a", "z"), feed_batch(&[], 5), true));
+        assert!(!subscription.is_new());
+        subscription.on_batch(feed_batch(&[("b", 6), ("c", 7)], 8));
+        let mut remaining = subscription.split(span("a", "m"), span("m", "z"));
+        subscription.on_batch(feed_batch(&[], 9));
+        assert_eq!(next_request(&mut subscription), (span("a", "m"), Some(9)));
+        assert_eq!(next_request(&mut remaining), (span("m", "z"), Some(8)));
     }
 
     #[test]
-    fn what_lags_behind_is_caught_up_before_all_is_told_together() {
-        let mut cursor = Cursor::new(span("a", "z"), Revision(5));
-        cursor.raise(&span("m", "z"), Revision(9));
-        let mut part = Part::new(span("a", "z"), Some(cursor), false);
-        assert_eq!(asked(&mut part), (span("a", "m"), Some(5)));
-        let (of, heard, goes_on) = part.take(told(&[("b", 7)], 7));
+    fn lagging_part_catches_up_before_streams_merge() {
+        let mut cursor = WatchCursor::new(span("a", "z"), Revision(5));
+        cursor.advance(&span("m", "z"), Revision(9));
+        let mut subscription = RangeSubscription::new(span("a", "z"), Some(cursor), false);
+        assert_eq!(next_request(&mut subscription), (span("a", "m"), Some(5)));
+        let (covered, batch, should_continue) = subscription.on_batch(feed_batch(&[("b", 7)], 7));
         assert_eq!(
-            (of, heard, goes_on),
-            (span("a", "m"), told(&[("b", 7)], 7), false)
+            (covered, batch, should_continue),
+            (span("a", "m"), feed_batch(&[("b", 7)], 7), false)
         );
-        assert_eq!(asked(&mut part), (span("a", "m"), Some(7)));
-        // The last is half of a transaction, perhaps.
-        let (_, heard, _) = part.take(told(&[("c", 8), ("d", 12)], 12));
-        assert_eq!(heard, told(&[("c", 8)], 9));
-        assert_eq!(asked(&mut part), (span("a", "z"), Some(9)));
+        assert_eq!(next_request(&mut subscription), (span("a", "m"), Some(7)));
+        // The last change may be one half of a transaction.
+        let (_, batch, _) = subscription.on_batch(feed_batch(&[("c", 8), ("d", 12)], 12));
+        assert_eq!(batch, feed_batch(&[("c", 8)], 9));
+        assert_eq!(next_request(&mut subscription), (span("a", "z"), Some(9)));
     }
 
     #[test]
-    fn a_range_that_is_not_as_far_as_it_was_told_is_followed_from_where_it_is() {
-        let mut cursor = Cursor::new(span("a", "z"), Revision(5));
-        cursor.raise(&span("m", "z"), Revision(9));
-        let mut part = Part::new(span("a", "z"), Some(cursor), false);
+    fn range_behind_cursor_is_followed_from_its_position() {
+        let mut cursor = WatchCursor::new(span("a", "z"), Revision(5));
+        cursor.advance(&span("m", "z"), Revision(9));
+        let mut subscription = RangeSubscription::new(span("a", "z"), Some(cursor), false);
         for _ in 0..2 {
-            assert_eq!(asked(&mut part).0, span("a", "m"));
-            part.take(told(&[], 6));
+            assert_eq!(next_request(&mut subscription).0, span("a", "m"));
+            subscription.on_batch(feed_batch(&[], 6));
         }
-        assert_eq!(asked(&mut part), (span("a", "z"), Some(6)));
+        assert_eq!(next_request(&mut subscription), (span("a", "z"), Some(6)));
     }
 
     #[test]
-    fn what_was_not_asked_for_or_comes_out_of_order_is_no_answer() {
-        let mut part = Part::new(span("a", "m"), None, false);
-        asked(&mut part);
-        assert!(part.accepts(&told(&[], 0)));
-        assert!(part.accepts(&told(&[("a", 3), ("b", 3), ("a", 4)], 4)));
-        assert!(!part.accepts(&told(&[("a", 4), ("b", 3)], 4)), "out of order");
-        assert!(!part.accepts(&told(&[("m", 3)], 4)), "outside");
+    fn out_of_order_or_out_of_span_batch_is_invalid() {
+        let mut subscription = RangeSubscription::new(span("a", "m"), None, false);
+        next_request(&mut subscription);
+        assert!(subscription.is_valid_response(&feed_batch(&[], 0)));
+        assert!(subscription.is_valid_response(&feed_batch(&[("a", 3), ("b", 3), ("a", 4)], 4)));
         assert!(
-            !part.accepts(&told(&[("a", 5)], 4)),
-            "it does not know how far it is"
+            !subscription.is_valid_response(&feed_batch(&[("a", 4), ("b", 3)], 4)),
+            "out of order"
+        );
+        assert!(
+            !subscription.is_valid_response(&feed_batch(&[("m", 3)], 4)),
+            "outside"
+        );
+        assert!(
+            !subscription.is_valid_response(&feed_batch(&[("a", 5)], 4)),
+            "change is newer than the batch's revision"
         );
     }
 }

@@ -1,143 +1,175 @@
-//! Taking over the right neighbour: the target's part of a merge (`docs/internals/split-merge.md`).
+//! Target side of a range merge (`CommitMerge`): the left range subsumes its right neighbour
+//! (`docs/internals/split-merge.md`).
 
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::merge::Absorb as Request;
+use holdfast_common::proto::merge::CommitMergeRequest as MergeRequest;
 use holdfast_common::proto::placement::{Step, StepError, VoterChange};
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
 use super::STEP_TIMEOUT;
-use crate::fsm::apply::MergeAnswer;
+use crate::fsm::apply::MergeResult;
 use crate::fsm::apply::merge::has_voters_only;
-use crate::fsm::command::{Absorb, Command};
-use crate::fsm::state::Merge;
+use crate::fsm::command::{Command, CommitMerge};
+use crate::fsm::state::MergeState;
 use crate::host::Host;
 use crate::metrics;
 use crate::replica::Replica;
 
 impl Host {
-    /// Has the range left of the request's first key take over what begins there, or asks it whether it would. Done when
-    /// it has applied that.
+    /// Merges the source range into its left neighbour and returns once that has applied the merge.
+    /// If the request has no freeze index, only checks that the merge is possible.
     ///
     /// # Errors
-    /// It has not, or its leader is not here.
-    pub(crate) async fn absorb(self: &Arc<Self>, request: Request) -> Result<(), StepError> {
-        if self.has_later(&request) {
+    /// Fails if the merge was not applied or the target's leader is not on this store.
+    pub(crate) async fn commit_merge(
+        self: &Arc<Self>,
+        request: MergeRequest,
+    ) -> Result<(), StepError> {
+        if self.is_already_merged(&request) {
             return Ok(());
         }
         let target = self
-            .left_of(&request)
+            .merge_target(&request)
             .ok_or(StepError::NoSuchRange(request.source))?;
-        if !target.leads() {
+        if !target.is_leader() {
             return Err(StepError::NotLeader(target.range));
         }
-        // What ends where the source begins may have taken it over long ago, and have given those keys away again since.
-        if request.frozen.is_some() && self.replica(request.source).is_none() {
+        // The range that ends at the source's start key may have merged it long ago and split those
+        // keys off again since.
+        if request.freeze_index.is_some() && self.replica(request.source).is_none() {
             return Err(StepError::Busy(
-                "nothing is here of what is to be taken over".to_owned(),
+                "this store has no replica of the merge source".to_owned(),
             ));
         }
-        let absorbing = clock::timeout(STEP_TIMEOUT, target.absorb(&request));
-        let absorbed = absorbing.await;
-        absorbed.unwrap_or_else(|_| Err(StepError::Busy("it takes long".to_owned())))
+        let merge = clock::timeout(STEP_TIMEOUT, target.commit_merge(&request));
+        let result = merge.await;
+        result.unwrap_or_else(|_| Err(StepError::Busy("the merge timed out".to_owned())))
     }
 
-    /// Whether a replica here holds the source's first key under later bounds: the source has been taken over. One that holds it
-    /// under older bounds has not applied the split that gave it away.
-    fn has_later(&self, request: &Request) -> bool {
-        let is_later =
-            |range: &Descriptor| range.span.contains(&request.start) && range.epoch.bounds > request.bounds;
-        self.other_than(request, is_later).is_some()
+    /// Returns true if another local replica contains the source's start key at a later bounds
+    /// version, which means that the source was merged. A replica that contains it at an older
+    /// version has not yet applied the split that created the source.
+    fn is_already_merged(&self, request: &MergeRequest) -> bool {
+        let is_later = |range: &Descriptor| {
+            range.span.contains(&request.start) && range.epoch.bounds > request.bounds
+        };
+        self.find_other_replica(request, is_later).is_some()
     }
 
-    /// The replica that ends where the source begins.
-    fn left_of(&self, request: &Request) -> Option<Arc<Replica>> {
-        self.other_than(request, |range| range.span.end() == &request.start)
+    /// Returns the local replica that ends at the source's start key.
+    fn merge_target(&self, request: &MergeRequest) -> Option<Arc<Replica>> {
+        self.find_other_replica(request, |range| range.span.end() == &request.start)
     }
 
-    fn other_than(&self, request: &Request, is_it: impl Fn(&Descriptor) -> bool) -> Option<Arc<Replica>> {
+    fn find_other_replica(
+        &self,
+        request: &MergeRequest,
+        predicate: impl Fn(&Descriptor) -> bool,
+    ) -> Option<Arc<Replica>> {
         let replicas = self.replicas();
-        let mut others = replicas.iter().filter(|other| other.range != request.source);
+        let mut others = replicas
+            .iter()
+            .filter(|other| other.range != request.source);
         others
-            .find(|other| other.descriptor().is_some_and(|range| is_it(&range)))
+            .find(|other| other.descriptor().is_some_and(|range| predicate(&range)))
             .cloned()
     }
 
-    /// Whether a step may be taken beside a merge: while a range is frozen, who holds it or its left neighbour must not
-    /// change, for each store needs a replica of both. One that has given itself up may have to go where its neighbour is by now; but it stays where
-    /// that can take it over: else neither could change any more, once the two lay on different stores.
-    pub(super) fn may_change(&self, replica: &Replica, step: &Step) -> Result<(), StepError> {
+    /// Checks that `step` does not conflict with a merge.
+    ///
+    /// While a range is frozen, neither its membership nor its left neighbour's may change, because
+    /// each store needs a replica of both. A range that has yielded may have to move to wherever
+    /// its neighbour is by now. Once the two are on the same stores it must stay. Otherwise they
+    /// could end up on different stores with neither able to change.
+    pub(super) fn check_merge_allows(
+        &self,
+        replica: &Replica,
+        step: &Step,
+    ) -> Result<(), StepError> {
         if !matches!(
             step,
             Step::AddLearner { .. } | Step::ChangeVoters { .. } | Step::TransferLeader { .. }
         ) {
             return Ok(());
         }
-        let merging = || Err(StepError::Busy("the range is being merged".to_owned()));
+        let merging_error = || Err(StepError::Busy("the range is being merged".to_owned()));
         let Some(descriptor) = replica.descriptor() else {
             return Ok(());
         };
-        let hands_over = matches!(step, Step::TransferLeader { .. });
-        match replica.shared.merge() {
-            Merge::Frozen { .. } => return merging(),
-            Merge::Yielded { .. } if !hands_over && self.is_beside_its_left(&descriptor) => return merging(),
-            _ if hands_over => return Ok(()),
+        let is_transfer = matches!(step, Step::TransferLeader { .. });
+        match replica.shared.merge_state() {
+            MergeState::Frozen { .. } => return merging_error(),
+            MergeState::Yielded { .. }
+                if !is_transfer && self.is_colocated_with_left(&descriptor) =>
+            {
+                return merging_error();
+            }
+            _ if is_transfer => return Ok(()),
             _ => {}
         }
         let end = descriptor.span.end();
-        let is_next = |other: &Replica| {
-            let begins_there = other.descriptor().is_some_and(|range| range.span.start() == end);
-            !end.is_empty() && begins_there
+        let is_right_neighbour = |other: &Replica| {
+            let is_adjacent = other
+                .descriptor()
+                .is_some_and(|range| range.span.start() == end);
+            !end.is_empty() && is_adjacent
         };
-        let next = self.replicas().iter().find(|other| is_next(other)).cloned();
-        match next.map(|next| next.shared.merge()) {
-            None | Some(Merge::No) => Ok(()),
-            Some(_) => merging(),
+        let right = self
+            .replicas()
+            .iter()
+            .find(|other| is_right_neighbour(other))
+            .cloned();
+        match right.map(|right| right.shared.merge_state()) {
+            None | Some(MergeState::Normal) => Ok(()),
+            Some(_) => merging_error(),
         }
     }
 
-    /// Whether the left neighbour lies on the same stores, as far as its replica here knows.
-    fn is_beside_its_left(&self, range: &Descriptor) -> bool {
-        let is_beside =
-            |left: &Descriptor| left.span.end() == range.span.start() && stores(left) == stores(range);
+    /// Returns true if the left neighbour is on the same stores, according to its local replica.
+    fn is_colocated_with_left(&self, range: &Descriptor) -> bool {
+        let is_colocated = |left: &Descriptor| {
+            left.span.end() == range.span.start() && store_ids(left) == store_ids(range)
+        };
         let others = self.replicas();
         others
             .iter()
-            .any(|other| other.descriptor().is_some_and(|left| is_beside(&left)))
+            .any(|other| other.descriptor().is_some_and(|left| is_colocated(&left)))
     }
 }
 
 impl Replica {
-    async fn absorb(self: &Arc<Self>, request: &Request) -> Result<(), StepError> {
-        let Some(frozen) = request.frozen else {
-            self.fits(request)?;
-            let confirmed = self.confirm().await;
+    async fn commit_merge(self: &Arc<Self>, request: &MergeRequest) -> Result<(), StepError> {
+        let Some(frozen) = request.freeze_index else {
+            self.check_can_merge(request)?;
+            let confirmed = self.read_index().await;
             return confirmed.map_err(|error| StepError::Busy(error.to_string()));
         };
-        let _slot = self.begin_step()?;
-        self.drop_learners().await?;
-        let term = self.standing().term;
-        let descriptor = self.fits(request)?;
-        let absorb = Absorb {
+        let _guard = self.begin_step()?;
+        self.remove_learners().await?;
+        let term = self.leader_status().term;
+        let descriptor = self.check_can_merge(request)?;
+        let command = CommitMerge {
             bounds: descriptor.epoch.bounds,
             membership: descriptor.epoch.membership,
             source: request.source,
-            frozen,
+            freeze_index: frozen,
         };
-        let (_, answer) = self
-            .propose_in::<MergeAnswer>(term, &Command::Absorb(absorb), || {})
+        let (_, result) = self
+            .propose_in_term::<MergeResult>(term, &Command::CommitMerge(command), || {})
             .await?;
-        answer.map_err(|refused| StepError::Busy(refused.to_string()))?;
-        metrics::merged();
-        tracing::info!(range = %self.range, source = %request.source, "the range took over its right neighbour");
+        result.map_err(|rejected| StepError::Busy(rejected.to_string()))?;
+        metrics::record_merge_commit();
+        tracing::info!(range = %self.range, source = %request.source, "merged the right neighbour \
+            into this range");
         Ok(())
     }
 
-    /// Has learners leave that came after this range said that it would take the source over: nobody else may change its members now, and the source
-    /// serves nothing until it is taken over.
-    async fn drop_learners(self: &Arc<Self>) -> Result<(), StepError> {
+    /// Removes learners that were added after this range accepted the merge. No other membership
+    /// change is allowed now, and the source is unavailable until the merge commits.
+    async fn remove_learners(self: &Arc<Self>) -> Result<(), StepError> {
         let membership = self.membership();
         let [voters] = membership.get_joint_config().as_slice() else {
             return Ok(());
@@ -155,28 +187,33 @@ impl Replica {
         self.change_voters(&change).await
     }
 
-    /// Whether this range, as applied here, can take over the source.
-    fn fits(&self, request: &Request) -> Result<Arc<Descriptor>, StepError> {
-        let busy = |why: &str| Err(StepError::Busy(why.to_owned()));
+    /// Checks that this range's applied state allows merging the source, and returns its
+    /// descriptor.
+    fn check_can_merge(&self, request: &MergeRequest) -> Result<Arc<Descriptor>, StepError> {
+        let busy = |reason: &str| Err(StepError::Busy(reason.to_owned()));
         let Some(descriptor) = self.descriptor() else {
             return Err(StepError::NoSuchRange(self.range));
         };
         if descriptor.span.end() != &request.start {
-            return busy("the left neighbour has changed its bounds");
+            return busy("the left neighbour's bounds have changed");
         }
-        if self.shared.merge() != Merge::No {
-            return busy("the left neighbour is being merged itself");
+        if self.shared.merge_state() != MergeState::Normal {
+            return busy("the left neighbour is itself being merged");
         }
-        if !has_voters_only(&descriptor) || stores(&descriptor) != request.stores {
-            return busy("the left neighbour does not lie on the same stores");
+        if !has_voters_only(&descriptor) || store_ids(&descriptor) != request.stores {
+            return busy("the left neighbour is not on the same stores");
         }
         Ok(descriptor)
     }
 }
 
-/// The stores of a range, ascending.
-pub(super) fn stores(descriptor: &Descriptor) -> Vec<StoreId> {
-    let mut stores: Vec<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
-    stores.sort_unstable();
-    stores
+/// Returns the stores of a range in ascending order.
+pub(super) fn store_ids(descriptor: &Descriptor) -> Vec<StoreId> {
+    let mut store_ids: Vec<_> = descriptor
+        .replicas
+        .iter()
+        .map(|replica| replica.store)
+        .collect();
+    store_ids.sort_unstable();
+    store_ids
 }

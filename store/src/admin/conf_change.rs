@@ -1,8 +1,8 @@
-//! Changing who holds a range.
+//! Membership changes (conf changes): adds learners and changes voters through joint consensus.
 //!
-//! What to propose is decided by a pure function of the newest configuration, so a step can be repeated at any point of
-//! the change: a learner that is there already is not added again, and a joint configuration that an earlier leader left
-//! behind is completed first.
+//! The next proposal is a pure function of the latest configuration, so a step can be retried at
+//! any point. An existing learner is not added again, and a joint configuration left by an earlier
+//! leader is completed first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,19 +19,20 @@ use openraft::raft::Precondition;
 use super::step_error;
 use crate::replica::Replica;
 
-/// Most entries that a learner may lack when it becomes a voter: a majority that needs it waits for it to catch up.
+/// Maximum lag, in entries, of a learner that is promoted. A quorum that needs it has to wait until
+/// it catches up.
 const MAX_LEARNER_LAG: u64 = 1_024;
 
-/// What a change of voters takes next.
+/// Next action in a voter change.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
-    /// Nothing: it is done.
-    Nothing,
-    /// End the joint configuration.
-    Complete,
-    /// This leader is to leave: another must lead first.
-    HandOver,
-    /// Propose this.
+enum ConfChangeAction {
+    /// The change is complete.
+    Done,
+    /// Leave the joint configuration.
+    LeaveJoint,
+    /// This leader is being removed and must transfer leadership first.
+    TransferLeader,
+    /// Propose this change.
     Propose(ChangeMembers<ReplicaId, Node>),
 }
 
@@ -42,128 +43,166 @@ impl Replica {
         match membership.get_node(&member.id) {
             Some(node) if node.store == member.store => return Ok(()),
             Some(node) => {
-                return Err(refused(format!(
-                    "replica {} is on store {}",
+                return Err(rejected(format!(
+                    "replica {} already exists on store {}",
                     member.id, node.store
                 )));
             }
             None if membership.get_joint_config().len() > 1 => {
-                return Err(StepError::Busy("a change of membership is under way".to_owned()));
+                return Err(StepError::Busy(
+                    "a membership change is in progress".to_owned(),
+                ));
             }
             None => {}
         }
         let added = self
             .raft
-            .add_learner(member.id, Node { store: member.store }, false)
+            .add_learner(
+                member.id,
+                Node {
+                    store: member.store,
+                },
+                false,
+            )
             .await;
         added.map_err(|error| step_error(self.range, error))?;
-        failpoint::reached(Step::MembersChanged);
+        failpoint::reached(Step::ConfChangeCommitted);
         Ok(())
     }
 
-    /// Makes learners voters and drops replicas.
-    pub(super) async fn change_voters(self: &Arc<Self>, wanted: &VoterChange) -> Result<(), StepError> {
-        let mut newest = self.stored_membership();
+    /// Promotes learners and removes replicas.
+    pub(super) async fn change_voters(
+        self: &Arc<Self>,
+        requested: &VoterChange,
+    ) -> Result<(), StepError> {
+        let mut latest = self.stored_membership();
         loop {
-            let change = match next(newest.membership(), self.id, wanted)? {
-                Next::Nothing => return Ok(()),
-                Next::HandOver => return self.make_way(&wanted.remove).await,
-                Next::Complete => ChangeMembers::AddVoterIds(BTreeSet::new()),
-                Next::Propose(change) => {
-                    self.check_learners(&wanted.promote)?;
-                    self.check_who_stays(newest.membership(), wanted)?;
+            let change = match next_action(latest.membership(), self.id, requested)? {
+                ConfChangeAction::Done => return Ok(()),
+                ConfChangeAction::TransferLeader => {
+                    return self.transfer_before_removal(&requested.remove).await;
+                }
+                ConfChangeAction::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
+                ConfChangeAction::Propose(change) => {
+                    self.check_learners(&requested.promote)?;
+                    self.check_remaining_quorum(latest.membership(), requested)?;
                     change
                 }
             };
-            // What was decided holds for the configuration that was looked at, and for no other.
+            // The decision is valid only for the configuration it was based on.
             let unchanged = Precondition::LastMembershipLogId {
-                last_membership_log_id: *newest.log_id(),
+                last_membership_log_id: *latest.log_id(),
             };
-            let changed = self.raft.change_membership_if(change, false, [unchanged]).await;
+            let changed = self
+                .raft
+                .change_membership_if(change, false, [unchanged])
+                .await;
             let changed = changed.map_err(|error| step_error(self.range, error))?;
-            failpoint::reached(Step::MembersChanged);
-            newest = match changed.membership {
-                Some(membership) => Arc::new(StoredMembership::new(Some(changed.log_id), membership)),
+            failpoint::reached(Step::ConfChangeCommitted);
+            latest = match changed.membership {
+                Some(membership) => {
+                    Arc::new(StoredMembership::new(Some(changed.log_id), membership))
+                }
                 None => self.stored_membership(),
             };
         }
     }
 
-    /// Learners that are to vote must keep up.
+    /// Checks that the learners to promote are live and caught up.
     fn check_learners(&self, promote: &[ReplicaId]) -> Result<(), StepError> {
         let peers = self.peers();
-        let behind = |id: &&ReplicaId| {
+        let is_lagging = |id: &&ReplicaId| {
             let peer = peers.iter().find(|peer| peer.id == **id);
-            !peer.is_some_and(|peer| peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LEARNER_LAG))
+            !peer
+                .is_some_and(|peer| peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LEARNER_LAG))
         };
-        match promote.iter().filter(|id| **id != self.id).find(behind) {
+        match promote.iter().filter(|id| **id != self.id).find(is_lagging) {
             Some(id) => Err(StepError::Busy(format!("replica {id} is not caught up"))),
             None => Ok(()),
         }
     }
 
-    /// Of those that vote in the end a majority must answer, if others lose their votes. Once this leader has the change in its log,
-    /// nothing is committed without them, and it can't take it back.
-    fn check_who_stays(&self, membership: &Membership, wanted: &VoterChange) -> Result<(), StepError> {
-        let Some(staying) = who_stays(membership, wanted) else {
+    /// If the change removes voters, checks that a majority of the remaining voters is live. Once
+    /// the change is in the leader's log, nothing commits without them and it cannot be undone.
+    fn check_remaining_quorum(
+        &self,
+        membership: &Membership,
+        requested: &VoterChange,
+    ) -> Result<(), StepError> {
+        let Some(remaining) = remaining_voters(membership, requested) else {
             return Ok(());
         };
         let peers = self.peers();
-        let answers =
-            |id: &&ReplicaId| **id == self.id || peers.iter().any(|peer| peer.id == **id && peer.live);
-        let live = staying.iter().filter(answers).count();
-        if 2 * live > staying.len() {
+        let is_live = |id: &&ReplicaId| {
+            **id == self.id || peers.iter().any(|peer| peer.id == **id && peer.live)
+        };
+        let live = remaining.iter().filter(is_live).count();
+        if 2 * live > remaining.len() {
             return Ok(());
         }
-        let count = staying.len();
+        let count = remaining.len();
         Err(StepError::Busy(format!(
-            "of {count} voters that would be left {live} answer"
+            "only {live} of the {count} remaining voters are live"
         )))
     }
 
-    /// Hands the leadership to a voter that stays. The step is then the next leader's.
-    async fn make_way(self: &Arc<Self>, remove: &[ReplicaId]) -> Result<(), StepError> {
-        let to = self.successor(remove);
-        let to = to.ok_or_else(|| StepError::Busy("no voter that stays can take over".to_owned()))?;
-        self.hand_over(to).await?;
+    /// Transfers leadership to a remaining voter. The new leader then executes the step.
+    async fn transfer_before_removal(
+        self: &Arc<Self>,
+        remove: &[ReplicaId],
+    ) -> Result<(), StepError> {
+        let to = self.best_successor(remove);
+        let to = to.ok_or_else(|| {
+            StepError::Busy("no remaining voter can take over leadership".to_owned())
+        })?;
+        self.transfer_leader(to).await?;
         Err(StepError::NotLeader(self.range))
     }
 }
 
-fn next(membership: &Membership, leader: ReplicaId, wanted: &VoterChange) -> Result<Next, StepError> {
+fn next_action(
+    membership: &Membership,
+    leader: ReplicaId,
+    requested: &VoterChange,
+) -> Result<ConfChangeAction, StepError> {
     let [voters] = membership.get_joint_config().as_slice() else {
-        return Ok(Next::Complete);
+        return Ok(ConfChangeAction::LeaveJoint);
     };
-    if let Some(unknown) = wanted.promote.iter().find(|id| membership.get_node(id).is_none()) {
-        return Err(refused(format!(
+    if let Some(unknown) = requested
+        .promote
+        .iter()
+        .find(|id| membership.get_node(id).is_none())
+    {
+        return Err(rejected(format!(
             "replica {unknown} is not a learner of the range"
         )));
     }
-    let added: BTreeSet<_> = wanted
+    let added: BTreeSet<_> = requested
         .promote
         .iter()
         .copied()
         .filter(|id| !voters.contains(id))
         .collect();
-    let members = wanted
+    let members = requested
         .remove
         .iter()
         .copied()
         .filter(|id| membership.get_node(id).is_some());
-    let (dropped, learners): (BTreeSet<_>, BTreeSet<_>) = members.partition(|id| voters.contains(id));
+    let (dropped, learners): (BTreeSet<_>, BTreeSet<_>) =
+        members.partition(|id| voters.contains(id));
     if added.is_empty() && dropped.is_empty() && learners.is_empty() {
-        return Ok(Next::Nothing);
+        return Ok(ConfChangeAction::Done);
     }
-    if !voters.iter().eq(&wanted.from) {
-        return Err(refused(format!(
-            "the voters are {voters:?} by now: the change was planned for others"
+    if !voters.iter().eq(&requested.from) {
+        return Err(rejected(format!(
+            "the change was planned for different voters; the current voters are {voters:?}"
         )));
     }
     if voters.iter().chain(&added).all(|id| dropped.contains(id)) {
-        return Err(refused("no voter would be left".to_owned()));
+        return Err(rejected("the change would remove all voters".to_owned()));
     }
     if dropped.contains(&leader) {
-        return Ok(Next::HandOver);
+        return Ok(ConfChangeAction::TransferLeader);
     }
     let mut changes = Vec::new();
     if !added.is_empty() {
@@ -175,22 +214,25 @@ fn next(membership: &Membership, leader: ReplicaId, wanted: &VoterChange) -> Res
     if !learners.is_empty() {
         changes.push(ChangeMembers::RemoveNodes(learners));
     }
-    Ok(Next::Propose(ChangeMembers::Batch(changes)))
+    Ok(ConfChangeAction::Propose(ChangeMembers::Batch(changes)))
 }
 
-/// Who votes once a change is done by which others lose their votes; nothing if nobody does.
-fn who_stays(membership: &Membership, wanted: &VoterChange) -> Option<BTreeSet<ReplicaId>> {
+/// Returns the voters after the change, or `None` if it removes no voter.
+fn remaining_voters(
+    membership: &Membership,
+    requested: &VoterChange,
+) -> Option<BTreeSet<ReplicaId>> {
     let mut voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
-    if !wanted.remove.iter().any(|id| voters.contains(id)) {
+    if !requested.remove.iter().any(|id| voters.contains(id)) {
         return None;
     }
-    voters.extend(&wanted.promote);
-    voters.retain(|id| !wanted.remove.contains(id));
+    voters.extend(&requested.promote);
+    voters.retain(|id| !requested.remove.contains(id));
     Some(voters)
 }
 
-fn refused(why: String) -> StepError {
-    StepError::Refused(why)
+fn rejected(reason: String) -> StepError {
+    StepError::Rejected(reason)
 }
 
 #[cfg(test)]
@@ -227,12 +269,12 @@ mod tests {
         from: &[u64],
         promote: &[u64],
         remove: &[u64],
-    ) -> Result<Next, StepError> {
-        next(membership, ReplicaId(1), &change(from, promote, remove))
+    ) -> Result<ConfChangeAction, StepError> {
+        next_action(membership, ReplicaId(1), &change(from, promote, remove))
     }
 
     #[test]
-    fn a_replacement_is_one_change() {
+    fn replacement_is_single_change() {
         let three_and_a_learner = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
         let expected = vec![
             ChangeMembers::AddVoterIds(ids(&[4])),
@@ -240,73 +282,89 @@ mod tests {
         ];
         assert_eq!(
             plan(&three_and_a_learner, &[1, 2, 3], &[4], &[3]),
-            Ok(Next::Propose(ChangeMembers::Batch(expected)))
+            Ok(ConfChangeAction::Propose(ChangeMembers::Batch(expected)))
         );
     }
 
     #[test]
-    fn a_learner_that_leaves_was_never_a_voter() {
+    fn removing_learner_does_not_change_voters() {
         let three_and_a_learner = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
         let expected = vec![ChangeMembers::RemoveNodes(ids(&[4]))];
         assert_eq!(
             plan(&three_and_a_learner, &[1, 2, 3], &[], &[4]),
-            Ok(Next::Propose(ChangeMembers::Batch(expected)))
+            Ok(ConfChangeAction::Propose(ChangeMembers::Batch(expected)))
         );
     }
 
     #[test]
-    fn who_stays_matters_when_a_vote_is_taken_away() {
+    fn remaining_voters_matter_only_when_voter_is_removed() {
         let three_and_a_learner = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
-        let stay = |promote: &[u64], remove: &[u64]| {
-            who_stays(&three_and_a_learner, &change(&[1, 2, 3], promote, remove))
+        let remaining = |promote: &[u64], remove: &[u64]| {
+            remaining_voters(&three_and_a_learner, &change(&[1, 2, 3], promote, remove))
         };
-        assert_eq!(stay(&[4], &[3]), Some(ids(&[1, 2, 4])));
-        assert_eq!(stay(&[], &[3]), Some(ids(&[1, 2])));
-        assert_eq!(stay(&[4], &[]), None);
-        assert_eq!(stay(&[], &[4]), None, "it is a learner");
+        assert_eq!(remaining(&[4], &[3]), Some(ids(&[1, 2, 4])));
+        assert_eq!(remaining(&[], &[3]), Some(ids(&[1, 2])));
+        assert_eq!(remaining(&[4], &[]), None);
+        assert_eq!(remaining(&[], &[4]), None, "replica 4 is a learner");
     }
 
     #[test]
-    fn what_is_done_is_not_done_again() {
+    fn completed_change_is_not_repeated() {
         assert_eq!(
-            plan(&membership(&[&[1, 2, 4]], &[1, 2, 4]), &[1, 2, 3], &[4], &[3]),
-            Ok(Next::Nothing)
+            plan(
+                &membership(&[&[1, 2, 4]], &[1, 2, 4]),
+                &[1, 2, 3],
+                &[4],
+                &[3]
+            ),
+            Ok(ConfChangeAction::Done)
         );
     }
 
     #[test]
-    fn a_joint_configuration_is_completed_first() {
+    fn joint_configuration_is_completed_first() {
         let joint = membership(&[&[1, 2, 3], &[1, 2, 4]], &[1, 2, 3, 4]);
-        assert_eq!(plan(&joint, &[1, 2, 3], &[4], &[3]), Ok(Next::Complete));
-        assert_eq!(plan(&joint, &[1, 2, 3], &[], &[]), Ok(Next::Complete));
-    }
-
-    #[test]
-    fn a_leader_that_is_to_leave_makes_way_first() {
         assert_eq!(
-            plan(&membership(&[&[1, 2, 3]], &[1, 2, 3, 4]), &[1, 2, 3], &[4], &[1]),
-            Ok(Next::HandOver)
+            plan(&joint, &[1, 2, 3], &[4], &[3]),
+            Ok(ConfChangeAction::LeaveJoint)
+        );
+        assert_eq!(
+            plan(&joint, &[1, 2, 3], &[], &[]),
+            Ok(ConfChangeAction::LeaveJoint)
         );
     }
 
     #[test]
-    fn a_change_that_was_planned_for_other_voters_is_refused() {
-        let moved_on = membership(&[&[1, 2, 4]], &[1, 2, 4, 5]);
-        let refused = plan(&moved_on, &[1, 2, 3], &[5], &[1]);
-        assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
-        let refused = plan(&moved_on, &[1, 2, 3], &[], &[4]);
-        assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
+    fn removed_leader_transfers_first() {
+        assert_eq!(
+            plan(
+                &membership(&[&[1, 2, 3]], &[1, 2, 3, 4]),
+                &[1, 2, 3],
+                &[4],
+                &[1]
+            ),
+            Ok(ConfChangeAction::TransferLeader)
+        );
     }
 
     #[test]
-    fn the_last_voter_never_leaves_and_strangers_never_vote() {
+    fn change_planned_for_other_voters_is_rejected() {
+        let changed = membership(&[&[1, 2, 4]], &[1, 2, 4, 5]);
+        let result = plan(&changed, &[1, 2, 3], &[5], &[1]);
+        assert!(matches!(result, Err(StepError::Rejected(_))), "{result:?}");
+        let result = plan(&changed, &[1, 2, 3], &[], &[4]);
+        assert!(matches!(result, Err(StepError::Rejected(_))), "{result:?}");
+    }
+
+    #[test]
+    fn removing_last_voter_or_promoting_non_member_is_rejected() {
         assert!(matches!(
             plan(&membership(&[&[1]], &[1]), &[1], &[], &[1]),
-            Err(StepError::Refused(_))
+            Err(StepError::Rejected(_))
         ));
         assert!(matches!(
             plan(&membership(&[&[1]], &[1]), &[1], &[9], &[]),
-            Err(StepError::Refused(_))
+            Err(StepError::Rejected(_))
         ));
     }
 }

@@ -1,8 +1,10 @@
-//! What the placement driver tells a store to do.
+//! Admin commands: executes the placement driver's operator steps (split, merge, membership change,
+//! leadership transfer).
 //!
-//! A step names the state that it starts from, so that one that is repeated, or late, does nothing: the driver sends a step
-//! again and again until the heartbeats show that it is done. Steps for a range's leader are carried out one at a time.
-//! What can't be done now is answered Busy; what can never be done, Refused.
+//! A step names the state it starts from, so a repeated or late step has no effect. The placement
+//! driver resends each step until heartbeats show that it is done. Steps for a range's leader run
+//! one at a time. A step that cannot run now returns `Busy`, and one that can never run returns
+//! `Rejected`.
 
 mod commit_merge;
 mod conf_change;
@@ -20,50 +22,57 @@ use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::raft::types::TypeConfig;
 use holdfast_common::types::ids::RangeId;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
-pub(crate) use split::{Order as SplitOrder, SHORT_BYTES, first_behind};
+pub(crate) use split::{MAX_AUTO_SPLIT_KEY_BYTES, SplitOrder, shortest_separator};
 
 use crate::host::Host;
-use crate::metrics::Cause;
+use crate::metrics::WakeCause;
 use crate::replica::Replica;
 
-/// Longest time that a step may take. One that takes longer is given up, and safely begun again; but a split and a merge go on by
-/// themselves.
+/// Maximum duration of a step. After that it is abandoned and can safely be retried. Splits and
+/// merges continue in the background.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Host {
-    /// Carries out a step, and returns when it is done.
+    /// Executes a step and returns when it is complete.
     ///
     /// # Errors
-    /// It was not, or not wholly, carried out.
-    pub(crate) async fn take_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
+    /// Fails if the step was not executed, or only in part.
+    pub(crate) async fn execute_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
         match step {
             Step::CreateFirst { range, replica } => self.create_first(range, replica).await,
-            Step::CreateReplica { range, replica } => self.create_empty(range, replica).await,
+            Step::CreateReplica { range, replica } => {
+                self.create_uninitialized(range, replica).await
+            }
             Step::DestroyReplica { range, replica } => self.destroy(range, replica).await,
-            Step::Recover { range, order } => self.recover(range, *order).await,
+            Step::Recover {
+                range,
+                request: order,
+            } => self.recover(range, *order).await,
             Step::Fence { range, replica } => self.fence(range, replica).await,
-            led => {
+            leader_step => {
                 let replica = self
-                    .replica(led.range())
-                    .ok_or(StepError::NoSuchRange(led.range()))?;
-                self.may_change(&replica, &led)?;
-                let taken = clock::timeout(STEP_TIMEOUT, replica.take_step(led));
-                taken
-                    .await
-                    .unwrap_or_else(|_| Err(StepError::Busy("it takes long and is begun again".to_owned())))
+                    .replica(leader_step.range())
+                    .ok_or(StepError::NoSuchRange(leader_step.range()))?;
+                self.check_merge_allows(&replica, &leader_step)?;
+                let execution = clock::timeout(STEP_TIMEOUT, replica.execute_step(leader_step));
+                execution.await.unwrap_or_else(|_| {
+                    Err(StepError::Busy(
+                        "the step timed out and will be retried".to_owned(),
+                    ))
+                })
             }
         }
     }
 }
 
 impl Replica {
-    /// Carries out a step for the range's leader.
-    async fn take_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
-        if !self.leads() {
+    /// Executes a step that is addressed to the range's leader.
+    async fn execute_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
+        if !self.is_leader() {
             return Err(StepError::NotLeader(self.range));
         }
         match step {
-            // These outlast the patience of whoever asked, and take their slot themselves.
+            // These outlive the caller's timeout and acquire the step guard themselves.
             Step::Merge { bounds, .. } => self.merge(bounds).await,
             Step::Split {
                 bounds,
@@ -77,70 +86,77 @@ impl Replica {
                     at,
                     right,
                     replicas,
-                    alone: false,
+                    emergency: false,
                 })
                 .await
             }
             Step::AddLearner { replica, .. } => {
-                let _slot = self.begin_step()?;
+                let _guard = self.begin_step()?;
                 self.add_learner(replica).await
             }
             Step::ChangeVoters { change, .. } => {
-                let _slot = self.begin_step()?;
+                let _guard = self.begin_step()?;
                 self.change_voters(&change).await
             }
             Step::TransferLeader { to, .. } => {
-                let _slot = self.begin_step()?;
-                self.hand_over(to).await
+                let _guard = self.begin_step()?;
+                self.transfer_leader(to).await
             }
             Step::CreateFirst { .. }
             | Step::CreateReplica { .. }
             | Step::DestroyReplica { .. }
             | Step::Recover { .. }
-            | Step::Fence { .. } => Err(StepError::Refused("not a step for a leader".to_owned())),
+            | Step::Fence { .. } => Err(StepError::Rejected(
+                "this step is not addressed to a range leader".to_owned(),
+            )),
         }
     }
 
-    /// Makes sure that no other step of this replica is under way until the slot is dropped.
-    pub(crate) fn begin_step(&self) -> Result<Slot<'_>, StepError> {
-        if self.stepping.swap(true, Ordering::SeqCst) {
-            return Err(StepError::Busy("another step is under way".to_owned()));
+    /// Wakes the replica and excludes other steps until the guard is dropped. Returns `Busy` if a
+    /// step is already running.
+    pub(crate) fn begin_step(&self) -> Result<StepGuard<'_>, StepError> {
+        if self.step_in_progress.swap(true, Ordering::SeqCst) {
+            return Err(StepError::Busy("another step is in progress".to_owned()));
         }
-        self.wake(Cause::Step);
-        Ok(Slot(&self.stepping))
+        self.wake(WakeCause::Step);
+        Ok(StepGuard(&self.step_in_progress))
     }
 }
 
-/// The right to change a range.
-pub(crate) struct Slot<'a>(&'a AtomicBool);
+/// Guard for the exclusive right to run a step on a replica.
+pub(crate) struct StepGuard<'a>(&'a AtomicBool);
 
-impl Drop for Slot<'_> {
+impl Drop for StepGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }
 }
 
-/// What openraft's refusal means for a step.
-fn step_error(range: RangeId, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> StepError {
-    let busy = |why: &str| StepError::Busy(why.to_owned());
+/// Converts an openraft error to a step error.
+fn step_error(
+    range: RangeId,
+    error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+) -> StepError {
+    let busy = |reason: &str| StepError::Busy(reason.to_owned());
     match error {
         RaftError::Fatal(_) => busy("the replica is stopping"),
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {
             ForwardReason::LeaseExpired => busy("the leader has no lease"),
-            ForwardReason::LeadershipTransfer => busy("the leadership is being handed over"),
+            ForwardReason::LeadershipTransfer => busy("a leadership transfer is in progress"),
             ForwardReason::NotLeader => StepError::NotLeader(range),
         },
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            busy("the leadership was lost meanwhile")
+            busy("leadership was lost during the step")
         }
         RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => {
-            busy("the membership changed meanwhile")
+            busy("the membership changed during the step")
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
-            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
-                busy("a change of membership is under way")
+            ChangeMembershipError::InProgress(_)
+            | ChangeMembershipError::UncommittedLeaderLog(_) => {
+                busy("a membership change is in progress")
             }
-            other => StepError::Refused(other.to_string()),
+            other => StepError::Rejected(other.to_string()),
         },
     }
 }

@@ -1,7 +1,8 @@
-//! Going into the left neighbour: the source's part of a merge, driven by the source's leader (`docs/internals/split-merge.md`).
+//! Source side of a range merge (`PrepareMerge`, `RollbackMerge`), driven by the source's leader
+//! (`docs/internals/split-merge.md`).
 //!
-//! What to do next is a function of how far the range has come ([`Merge`]) and of whether this leader began it. So whoever
-//! leads a range that is frozen, or has yielded, can go on.
+//! The next action depends only on the range's [`MergeState`] state and on whether this leader
+//! started the merge. So any leader of a range that is frozen or has yielded can continue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::merge::Absorb as Request;
+use holdfast_common::proto::merge::CommitMergeRequest as MergeRequest;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::types::LogId;
@@ -17,115 +18,131 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::commit_merge::stores;
-use crate::fsm::apply::MergeAnswer;
+use super::commit_merge::store_ids;
+use crate::fsm::apply::MergeResult;
 use crate::fsm::command::Command;
-use crate::fsm::state::Merge;
+use crate::fsm::state::MergeState;
 use crate::metrics;
 use crate::replica::Replica;
 
-/// How long the range may be frozen while a replica lacks the freeze.
-const CATCH_UP: Duration = Duration::from_secs(3);
+/// Maximum time the range stays frozen while a replica lacks the freeze entry.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Most entries that a replica may lack when the range is frozen.
+/// Maximum lag, in entries, of any replica when the range is frozen.
 const MAX_LAG: u64 = 256;
 
-/// How long one store is asked.
-const ASK: Duration = Duration::from_secs(5);
+/// Timeout for a merge request to one store.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between two rounds of asking for the target's leader; jittered.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay between rounds of searching for the target's leader, before jitter.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Replica {
-    /// Gives the range to its left neighbour, and returns when that has taken it over.
+    /// Merges this range into its left neighbour and returns once the merge has committed.
     pub(super) async fn merge(self: &Arc<Self>, bounds: u64) -> Result<(), StepError> {
-        let driver = tokio::spawn(self.clone().drive_merge(Some(bounds)));
-        let ended = driver.await;
-        // Whatever state it left the range in is looked at again.
-        self.merging.notify_one();
-        ended.unwrap_or_else(|_| Err(StepError::Busy("the merge was interrupted".to_owned())))
+        let task = tokio::spawn(self.clone().drive_merge(Some(bounds)));
+        let result = task.await;
+        // Make the monitor task recheck the state that the merge left behind.
+        self.merge_changed.notify_one();
+        result.unwrap_or_else(|_| Err(StepError::Busy("the merge was interrupted".to_owned())))
     }
 
-    /// Goes on with a merge that this replica finds begun, if it leads: called whenever it may have come to lead, or the
-    /// range to be in a merge.
+    /// Resumes an unfinished merge if this replica is the leader. Called whenever leadership or the
+    /// merge state may have changed.
     pub(crate) fn resume_merge(self: &Arc<Self>) {
-        if self.shared.merge() == Merge::No || !self.leads() || self.driving.load(Ordering::Acquire) {
+        if self.shared.merge_state() == MergeState::Normal
+            || !self.is_leader()
+            || self.merge_in_progress.load(Ordering::Acquire)
+        {
             return;
         }
         let replica = self.clone();
         tokio::spawn(async move {
             if let Err(error) = replica.clone().drive_merge(None).await {
-                tracing::info!(range = %replica.range, %error, "a merge was not finished here");
-                clock::sleep(clock::jittered(PAUSE)).await;
+                tracing::info!(range = %replica.range, %error, "failed to resume merge");
+                clock::sleep(clock::jittered(RETRY_DELAY)).await;
             }
-            replica.merging.notify_one();
+            replica.merge_changed.notify_one();
         });
     }
 
-    /// `begin`: the bounds version from which to begin a merge, rather than go on with one.
-    async fn drive_merge(self: Arc<Self>, begin: Option<u64>) -> Result<(), StepError> {
-        let _driving = Driving::begin(&self.driving)?;
-        let term = self.standing().term;
-        match (self.shared.merge(), begin) {
-            (Merge::No, Some(bounds)) => self.begin_merge(bounds, term).await,
-            (Merge::No, None) => Ok(()),
-            // Begun by an earlier leader, or by this one and given up: nobody knows what other replicas have.
-            (Merge::Frozen { .. }, _) => self.thaw(term, "its leader changed").await,
-            (Merge::Yielded { frozen }, _) => self.be_absorbed(frozen).await,
+    /// Drives a merge. `from_bounds` is the bounds version from which to start a new one, or `None`
+    /// to only resume.
+    async fn drive_merge(self: Arc<Self>, from_bounds: Option<u64>) -> Result<(), StepError> {
+        let _guard = MergeGuard::acquire(&self.merge_in_progress)?;
+        let term = self.leader_status().term;
+        match (self.shared.merge_state(), from_bounds) {
+            (MergeState::Normal, Some(bounds)) => self.begin_merge(bounds, term).await,
+            (MergeState::Normal, None) => Ok(()),
+            // An earlier leader started the merge, or this one abandoned it. The other replicas'
+            // progress is unknown.
+            (MergeState::Frozen { .. }, _) => self.rollback_merge(term, "the leader changed").await,
+            (
+                MergeState::Yielded {
+                    freeze_index: frozen,
+                },
+                _,
+            ) => self.await_commit_merge(frozen).await,
         }
     }
 
     async fn begin_merge(self: &Arc<Self>, bounds: u64, term: u64) -> Result<(), StepError> {
-        let _slot = self.begin_step()?;
-        let descriptor = self.descriptor().ok_or(StepError::NoSuchRange(self.range))?;
+        let _guard = self.begin_step()?;
+        let descriptor = self
+            .descriptor()
+            .ok_or(StepError::NoSuchRange(self.range))?;
         if descriptor.epoch.bounds != bounds {
-            return Err(StepError::Refused(format!(
-                "the bounds are at version {}, the merge was meant for {bounds}",
+            return Err(StepError::Rejected(format!(
+                "the bounds version is {}, but the merge was planned for {bounds}",
                 descriptor.epoch.bounds
             )));
         }
-        let behind = self.peers().into_iter().find(|peer| {
-            let near = peer.lag.is_some_and(|lag| lag <= MAX_LAG);
-            let follows = near && !self.leaves_alone(peer.id);
-            !(peer.live && follows)
+        let lagging = self.peers().into_iter().find(|peer| {
+            let is_caught_up = peer.lag.is_some_and(|lag| lag <= MAX_LAG);
+            let is_replicating = is_caught_up && !self.is_replication_paused(peer.id);
+            !(peer.live && is_replicating)
         });
-        if let Some(peer) = behind {
+        if let Some(peer) = lagging {
             return Err(StepError::Busy(format!(
-                "replica {} is not live, far behind or on a store without room",
+                "replica {} is not live, is lagging, or is on a store whose disk is almost full",
                 peer.id
             )));
         }
-        self.ask(None).await?;
-        let begun = clock::now();
-        let (frozen, answer) = self
-            .propose_in::<MergeAnswer>(term, &Command::Freeze { bounds }, || {})
+        self.send_to_target(None).await?;
+        let started = clock::now();
+        let (frozen, result) = self
+            .propose_in_term::<MergeResult>(term, &Command::Freeze { bounds }, || {})
             .await?;
-        answer.map_err(|refused| StepError::Refused(refused.to_string()))?;
-        if clock::timeout(CATCH_UP, self.everyone_has(frozen)).await != Ok(true) {
-            self.thaw(term, "a replica did not get the freeze in time")
+        result.map_err(|error| StepError::Rejected(error.to_string()))?;
+        if clock::timeout(FREEZE_TIMEOUT, self.wait_replicated_to_all(frozen)).await != Ok(true) {
+            self.rollback_merge(term, "a replica did not receive the freeze in time")
                 .await?;
             return Err(StepError::Busy(
-                "a replica did not keep up; the range was thawed".to_owned(),
+                "a replica did not keep up, so the merge was rolled back".to_owned(),
             ));
         }
-        let give_up = Command::Yield { bounds: bounds + 1 };
-        let (_, answer) = self.propose_in::<MergeAnswer>(term, &give_up, || {}).await?;
-        answer.map_err(|refused| StepError::Busy(refused.to_string()))?;
-        self.be_absorbed(frozen).await?;
-        tracing::info!(range = %self.range, frozen_ms = begun.elapsed().as_millis() as u64, "the range was merged away");
+        let yield_command = Command::Yield { bounds: bounds + 1 };
+        let (_, result) = self
+            .propose_in_term::<MergeResult>(term, &yield_command, || {})
+            .await?;
+        result.map_err(|error| StepError::Busy(error.to_string()))?;
+        self.await_commit_merge(frozen).await?;
+        tracing::info!(range = %self.range, frozen_ms = started.elapsed().as_millis() as u64, "merged \
+            this range into its left neighbour");
         Ok(())
     }
 
-    /// Waits until every member, this leader included, has the entry at `index` in its synced log; false when this replica leads no more.
-    async fn everyone_has(&self, index: u64) -> bool {
+    /// Waits until every member, including this leader, has synced the entry at `index`. Returns
+    /// false if this replica loses leadership.
+    async fn wait_replicated_to_all(&self, index: u64) -> bool {
         let mut metrics = self.raft.metrics();
         loop {
             let all = {
-                let now = metrics.borrow_watched();
-                let Some(replication) = &now.replication else {
+                let current = metrics.borrow_watched();
+                let Some(replication) = &current.replication else {
                     return false;
                 };
-                let members = now.membership_config.membership().nodes();
+                let members = current.membership_config.membership().nodes();
                 all_have(replication, members.map(|(id, _)| *id), index)
             };
             if all {
@@ -137,75 +154,88 @@ impl Replica {
         }
     }
 
-    async fn thaw(&self, term: u64, why: &str) -> Result<(), StepError> {
-        let descriptor = self.descriptor().ok_or(StepError::NoSuchRange(self.range))?;
-        let thaw = Command::Thaw {
+    async fn rollback_merge(&self, term: u64, reason: &str) -> Result<(), StepError> {
+        let descriptor = self
+            .descriptor()
+            .ok_or(StepError::NoSuchRange(self.range))?;
+        let command = Command::Unfreeze {
             bounds: descriptor.epoch.bounds,
         };
-        let (_, answer) = self.propose_in::<MergeAnswer>(term, &thaw, || {}).await?;
-        answer.map_err(|refused| StepError::Busy(refused.to_string()))?;
-        metrics::thawed();
-        tracing::warn!(range = %self.range, why, "a merge was taken back");
+        let (_, result) = self
+            .propose_in_term::<MergeResult>(term, &command, || {})
+            .await?;
+        result.map_err(|error| StepError::Busy(error.to_string()))?;
+        metrics::record_merge_rollback();
+        tracing::warn!(range = %self.range, reason, "merge rolled back");
         Ok(())
     }
 
-    /// Asks the left neighbour to take the range over until it has, then waits for this replica's end.
-    async fn be_absorbed(&self, frozen: u64) -> Result<(), StepError> {
+    /// Asks the left neighbour to commit the merge until it succeeds, then waits for this replica
+    /// to stop.
+    async fn await_commit_merge(&self, frozen: u64) -> Result<(), StepError> {
         loop {
-            match self.ask(Some(frozen)).await {
+            match self.send_to_target(Some(frozen)).await {
                 Ok(()) => break,
-                Err(error) if !self.leads() || self.is_stopped() => return Err(error),
-                Err(error) => tracing::debug!(range = %self.range, %error, "not taken over yet"),
+                Err(error) if !self.is_leader() || self.is_stopped() => return Err(error),
+                Err(error) => {
+                    tracing::debug!(range = %self.range, %error, "merge not committed yet, \
+                        retrying")
+                }
             }
-            clock::sleep(clock::jittered(PAUSE)).await;
+            clock::sleep(clock::jittered(RETRY_DELAY)).await;
         }
-        // The neighbour's replica here may still have to apply it.
-        let _ = clock::timeout(ASK, self.stopped()).await;
+        // The target's local replica may not have applied the merge yet.
+        let _ = clock::timeout(COMMIT_TIMEOUT, self.stopped()).await;
         Ok(())
     }
 
-    /// Asks whoever leads the left neighbour, which lies on the same stores.
-    async fn ask(&self, frozen: Option<u64>) -> Result<(), StepError> {
-        let descriptor = self.descriptor().ok_or(StepError::NoSuchRange(self.range))?;
-        let request = Request {
+    /// Sends the merge request to the left neighbour's leader by trying each store, since both
+    /// ranges are on the same stores.
+    async fn send_to_target(&self, frozen: Option<u64>) -> Result<(), StepError> {
+        let descriptor = self
+            .descriptor()
+            .ok_or(StepError::NoSuchRange(self.range))?;
+        let request = MergeRequest {
             source: self.range,
             bounds: descriptor.epoch.bounds,
             start: descriptor.span.start().clone(),
-            stores: stores(&descriptor),
-            frozen,
+            stores: store_ids(&descriptor),
+            freeze_index: frozen,
         };
-        let mut last = StepError::Busy("nobody leads the left neighbour".to_owned());
+        let mut last_error = StepError::Busy("the left neighbour has no leader".to_owned());
         let mut order = request.stores.clone();
-        order.sort_by_key(|store| *store != self.site.store);
+        order.sort_by_key(|store| *store != self.ctx.store);
         for store in order {
-            match self.ask_store(store, &request).await {
+            match self.send_to_store(store, &request).await {
                 Ok(()) => return Ok(()),
                 Err(StepError::NotLeader(_) | StepError::NoSuchRange(_)) => {}
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    async fn ask_store(&self, store: StoreId, request: &Request) -> Result<(), StepError> {
-        let unreachable = || StepError::Busy(format!("store {store} can't be reached"));
-        let address = self.site.addresses.get(store).ok_or_else(unreachable)?;
-        let deadline = clock::now() + ASK;
-        let call = self.site.client.call(
+    async fn send_to_store(&self, store: StoreId, request: &MergeRequest) -> Result<(), StepError> {
+        let unreachable = || StepError::Busy(format!("store {store} is unreachable"));
+        let address = self.ctx.addresses.get(store).ok_or_else(unreachable)?;
+        let deadline = clock::now() + COMMIT_TIMEOUT;
+        let call = self.ctx.client.call(
             &address,
             Lane::Fast,
-            method::STORE_ABSORB,
+            method::STORE_COMMIT_MERGE,
             proto::encode(request),
             deadline,
         );
-        let answer = call.await.map_err(|_| unreachable())?;
-        proto::decode(&answer).map_err(|error| StepError::Busy(error.to_string()))?
+        let result = call.await.map_err(|_| unreachable())?;
+        proto::decode(&result).map_err(|error| StepError::Busy(error.to_string()))?
     }
 }
 
-/// Whether each of `members` has the entry at `index` in its synced log, by what the leader knows. The leader may lack it longest:
-/// it applies what a majority has synced without it. If it lost the entry to a crash then, nobody would be left to send it, and its store could
-/// never take the range over.
+/// Returns true if all `members` are known to have synced the entry at `index`.
+///
+/// The leader itself may be last, because it applies entries that a quorum synced without it. If it
+/// then lost the entry in a crash, no replica would remain to resend it, and its store could never
+/// complete the merge.
 fn all_have(
     matched: &BTreeMap<ReplicaId, Option<LogId>>,
     mut members: impl Iterator<Item = ReplicaId>,
@@ -217,19 +247,19 @@ fn all_have(
     })
 }
 
-/// Held by the one task that drives a range's merge.
-struct Driving<'a>(&'a AtomicBool);
+/// Guard held by the single task that drives a range's merge.
+struct MergeGuard<'a>(&'a AtomicBool);
 
-impl<'a> Driving<'a> {
-    fn begin(driving: &'a AtomicBool) -> Result<Self, StepError> {
-        if driving.swap(true, Ordering::AcqRel) {
-            return Err(StepError::Busy("the merge is under way".to_owned()));
+impl<'a> MergeGuard<'a> {
+    fn acquire(in_progress: &'a AtomicBool) -> Result<Self, StepError> {
+        if in_progress.swap(true, Ordering::AcqRel) {
+            return Err(StepError::Busy("a merge is already in progress".to_owned()));
         }
-        Ok(Self(driving))
+        Ok(Self(in_progress))
     }
 }
 
-impl Drop for Driving<'_> {
+impl Drop for MergeGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }
@@ -240,14 +270,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_freeze_that_its_leader_has_not_synced_itself_is_waited_for() {
+    fn freeze_waits_for_leader_sync_too() {
         let members = [1, 2, 3].map(ReplicaId);
         let have = |synced: [Option<u64>; 3]| {
             let logs = synced.map(|synced| synced.map(|index| LogId::new_term_index(2, index)));
-            all_have(&members.into_iter().zip(logs).collect(), members.into_iter(), 9)
+            all_have(
+                &members.into_iter().zip(logs).collect(),
+                members.into_iter(),
+                9,
+            )
         };
         assert!(have([Some(9), Some(9), Some(10)]));
-        assert!(!have([Some(8), Some(9), Some(9)]), "of the leader");
-        assert!(!have([Some(9), Some(9), None]), "of a follower");
+        assert!(
+            !have([Some(8), Some(9), Some(9)]),
+            "the leader lacks the entry"
+        );
+        assert!(
+            !have([Some(9), Some(9), None]),
+            "a follower lacks the entry"
+        );
     }
 }

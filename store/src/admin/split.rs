@@ -1,4 +1,4 @@
-//! Splitting a range: where, and safely.
+//! Range split: chooses the split key and proposes the split behind a fence.
 
 use std::sync::Arc;
 
@@ -9,150 +9,178 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Descriptor;
 
 use super::STEP_TIMEOUT;
-use crate::fsm::apply::SplitAnswer;
+use crate::fsm::apply::SplitResult;
 use crate::fsm::command::{Command, Split};
 use crate::metrics;
 use crate::replica::Replica;
-use crate::storage::engine::View;
-use crate::storage::split_check::Middle;
+use crate::storage::engine::EngineSnapshot;
+use crate::storage::split_check::SplitPoint;
 use crate::storage::{engine, keys, split_check};
 
-/// Longest key at which a range is cut as it is, unless that very one was asked for; bytes.
+/// Length in bytes above which an automatically chosen split key is shortened.
 ///
-/// What tens of thousands of clients are done with may have to be written down in a part, each time behind the whole key at which that begins
-/// ([`Tokens::split_off`](crate::fsm::idempotency::Tokens::split_off)): with keys of 4 KiB more than a hundred megabytes, in one entry.
-pub(crate) const SHORT_BYTES: usize = 256;
+/// A split may have to write idempotency state for tens of thousands of clients, each row prefixed
+/// with the new range's full start key
+/// ([`IdempotencyTable::split_off`](crate::fsm::idempotency::IdempotencyTable::split_off)). With 4
+/// KiB keys that would exceed 100 MB in one entry.
+pub(crate) const MAX_AUTO_SPLIT_KEY_BYTES: usize = 256;
 
-/// A split that is asked for.
+/// Parameters of a requested split.
 #[derive(Clone, Debug)]
-pub(crate) struct Order {
-    /// The bounds version that it starts from.
+pub(crate) struct SplitOrder {
+    /// Bounds version that the split starts from.
     pub bounds: u64,
-    /// The first key of the right part; none for the middle of the data.
+    /// First key of the right range. `None` splits at the middle of the data.
     pub at: Option<Key>,
-    /// The id of the right part.
+    /// ID of the right range.
     pub right: RangeId,
-    /// Replica ids of the right part, by store.
+    /// Replica IDs of the right range, by store.
     pub replicas: Vec<(StoreId, ReplicaId)>,
-    /// Whether the store decided it without the driver.
-    pub alone: bool,
+    /// True for an emergency split, which the store decided without the placement driver.
+    pub emergency: bool,
 }
 
 impl Replica {
-    /// Splits the range, unless another step is under way, and returns when this replica has applied the split.
+    /// Splits the range, unless another step is running, and returns once this replica has applied
+    /// the split.
     ///
-    /// It goes on when nobody waits for it any more: the cut is found by reading the range, and if that were begun again and again, a large
-    /// range would never be split.
-    pub(crate) async fn split(self: &Arc<Self>, order: Order) -> Result<(), StepError> {
-        let splitting = tokio::spawn(self.clone().carry_out_split(order));
-        let ended = splitting.await;
-        ended.unwrap_or_else(|_| Err(StepError::Busy("the split was interrupted".to_owned())))
+    /// The split continues if the caller stops waiting. Finding the split key scans the range, and
+    /// if every retry restarted that scan, a large range would never split.
+    pub(crate) async fn split(self: &Arc<Self>, request: SplitOrder) -> Result<(), StepError> {
+        let task = tokio::spawn(self.clone().execute_split(request));
+        let result = task.await;
+        result.unwrap_or_else(|_| Err(StepError::Busy("the split was interrupted".to_owned())))
     }
 
-    async fn carry_out_split(self: Arc<Self>, order: Order) -> Result<(), StepError> {
-        let _slot = self.begin_step()?;
-        let descriptor = self.descriptor().ok_or(StepError::NoSuchRange(self.range))?;
-        if descriptor.epoch.bounds > order.bounds {
-            return self.outgrown(order.right);
+    async fn execute_split(self: Arc<Self>, request: SplitOrder) -> Result<(), StepError> {
+        let _guard = self.begin_step()?;
+        let descriptor = self
+            .descriptor()
+            .ok_or(StepError::NoSuchRange(self.range))?;
+        if descriptor.epoch.bounds > request.bounds {
+            return self.check_already_split(request.right);
         }
-        let middle = self.find_cut(&descriptor, order.at).await?;
-        let (at, alone) = (middle.at.clone(), order.alone);
+        let point = self.find_split_point(&descriptor, request.at).await?;
+        let (at, emergency) = (point.at.clone(), request.emergency);
         let (size_bytes, keys) = {
-            let counted = self.shared.read();
-            (counted.size_bytes, counted.keys)
+            let state = self.shared.read();
+            (state.size_bytes, state.keys)
         };
-        let (right_size, right_keys) = middle.right_of(size_bytes, keys);
+        let (right_size, right_keys) = point.estimate_right(size_bytes, keys);
         let split = Split {
-            bounds: order.bounds,
-            at: middle.at,
-            right: order.right,
-            replicas: order.replicas,
+            bounds: request.bounds,
+            at: point.at,
+            right: request.right,
+            replicas: request.replicas,
             right_size,
             right_keys,
         };
-        // Without a majority the outcome may be long in coming, and other steps must be possible meanwhile.
+        // Without a quorum the outcome can take a long time, and other steps must be able to run
+        // meanwhile.
         match clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await {
             Ok(proposed) => proposed?,
-            Err(_) => return Err(StepError::Busy("its outcome is not known yet".to_owned())),
+            Err(_) => {
+                return Err(StepError::Busy(
+                    "the outcome of the split is not known yet".to_owned(),
+                ));
+            }
         }
-        metrics::split(alone);
-        tracing::info!(range = %self.range, right = %order.right, %at, alone, "the range was split");
+        metrics::record_split(emergency);
+        tracing::info!(range = %self.range, right = %request.right, %at, emergency, "range split");
         Ok(())
     }
 
-    /// The answer to a split from bounds that the range has no more. If its right part is here, it is done. Else another change may
-    /// have overtaken it, but it may as well be done: the right part may have left this store since, or never have been here, if this
-    /// replica has the split from a snapshot. The driver can tell, since it hears from all stores.
-    fn outgrown(&self, right: RangeId) -> Result<(), StepError> {
-        if self.site.ranges.has(right) {
+    /// Returns the result of a split whose bounds version is stale. If the right range is on this
+    /// store, the split is done. Otherwise another change may have superseded it, or it may still
+    /// be done: the right range may have moved away, or was never here if this replica learned of
+    /// the split through a snapshot. The placement driver can tell, because all stores report to
+    /// it.
+    fn check_already_split(&self, right: RangeId) -> Result<(), StepError> {
+        if self.ctx.ranges.contains(right) {
             return Ok(());
         }
         Err(StepError::Busy(format!(
-            "the bounds have changed, and range {right} is not here"
+            "the bounds have changed and range {right} is not on this store"
         )))
     }
 
-    /// The cut, with what lies on both sides of it. Reads all of the range, on a thread that may block.
-    async fn find_cut(&self, descriptor: &Descriptor, at: Option<Key>) -> Result<Middle, StepError> {
-        let failed = |error: engine::Error| {
+    /// Finds the split key and the sizes on both sides. Scans the whole range on a blocking thread.
+    async fn find_split_point(
+        &self,
+        descriptor: &Descriptor,
+        at: Option<Key>,
+    ) -> Result<SplitPoint, StepError> {
+        let on_engine_error = |error: engine::Error| {
             self.engine_failed(error);
             StepError::Busy("the store has failed".to_owned())
         };
-        let view = self.site.engine.view().await.map_err(failed)?;
+        let view = self.ctx.engine.snapshot().await.map_err(on_engine_error)?;
         let span = descriptor.span.clone();
-        let found = blocking::run(move || cut(&view, &span, at.as_ref()));
-        let found = found
-            .await
-            .map_err(|_| StepError::Busy("looking for the cut was interrupted".to_owned()))?;
-        found
-            .map_err(failed)?
-            .ok_or_else(|| StepError::Refused("there is no such cut inside the range".to_owned()))
+        let point = blocking::run(move || split_point(&view, &span, at.as_ref()));
+        let point = point.await.map_err(|_| {
+            StepError::Busy("the search for a split key was interrupted".to_owned())
+        })?;
+        point
+            .map_err(on_engine_error)?
+            .ok_or_else(|| StepError::Rejected("no valid split key inside the range".to_owned()))
     }
 
     async fn propose_split(self: &Arc<Self>, split: Split) -> Result<(), StepError> {
-        let standing = self.standing();
-        if !standing.leads {
+        let status = self.leader_status();
+        if !status.is_leader {
             return Err(StepError::NotLeader(self.range));
         }
-        let term = standing.term;
-        if !self.fence.raise(term, self.applied_term(), split.at.clone()) {
+        let term = status.term;
+        if !self
+            .split_fence
+            .raise(term, self.applied_term(), split.at.clone())
+        {
             return Err(StepError::Busy(
                 "the outcome of another split is not known yet".to_owned(),
             ));
         }
         let replica = self.clone();
-        // Lowered only then: when nobody waits any more, or no outcome comes, the fence must stand on. In another term it
-        // would not hold.
-        let lower = move || replica.fence.lower(term);
-        let (_, answer) = self
-            .propose_in::<SplitAnswer>(term, &Command::Split(split), lower)
+        // Lower the fence only on a definite outcome. It must stay if the caller stops waiting or
+        // no outcome arrives. The proposal is tied to this term, because the fence would not hold
+        // in another.
+        let lower = move || replica.split_fence.lower(term);
+        let (_, result) = self
+            .propose_in_term::<SplitResult>(term, &Command::Split(split), lower)
             .await?;
-        answer.map_err(|refused| StepError::Refused(refused.to_string()))
+        result.map_err(|error| StepError::Rejected(error.to_string()))
     }
 }
 
-/// The cut at a key, or else in the middle, with what lies on both sides of it. Reads all of the span.
-fn cut(view: &View, span: &Span, at: Option<&Key>) -> Result<Option<Middle>, engine::Error> {
+/// Returns the split point at `at`, or else at the middle of the data. Scans the whole span.
+fn split_point(
+    view: &EngineSnapshot,
+    span: &Span,
+    at: Option<&Key>,
+) -> Result<Option<SplitPoint>, engine::Error> {
     if let Some(at) = at {
         return split_check::sizes_at(view, span, at);
     }
-    let Some(mut found) = split_check::middle(view, span)? else {
+    let Some(mut point) = split_check::find_middle(view, span)? else {
         return Ok(None);
     };
-    if found.at.as_bytes().len() > SHORT_BYTES
-        && let Some((left, _)) = span.split_at(&found.at)
+    if point.at.as_bytes().len() > MAX_AUTO_SPLIT_KEY_BYTES
+        && let Some((left, _)) = span.split_at(&point.at)
         && let Some((before, _)) = view.rows(&keys::records(&left)).next_back().transpose()?
         && let Some(before) = keys::user_key(&before)
     {
-        found.at = first_behind(&before, &found.at);
+        point.at = shortest_separator(&before, &point.at);
     }
-    Ok(Some(found))
+    Ok(Some(point))
 }
 
-/// The shortest beginning of `key` that lies behind `before`, which is smaller than `key`.
-pub(crate) fn first_behind(before: &[u8], key: &Key) -> Key {
+/// Returns the shortest prefix of `key` that is greater than `before`. `before` must be less than
+/// `key`.
+pub(crate) fn shortest_separator(before: &[u8], key: &Key) -> Key {
     let bytes = key.as_bytes();
-    let shared = before.iter().zip(bytes).take_while(|(one, other)| one == other);
+    let shared = before
+        .iter()
+        .zip(bytes)
+        .take_while(|(one, other)| one == other);
     let length = bytes.len().min(shared.count() + 1);
     Key::new(bytes.slice(..length)).unwrap_or_else(|_| key.clone())
 }
@@ -163,31 +191,35 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::storage::engine::{Batch, Engine, Options};
+    use crate::storage::engine::{Engine, Options, WriteBatch};
 
     #[tokio::test]
-    async fn a_range_of_long_keys_is_cut_at_a_short_one() {
+    async fn long_split_key_is_shortened() {
         let dir = TempDir::new().unwrap();
         let engine = Engine::open(dir.path(), Options::default()).unwrap();
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         for first in ["a1", "b1", "b2", "c1"] {
             let key = first.to_owned() + &"k".repeat(4_000);
             rows.put(keys::record(key.as_bytes()), Bytes::from_static(b"v"));
         }
         engine.write(rows);
-        let (view, everything) = (engine.view().await.unwrap(), Span::everything());
-        let found = cut(&view, &everything, None).unwrap().unwrap();
-        assert_eq!((&found.at, found.left_keys), (&Key::new("b2").unwrap(), 2));
-        let there = cut(&view, &everything, Some(&found.at)).unwrap();
-        assert_eq!(there, Some(found), "the same rows lie on both sides");
+        let (view, everything) = (engine.snapshot().await.unwrap(), Span::everything());
+        let point = split_point(&view, &everything, None).unwrap().unwrap();
+        assert_eq!((&point.at, point.left_keys), (&Key::new("b2").unwrap(), 2));
+        let explicit = split_point(&view, &everything, Some(&point.at)).unwrap();
+        assert_eq!(
+            explicit,
+            Some(point),
+            "the shortened key splits the rows in the same place"
+        );
     }
 
     #[test]
-    fn a_beginning_is_behind_the_row_before() {
+    fn separator_is_greater_than_previous_key() {
         for (before, key, short) in [("", "k", "k"), ("k", "kkk", "kk"), ("k1", "k2x", "k2")] {
-            let first = first_behind(before.as_bytes(), &Key::new(key).unwrap());
-            assert_eq!(first, Key::new(short).unwrap());
-            assert!(first.as_bytes()[..] > *before.as_bytes());
+            let separator = shortest_separator(before.as_bytes(), &Key::new(key).unwrap());
+            assert_eq!(separator, Key::new(short).unwrap());
+            assert!(separator.as_bytes()[..] > *before.as_bytes());
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Handing a leadership over.
+//! Leadership transfer (Raft thesis, section 3.10).
 //!
-//! openraft's transfer is fire and forget: the leader stops taking writes for the rest of its term, whether or not the
-//! other is elected. So the other must be live, caught up and free to vote before it is started; and if it does not take
-//! over all the same, because it was killed in that moment, this replica asks another, for as long as it leads. A
-//! transfer's voters ignore the lease, so this replica gives its lease up first.
+//! openraft's transfer is fire-and-forget: the leader stops accepting writes for the rest of its
+//! term, whether or not the target is elected. So the target must be live, caught up and free to
+//! vote before the transfer starts. If it still fails to take over, for example because it was just
+//! killed, this replica tries other voters for as long as it remains leader. Voters ignore the
+//! lease during a transfer, so this replica revokes its lease first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,165 +18,196 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
 use crate::hibernate::policy;
-use crate::replica::{Peer, Replica};
+use crate::replica::{PeerProgress, Replica};
 
-/// Most entries that the next leader may lack: it is sent them before it campaigns, while nobody takes writes.
+/// Maximum lag of the target, in entries. It must receive them before it campaigns, while the range
+/// accepts no writes.
 const MAX_LAG: u64 = 256;
 
-/// Heartbeat intervals in which it has to get what it lacks, while writes go on.
-const CATCHES_UP_WITHIN: u32 = 3;
+/// Number of heartbeat intervals that the target has to catch up while writes continue.
+const CATCH_UP_HEARTBEATS: u32 = 3;
 
 impl Replica {
-    /// Hands the leadership to the voter `to`, and waits until it has left this replica.
+    /// Transfers leadership to the voter `to` and waits until this replica has stepped down.
     ///
     /// # Errors
-    /// `to` can't take over, or did not.
-    pub(crate) async fn hand_over(self: &Arc<Self>, to: ReplicaId) -> Result<(), StepError> {
+    /// Fails if `to` is not eligible or did not take over.
+    pub(crate) async fn transfer_leader(self: &Arc<Self>, to: ReplicaId) -> Result<(), StepError> {
         if to == self.id {
             return Ok(());
         }
         if !self.membership().voter_ids().any(|voter| voter == to) {
-            return Err(StepError::Refused(format!(
+            return Err(StepError::Rejected(format!(
                 "replica {to} is not a voter of range {}",
                 self.range
             )));
         }
-        // An answer just now: one that was killed a moment ago still counts as live.
-        let is_there = self.answers(to, self.site.dormitory.heartbeat).await;
+        // Require a fresh response, because a replica killed a moment ago still counts as live.
+        let is_alive = self.ping(to, self.ctx.hibernation.heartbeat_interval).await;
         let peer = self.peers().into_iter().find(|peer| peer.id == to);
-        if !is_there || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
+        if !is_alive || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
             return Err(StepError::Busy(format!(
-                "replica {to} is not live, not caught up, was just started, is about to stop, has no room or a slow disk"
+                "replica {to} cannot take over: it is not live, is lagging, has just restarted, is \
+                 stopping, or has a full or slow disk"
             )));
         }
-        // Few entries may be long in coming: their follower takes turns with all that lack much at its store.
-        // With a slow disk here, the core may wait for that and take note of no answer; and to stay is no better.
-        let patience = CATCHES_UP_WITHIN * self.site.dormitory.heartbeat;
-        if !self.site.slow_disks.is_here() && !self.wait_until_caught_up(to, patience).await {
-            return Err(StepError::Busy(format!("replica {to} is still catching up")));
+        // Even a few entries can take long, because the follower shares catch-up capacity with all
+        // lagging replicas on its store. Skip the wait if the local disk is slow: the core may be
+        // blocked on it and miss the responses, and staying leader is no better.
+        let timeout = CATCH_UP_HEARTBEATS * self.ctx.hibernation.heartbeat_interval;
+        if !self.ctx.slow_disks.is_local_slow() && !self.wait_until_caught_up(to, timeout).await {
+            return Err(StepError::Busy(format!(
+                "replica {to} is still catching up"
+            )));
         }
-        self.transfer(to).await
+        self.force_transfer_leader(to).await
     }
 
-    /// The voter that may best take over, other than those of `except`.
-    pub(crate) fn successor(&self, except: &[ReplicaId]) -> Option<ReplicaId> {
+    /// Returns the best transfer target among the voters not in `except`.
+    pub(crate) fn best_successor(&self, except: &[ReplicaId]) -> Option<ReplicaId> {
         let membership = self.membership();
-        // A voter of every configuration: one that is leaving must not be chosen.
+        // Require a voter of every configuration, so that an outgoing one is not chosen.
         let stays = |id: &ReplicaId| {
             membership
                 .get_joint_config()
                 .iter()
                 .all(|voters| voters.contains(id))
         };
-        let fit = self
+        let eligible = self
             .peers()
             .into_iter()
             .filter(|peer| self.can_take_over(peer) && stays(&peer.id));
-        // Ranges differ in their heirs: all that a store leads does not go to one other.
+        // Break ties by failover rank, which varies by range, so that a store's leaders don't all
+        // move to one peer.
         let voters: Vec<_> = membership.voter_ids().collect();
-        fit.filter(|peer| !except.contains(&peer.id))
-            .min_by_key(|peer| (peer.lag, policy::rank(self.range, peer.id, self.id, &voters)))
+        eligible
+            .filter(|peer| !except.contains(&peer.id))
+            .min_by_key(|peer| {
+                (
+                    peer.lag,
+                    policy::failover_rank(self.range, peer.id, self.id, &voters),
+                )
+            })
             .map(|peer| peer.id)
     }
 
-    /// Who is to lead because the disk here is [slow](crate::health::slow_disk): nobody unless it has yet to take something of this range, and a majority does
-    /// without it. Its vote would take as long as all else that it writes.
-    pub(crate) fn faster_successor(&self) -> Option<ReplicaId> {
+    /// Returns the transfer target for when the local disk is [slow](crate::health::slow_disk).
+    /// Returns `None` unless this range has entries that are not yet synced locally and a quorum
+    /// exists without this store, whose vote would be as slow as its other writes.
+    pub(crate) fn slow_disk_successor(&self) -> Option<ReplicaId> {
         let last = self.raft.metrics().borrow_watched().last_log_index;
-        if !self.serves() || self.matched(self.id) >= last {
+        if !self.is_serving_leader() || self.match_index(self.id) >= last {
             return None;
         }
         let (fast, slow): (Vec<_>, Vec<_>) = self
             .peers()
             .into_iter()
             .partition(|peer| self.can_take_over(peer) && !self.has_slow_disk(peer.id));
-        let is_majority = |voters: &BTreeSet<ReplicaId>| {
+        let is_quorum = |voters: &BTreeSet<ReplicaId>| {
             2 * fast.iter().filter(|peer| voters.contains(&peer.id)).count() > voters.len()
         };
-        let does_without = self.membership().get_joint_config().iter().all(is_majority);
+        let has_fast_quorum = self.membership().get_joint_config().iter().all(is_quorum);
         let slow: Vec<_> = slow.iter().map(|peer| peer.id).collect();
-        does_without.then(|| self.successor(&slow))?
+        has_fast_quorum.then(|| self.best_successor(&slow))?
     }
 
-    /// Whether it leads, and has not begun to hand that over with a slow disk. Its core would answer nobody then until it has written down who is next.
-    pub(crate) fn serves(&self) -> bool {
-        self.leads() && !(self.site.slow_disks.is_here() && self.standing().renounced_term >= self.term())
+    /// Returns true if this replica is the leader, unless it has started a transfer while its disk
+    /// is slow. Its core would then not respond until it had persisted the new leader's term.
+    pub(crate) fn is_serving_leader(&self) -> bool {
+        self.is_leader()
+            && !(self.ctx.slow_disks.is_local_slow()
+                && self.leader_status().revoked_term >= self.term())
     }
 
-    /// Begins a transfer, fit or not, and waits until the leadership has left this replica.
+    /// Starts a transfer without checking that the target is eligible, and waits until this replica
+    /// has stepped down.
     ///
     /// # Errors
-    /// It has not, for long. It is still to leave.
-    pub(crate) async fn transfer(self: &Arc<Self>, to: ReplicaId) -> Result<(), StepError> {
-        // If that takes long, the transfer will, too: there may be more reason for it than for the wait.
-        self.wait_until_caught_up(to, self.site.dormitory.heartbeat).await;
-        // It goes on when nobody waits any more.
-        let seen_off = tokio::spawn(self.clone().see_off(to));
-        match clock::timeout(2 * self.site.terms.lease, seen_off).await {
+    /// Fails on timeout. The transfer then continues in the background.
+    pub(crate) async fn force_transfer_leader(
+        self: &Arc<Self>,
+        to: ReplicaId,
+    ) -> Result<(), StepError> {
+        // Wait only briefly. A slow catch-up also slows the transfer, but the transfer may be more
+        // urgent than the wait.
+        self.wait_until_caught_up(to, self.ctx.hibernation.heartbeat_interval)
+            .await;
+        // Spawn the transfer so that it continues if the caller stops waiting.
+        let task = tokio::spawn(self.clone().drive_transfer(to));
+        match clock::timeout(2 * self.ctx.lease_config.duration, task).await {
             Ok(Ok(Ok(()))) => Ok(()),
             Ok(_) => Err(StepError::Busy("the replica is stopping".to_owned())),
             Err(_) => Err(StepError::Busy(format!("replica {to} did not take over"))),
         }
     }
 
-    /// Asks one after the other to take over until somebody has: a leader that has begun a transfer is of no more use.
-    async fn see_off(self: Arc<Self>, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
-        let patience = 2 * self.site.dormitory.heartbeat;
-        let mut asked = to;
-        self.ask_to_lead(to).await?;
-        while !self.leadership_leaves(patience).await {
-            let Some(next) = self.successor(&[asked]).or_else(|| self.successor(&[])) else {
+    /// Tries one target after another until one takes over, because a leader that has started a
+    /// transfer can no longer serve.
+    async fn drive_transfer(self: Arc<Self>, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
+        let timeout = 2 * self.ctx.hibernation.heartbeat_interval;
+        let mut candidate = to;
+        self.start_transfer(to).await?;
+        while !self.wait_leadership_lost(timeout).await {
+            let Some(next) = self
+                .best_successor(&[candidate])
+                .or_else(|| self.best_successor(&[]))
+            else {
                 continue;
             };
-            tracing::info!(range = %self.range, %asked, %next, "a leadership was not taken over: another is asked");
-            asked = next;
-            self.ask_to_lead(next).await?;
+            tracing::info!(range = %self.range, %candidate, %next, "leadership transfer target did \
+                not take over, trying another");
+            candidate = next;
+            self.start_transfer(next).await?;
         }
         Ok(())
     }
 
-    /// Begins a transfer, and gives up the lease of the term in which it is: that may be a later one each time.
-    async fn ask_to_lead(&self, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
-        self.renounce_leases();
+    /// Starts a transfer and revokes the lease of the term in which it started, which may be later
+    /// on each call.
+    async fn start_transfer(&self, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
+        self.revoke_all_leases();
         let started = self.raft.trigger().transfer_leader(to).await;
-        // The core takes its messages in order: by now it has started the transfer, in this term or an earlier one.
+        // The core processes messages in order, so it has started the transfer by now, in this term
+        // or an earlier one.
         let term = self
             .raft
             .with_raft_state(|state| state.vote_ref().leader_id().term)
             .await;
-        self.renounce_lease(*term.as_ref().unwrap_or(&u64::MAX));
+        self.revoke_lease(*term.as_ref().unwrap_or(&u64::MAX));
         started.and(term).map(|_| ())
     }
 
-    /// Waits until this replica leads no more; false when it still does after `patience`.
-    async fn leadership_leaves(&self, patience: Duration) -> bool {
+    /// Waits until this replica is no longer the leader. Returns false on timeout.
+    async fn wait_leadership_lost(&self, timeout: Duration) -> bool {
         let mut states = self.raft.server_metrics();
-        let left = async {
+        let stepped_down = async {
             while states.borrow_watched().current_leader == Some(self.id) {
                 if states.changed().await.is_err() {
                     return;
                 }
             }
         };
-        clock::timeout(patience, left).await.is_ok()
+        clock::timeout(timeout, stepped_down).await.is_ok()
     }
 
-    fn can_take_over(&self, peer: &Peer) -> bool {
-        let fit = peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LAG);
-        let is_slower = self.has_slow_disk(peer.id) && !self.site.slow_disks.is_here();
-        fit && !is_slower
-            && !self.is_just_started(peer.id)
-            && !self.leaves_alone(peer.id)
-            && !self.is_leaving(peer.id)
+    fn can_take_over(&self, peer: &PeerProgress) -> bool {
+        let is_healthy = peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LAG);
+        let is_slower = self.has_slow_disk(peer.id) && !self.ctx.slow_disks.is_local_slow();
+        is_healthy
+            && !is_slower
+            && !self.is_recently_restarted(peer.id)
+            && !self.is_replication_paused(peer.id)
+            && !self.is_stopping(peer.id)
     }
 
-    fn is_leaving(&self, other: ReplicaId) -> bool {
-        let leaving = self.site.leaving.known(clock::now());
-        self.store_of(other).is_some_and(|store| leaving.contains(&store))
+    fn is_stopping(&self, other: ReplicaId) -> bool {
+        let stopping = self.ctx.stopping_stores.affected_stores(clock::now());
+        self.store_of(other)
+            .is_some_and(|store| stopping.contains(&store))
     }
 
     fn has_slow_disk(&self, other: ReplicaId) -> bool {
         self.store_of(other)
-            .is_some_and(|store| self.site.slow_disks.is_at(store, clock::now()))
+            .is_some_and(|store| self.ctx.slow_disks.is_peer_slow(store, clock::now()))
     }
 }

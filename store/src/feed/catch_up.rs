@@ -1,8 +1,9 @@
-//! What the leader of a range does not remember, and another of its replicas does.
+//! Catch-up reads: the leader fetches changes that it lacks from another replica's buffer.
 //!
-//! A replica knows nothing of what changed before its store was started, or before it came to the range. When somebody comes back to it who
-//! was told less than it remembers, it asks the others, and passes on what the first of them tells, an item at a time, until he is where its
-//! own memory begins. It keeps nothing of that.
+//! A replica has no changes from before its store started or before it joined the range. If a
+//! watcher resumes from an older revision, the leader queries the other replicas and forwards the
+//! first useful response, one page at a time, until the watcher reaches the leader's own history.
+//! The leader does not keep the fetched changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
-use holdfast_common::proto::feed::{FeedRequest, Recall, Refused, Told};
+use holdfast_common::proto::feed::{FeedBatch, FeedCatchUpRequest, FeedError, FeedRequest};
 use holdfast_common::proto::{self, kv, method};
 use holdfast_common::rpc;
 use holdfast_common::rpc::{Lane, Reply};
@@ -20,30 +21,36 @@ use holdfast_common::types::revision::Revision;
 
 use crate::replica::Replica;
 
-/// How long the others may take to answer: less than a router waits for the first item.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+/// Timeout for the other replicas' responses. It is shorter than the router's timeout for the first
+/// item.
+const RPC_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How long each may take of that to apply what the leader has applied: followers are sent entries, and hear of commits, a little later.
-const CATCHING_UP: Duration = Duration::from_secs(1);
+/// Part of that timeout that a follower may spend reaching the leader's applied index. Followers
+/// receive entries and commit updates slightly later.
+const APPLY_WAIT: Duration = Duration::from_secs(1);
 
-/// What the other replicas say of what has changed after a revision.
+/// The result of asking other replicas for the changes after a revision.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Recalled {
-    /// As much as one of them tells in an item.
-    Told(Told),
-    /// One of them may remember, and did not say so in time, or has other bounds just now.
-    NotYet,
-    /// None of them remembers.
-    Nothing,
+pub(super) enum CatchUpResult {
+    /// One page of changes from one replica.
+    Changes(FeedBatch),
+    /// A replica may have the changes, but it timed out or currently has different bounds.
+    RetryLater,
+    /// No replica has the changes.
+    Compacted,
 }
 
-/// Asks the other replicas what has changed after a revision.
-pub(super) async fn ask_others(replica: &Replica, request: &FeedRequest, after: Revision) -> Recalled {
+/// Requests the changes after `after` from all other replicas.
+pub(super) async fn fetch_from_peers(
+    replica: &Replica,
+    request: &FeedRequest,
+    after: Revision,
+) -> CatchUpResult {
     let Some(range) = replica.descriptor() else {
-        return Recalled::Nothing;
+        return CatchUpResult::Compacted;
     };
     let applied = replica.shared.read().applied;
-    let question = proto::encode(&Recall {
+    let body = proto::encode(&FeedCatchUpRequest {
         request: FeedRequest {
             after: Some(after),
             ..request.clone()
@@ -51,137 +58,157 @@ pub(super) async fn ask_others(replica: &Replica, request: &FeedRequest, after: 
         applied: applied.map_or(0, |applied| applied.index),
     });
     let others = range.replicas.iter().filter(|other| other.id != replica.id);
-    let asked = others.map(|other| ask(replica, other.store, question.clone()));
-    let mut answers: FuturesUnordered<_> = asked.collect();
-    let mut recalled = Recalled::Nothing;
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Recalled::Told(told) if told.through > after => {
-                return Recalled::Told(up_to(replica.shared.read().last_revision, told));
+    let requests = others.map(|other| fetch_from_store(replica, other.store, body.clone()));
+    let mut responses: FuturesUnordered<_> = requests.collect();
+    let mut result = CatchUpResult::Compacted;
+    while let Some(response) = responses.next().await {
+        match response {
+            CatchUpResult::Changes(item) if item.through > after => {
+                return CatchUpResult::Changes(truncate_to(
+                    replica.shared.read().last_revision,
+                    item,
+                ));
             }
-            Recalled::NotYet => recalled = Recalled::NotYet,
-            Recalled::Told(_) | Recalled::Nothing => {}
+            CatchUpResult::RetryLater => result = CatchUpResult::RetryLater,
+            CatchUpResult::Changes(_) | CatchUpResult::Compacted => {}
         }
     }
-    recalled
+    result
 }
 
-/// What the replica on another store says.
-async fn ask(replica: &Replica, store: StoreId, question: Bytes) -> Recalled {
-    let Some(address) = replica.site.addresses.get(store) else {
-        return Recalled::Nothing;
+/// Requests the changes from the replica on `store`.
+async fn fetch_from_store(replica: &Replica, store: StoreId, body: Bytes) -> CatchUpResult {
+    let Some(address) = replica.ctx.addresses.get(store) else {
+        return CatchUpResult::Compacted;
     };
-    let peer = replica.site.client.peer(&address, Lane::Bulk);
-    let deadline = clock::now() + PATIENCE;
-    heard(peer.call(method::STORE_RECALL, question, deadline).await)
+    let peer = replica.ctx.client.peer(&address, Lane::Bulk);
+    let deadline = clock::now() + RPC_TIMEOUT;
+    classify_response(peer.call(method::STORE_FEED_CATCH_UP, body, deadline).await)
 }
 
-/// What an answer says, or that there is none. A store that is gone for good can't be reached the next time, and has forgotten everything.
-fn heard(answer: Result<Bytes, rpc::Error>) -> Recalled {
-    let answer = match answer {
-        Ok(answer) => proto::decode::<Result<Told, Refused>>(&answer),
-        Err(error) if error.certainly_not_delivered() => return Recalled::Nothing,
-        Err(_) => return Recalled::NotYet,
+/// Classifies a response or network error. A store that is permanently down is unreachable on the
+/// next attempt, which counts as having no changes.
+fn classify_response(response: Result<Bytes, rpc::Error>) -> CatchUpResult {
+    let response = match response {
+        Ok(response) => proto::decode::<Result<FeedBatch, FeedError>>(&response),
+        Err(error) if error.certainly_not_delivered() => return CatchUpResult::Compacted,
+        Err(_) => return CatchUpResult::RetryLater,
     };
-    match answer {
-        Ok(Ok(told)) => Recalled::Told(told),
-        // The leader has yet to apply a split or a merge, or did so after it had asked.
-        Ok(Err(Refused::Range(kv::Error::StaleEpoch { .. } | kv::Error::NotReady(_)))) => Recalled::NotYet,
-        Ok(Err(_)) | Err(_) => Recalled::Nothing,
+    match response {
+        Ok(Ok(item)) => CatchUpResult::Changes(item),
+        // The leader has not applied a split or merge yet, or applied it after sending the request.
+        Ok(Err(FeedError::Range(kv::Error::StaleEpoch { .. } | kv::Error::NotReady(_)))) => {
+            CatchUpResult::RetryLater
+        }
+        Ok(Err(_)) | Err(_) => CatchUpResult::Compacted,
     }
 }
 
-/// As much of it as the leader has applied, too: whoever is told of a change, and then reads, is to find it.
-fn up_to(last: Revision, mut told: Told) -> Told {
-    let count = told.changes.partition_point(|change| change.revision <= last);
-    told.changes.truncate(count);
-    told.through = told.through.min(last);
-    told
+/// Drops the changes that the leader has not applied yet, so that a client that reads after an
+/// event sees the change.
+fn truncate_to(last_revision: Revision, mut item: FeedBatch) -> FeedBatch {
+    let count = item
+        .changes
+        .partition_point(|change| change.revision <= last_revision);
+    item.changes.truncate(count);
+    item.through = item.through.min(last_revision);
+    item
 }
 
-/// Tells the leader of the range what this replica remembers.
-pub(crate) fn remind(replica: Arc<Replica>, recall: Recall, reply: Reply) {
+/// Serves a leader's catch-up request from this replica's buffer.
+pub(crate) fn serve_catch_up(replica: Arc<Replica>, request: FeedCatchUpRequest, reply: Reply) {
     tokio::spawn(async move {
-        let wait = replica.raft.wait(Some(CATCHING_UP));
-        // One that lags for longer tells what it has: that may be all that the leader lacks.
+        let wait = replica.raft.wait(Some(APPLY_WAIT));
+        // On timeout, respond with what is buffered: that may be all that the leader lacks.
         let _ = wait
-            .applied_index_at_least(Some(recall.applied), "caught up")
+            .applied_index_at_least(Some(request.applied), "caught up")
             .await;
-        // Before it is made: many may ask at once, and an item is large.
-        reply.room().await;
-        reply.send(proto::encode(&remembered(&replica, &recall.request)));
+        // Wait for send capacity before building the page: pages are large, and many requests may
+        // arrive together.
+        reply.wait_for_capacity().await;
+        reply.send(proto::encode(&read_buffered(&replica, &request.request)));
     });
 }
 
-/// The bounds are looked at on either side: what changed in keys that come or go meanwhile may be missing.
-fn remembered(replica: &Replica, request: &FeedRequest) -> Result<Told, Refused> {
+/// Checks the bounds before and after the read, since changes may be missing for keys that a
+/// concurrent split or merge moves.
+fn read_buffered(replica: &Replica, request: &FeedRequest) -> Result<FeedBatch, FeedError> {
     let after = request.after.unwrap_or_default();
     replica.admit_span(request.target, &request.span)?;
-    let told = replica.shared.feed().recall(request, after);
+    let item = replica.shared.feed().read_for_catch_up(request, after);
     replica.admit_span(request.target, &request.span)?;
-    told.map_err(|_| Refused::Forgotten)
+    item.map_err(|_| FeedError::Compacted)
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::feed::{Change, News};
+    use holdfast_common::proto::feed::{Change, ChangeKind};
     use holdfast_common::types::key::Key;
 
     use super::*;
 
-    fn told(revisions: &[u64], through: u64) -> Told {
+    fn feed_item(revisions: &[u64], through: u64) -> FeedBatch {
         let change = |revision: &u64| Change {
             key: Key::new("a").unwrap(),
             revision: Revision(*revision),
-            news: News::Deleted,
+            kind: ChangeKind::Deleted,
         };
-        Told {
+        FeedBatch {
             changes: revisions.iter().map(change).collect(),
             through: Revision(through),
-            held: Vec::new(),
+            locks: Vec::new(),
         }
     }
 
     #[test]
-    fn who_can_not_say_just_now_has_not_forgotten() {
-        let refused = |refused| Ok(proto::encode(&Err::<Told, Refused>(refused)));
+    fn transient_failure_is_not_treated_as_compacted() {
+        let rejection = |rejection| Ok(proto::encode(&Err::<FeedBatch, FeedError>(rejection)));
         let current = Vec::new();
-        for (answer, said) in [
+        for (response, expected) in [
             (
-                Ok(proto::encode(&Ok::<_, Refused>(told(&[3], 5)))),
-                Recalled::Told(told(&[3], 5)),
+                Ok(proto::encode(&Ok::<_, FeedError>(feed_item(&[3], 5)))),
+                CatchUpResult::Changes(feed_item(&[3], 5)),
             ),
-            (refused(Refused::Forgotten), Recalled::Nothing),
-            (refused(kv::Error::NoSuchRange.into()), Recalled::Nothing),
+            (rejection(FeedError::Compacted), CatchUpResult::Compacted),
             (
-                refused(kv::Error::StaleEpoch { current }.into()),
-                Recalled::NotYet,
+                rejection(kv::Error::NoSuchRange.into()),
+                CatchUpResult::Compacted,
             ),
             (
-                refused(kv::Error::NotReady(String::new()).into()),
-                Recalled::NotYet,
+                rejection(kv::Error::StaleEpoch { current }.into()),
+                CatchUpResult::RetryLater,
             ),
-            (Ok(Bytes::new()), Recalled::Nothing),
-            (Err(rpc::Error::DeadlineExceeded { sent: true }), Recalled::NotYet),
+            (
+                rejection(kv::Error::NotReady(String::new()).into()),
+                CatchUpResult::RetryLater,
+            ),
+            (Ok(Bytes::new()), CatchUpResult::Compacted),
+            (
+                Err(rpc::Error::DeadlineExceeded { sent: true }),
+                CatchUpResult::RetryLater,
+            ),
             (
                 Err(rpc::Error::DeadlineExceeded { sent: false }),
-                Recalled::Nothing,
+                CatchUpResult::Compacted,
             ),
         ] {
-            let shown = format!("{answer:?}");
-            assert_eq!(heard(answer), said, "{shown}");
+            let label = format!("{response:?}");
+            assert_eq!(classify_response(response), expected, "{label}");
         }
     }
 
     #[test]
-    fn nothing_is_told_that_the_leader_has_yet_to_apply() {
-        for (last, expected) in [
-            (9, told(&[3, 5, 5, 7], 8)),
-            (7, told(&[3, 5, 5, 7], 7)),
-            (6, told(&[3, 5, 5], 6)),
-            (2, told(&[], 2)),
+    fn changes_beyond_the_leaders_revision_are_dropped() {
+        for (last_revision, expected) in [
+            (9, feed_item(&[3, 5, 5, 7], 8)),
+            (7, feed_item(&[3, 5, 5, 7], 7)),
+            (6, feed_item(&[3, 5, 5], 6)),
+            (2, feed_item(&[], 2)),
         ] {
-            assert_eq!(up_to(Revision(last), told(&[3, 5, 5, 7], 8)), expected);
+            assert_eq!(
+                truncate_to(Revision(last_revision), feed_item(&[3, 5, 5, 7], 8)),
+                expected
+            );
         }
     }
 }

@@ -1,92 +1,95 @@
-//! What an entry has changed, key by key, as readers see it. Pure.
+//! Extracts the per-key change events of an applied log entry. Performs no I/O.
 //!
-//! It follows from the writes, from what each was answered, and from the rows that came of them: all the same on every replica. Two
-//! things take some care. A repeated write is answered with what became of it the first time, and has changed nothing now: its revision
-//! is not larger than the last one given. And what was removed beneath a write that found nothing there had expired.
+//! The events follow from the writes, their results and the rows that they produced, all of which
+//! are identical on every replica. Two cases need care. A duplicate write returns its original
+//! result and changes nothing; its revision is not above the last one assigned. And a row that was
+//! deleted by a write that found the key absent had expired.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{Change, News};
-use holdfast_common::proto::kv::{self, Act, Mutation, WriteOutcome};
+use holdfast_common::proto::feed::{Change, ChangeKind};
+use holdfast_common::proto::kv::{self, ActionKind, Mutation, WriteOutcome};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
 use crate::fsm::command::Write;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::{Batch, Row};
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{Row, WriteBatch};
 use crate::storage::keys;
 use crate::storage::record::Header;
 
-const WHAT: &str = "entry's rows";
+const OBJECT: &str = "write batch of an entry";
 
-/// What lies under a key in the middle of an entry.
+/// The state of a key partway through an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Under {
-    /// A record from before the entry, which removes it: it is not known yet at which write.
-    Old,
-    /// What the entry has put there.
-    New,
-    /// Nothing, or what the entry does not remove.
-    Other,
+enum KeyState {
+    /// A record from before the entry that the entry deletes, by a write not yet identified.
+    DeletedExisting,
+    /// A record written by this entry.
+    Written,
+    /// No record, or one that the entry does not delete.
+    Unaffected,
 }
 
-/// What the writes of an entry have changed, in the order of revisions. `before` and `after` are the range's last revisions around it,
-/// `rows` what it wrote.
+/// Returns the changes made by an entry's writes, in revision order. `before` and `after` are the
+/// range's last revisions around the entry, and `rows` is its write batch.
 ///
-/// What has expired goes with the revision `after`. A record that had, and that a transaction deletes, counts as deleted.
+/// Expiry events get revision `after`. An expired record that a transaction deletes counts as
+/// deleted.
 ///
 /// # Errors
-/// The rows are not those of these writes: only a bug can bring that about.
-pub(super) fn of_entry(
+/// Fails if the rows do not match the writes, which indicates a bug.
+pub(super) fn extract(
     (before, after): (Revision, Revision),
     writes: &[Write],
-    answers: &[Result<WriteOutcome, kv::Error>],
-    rows: &Batch,
-) -> Result<Vec<Change>, Damage> {
+    results: &[Result<WriteOutcome, kv::Error>],
+    rows: &WriteBatch,
+) -> Result<Vec<Change>, Corruption> {
     let is_record = |row: &&Row| row.key.first() == Some(&keys::RECORD);
     let records = || rows.rows().iter().filter(is_record);
-    let mut under = BTreeMap::new();
+    let mut key_states = BTreeMap::new();
     for row in records() {
-        // Of a key's rows the first one tells: a removal only stands there if there was a record.
-        let first = match row.value {
-            None => Under::Old,
-            Some(_) => Under::Other,
+        // A key's first row decides: a delete is in the batch only if a record existed.
+        let initial = match row.value {
+            None => KeyState::DeletedExisting,
+            Some(_) => KeyState::Unaffected,
         };
-        under.entry(&row.key[1..]).or_insert(first);
+        key_states.entry(&row.key[1..]).or_insert(initial);
     }
-    let mut entry = Entry {
-        under,
+    let mut collector = ChangeCollector {
+        key_states,
         puts: records().filter_map(|row| row.value.as_ref()),
         changes: Vec::new(),
     };
-    let mut last = before;
-    for (write, answer) in writes.iter().zip(answers) {
-        let Some(revision) = given(answer).filter(|revision| *revision > last) else {
+    let mut last_revision = before;
+    for (write, result) in writes.iter().zip(results) {
+        let Some(revision) = assigned_revision(result).filter(|revision| *revision > last_revision)
+        else {
             continue;
         };
-        last = revision;
-        match (&write.mutation, answer) {
-            (Mutation::Put { .. }, _) => entry.put(&write.key, revision)?,
-            (Mutation::Delete, _) => entry.delete(&write.key, revision)?,
+        last_revision = revision;
+        match (&write.mutation, result) {
+            (Mutation::Put { .. }, _) => collector.put(&write.key, revision)?,
+            (Mutation::Delete, _) => collector.delete(&write.key, revision)?,
             (Mutation::Txn(txn), Ok(WriteOutcome::Committed(committed))) => {
-                for action in txn.own(&write.condition, committed.held) {
-                    match &action.act {
-                        Act::Put { .. } => entry.put(&action.key, revision)?,
-                        Act::Delete => entry.delete(&action.key, revision)?,
-                        Act::Get => {}
+                for action in txn.local_actions(&write.condition, committed.conditions_met) {
+                    match &action.kind {
+                        ActionKind::Put { .. } => collector.put(&action.key, revision)?,
+                        ActionKind::Delete => collector.delete(&action.key, revision)?,
+                        ActionKind::Get => {}
                     }
                 }
             }
             (Mutation::Txn(_) | Mutation::Step(_), _) => {}
         }
     }
-    entry.expire(after)
+    collector.finish(after)
 }
 
-/// The revision that a write was answered with.
-fn given(answer: &Result<WriteOutcome, kv::Error>) -> Option<Revision> {
-    match answer.as_ref().ok()? {
+/// Returns the revision in a write's result, if any.
+fn assigned_revision(result: &Result<WriteOutcome, kv::Error>) -> Option<Revision> {
+    match result.as_ref().ok()? {
         WriteOutcome::Created(revision)
         | WriteOutcome::Replaced(revision)
         | WriteOutcome::Deleted(revision) => Some(*revision),
@@ -98,50 +101,61 @@ fn given(answer: &Result<WriteOutcome, kv::Error>) -> Option<Revision> {
     }
 }
 
-/// An entry, walked through write by write.
-struct Entry<'a, P> {
-    under: BTreeMap<&'a [u8], Under>,
-    /// The records that it has put, in the order of its writes.
+/// Collects an entry's changes write by write.
+struct ChangeCollector<'a, P> {
+    key_states: BTreeMap<&'a [u8], KeyState>,
+    /// The records that the entry put, in write order.
     puts: P,
     changes: Vec<Change>,
 }
 
-impl<'a, P: Iterator<Item = &'a Bytes>> Entry<'a, P> {
-    fn put(&mut self, key: &'a Key, revision: Revision) -> Result<(), Damage> {
-        let stored = self.puts.next().ok_or_else(|| Damage::truncated(WHAT))?;
+impl<'a, P: Iterator<Item = &'a Bytes>> ChangeCollector<'a, P> {
+    fn put(&mut self, key: &'a Key, revision: Revision) -> Result<(), Corruption> {
+        let stored = self
+            .puts
+            .next()
+            .ok_or_else(|| Corruption::truncated(OBJECT))?;
         let (header, length) = Header::read(stored)?;
         if header.revision != revision {
-            return Err(Damage::new(WHAT, "they are not those of its writes"));
+            return Err(Corruption::new(OBJECT, "rows do not match the writes"));
         }
-        self.under.insert(key.as_ref(), Under::New);
-        let news = News::Put {
+        self.key_states.insert(key.as_ref(), KeyState::Written);
+        let kind = ChangeKind::Put {
             value: Bytes::copy_from_slice(&stored[length..]),
             expires_ms: header.expires_ms,
         };
-        self.push(key.as_ref(), revision, news)
+        self.push(key.as_ref(), revision, kind)
     }
 
-    fn delete(&mut self, key: &'a Key, revision: Revision) -> Result<(), Damage> {
-        match self.under.insert(key.as_ref(), Under::Other) {
-            Some(Under::Old | Under::New) => self.push(key.as_ref(), revision, News::Deleted),
-            Some(Under::Other) | None => Ok(()),
+    fn delete(&mut self, key: &'a Key, revision: Revision) -> Result<(), Corruption> {
+        match self.key_states.insert(key.as_ref(), KeyState::Unaffected) {
+            Some(KeyState::DeletedExisting | KeyState::Written) => {
+                self.push(key.as_ref(), revision, ChangeKind::Deleted)
+            }
+            Some(KeyState::Unaffected) | None => Ok(()),
         }
     }
 
-    /// What was removed, and by nobody who found it there, had expired.
-    fn expire(mut self, after: Revision) -> Result<Vec<Change>, Damage> {
-        let under = std::mem::take(&mut self.under).into_iter();
-        for (key, _) in under.filter(|(_, under)| *under == Under::Old) {
-            self.push(key, after, News::Expired)?;
+    /// Emits expiry events for the deleted records that no write found live, and returns all
+    /// changes.
+    fn finish(mut self, after: Revision) -> Result<Vec<Change>, Corruption> {
+        let states = std::mem::take(&mut self.key_states).into_iter();
+        for (key, _) in states.filter(|(_, states)| *states == KeyState::DeletedExisting) {
+            self.push(key, after, ChangeKind::Expired)?;
         }
         Ok(self.changes)
     }
 
-    /// Key and value have memory of their own: those of an entry may share theirs, and are kept for no longer than it takes to write them.
-    fn push(&mut self, key: &[u8], revision: Revision, news: News) -> Result<(), Damage> {
+    /// Adds an event. Keys and values are copied, because an entry's may share a buffer that should
+    /// live only until they are written.
+    fn push(&mut self, key: &[u8], revision: Revision, kind: ChangeKind) -> Result<(), Corruption> {
         let key = Key::new(Bytes::copy_from_slice(key));
-        let key = key.map_err(|error| Damage::new(WHAT, error.to_string()))?;
-        self.changes.push(Change { key, revision, news });
+        let key = key.map_err(|error| Corruption::new(OBJECT, error.to_string()))?;
+        self.changes.push(Change {
+            key,
+            revision,
+            kind,
+        });
         Ok(())
     }
 }
@@ -158,29 +172,29 @@ mod tests {
 
     use super::*;
     use crate::fsm::apply;
-    use crate::fsm::apply::{Answer, Reads};
+    use crate::fsm::apply::{CommandResult, RowReader};
     use crate::fsm::command::Command;
     use crate::fsm::state::RangeState;
     use crate::storage::{engine, record};
 
     #[derive(Default)]
-    struct Rows(RefCell<BTreeMap<Bytes, Bytes>>);
+    struct MockRows(RefCell<BTreeMap<Bytes, Bytes>>);
 
-    impl Reads for Rows {
+    impl RowReader for MockRows {
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
             Ok(self.0.borrow().get(key).cloned())
         }
     }
 
-    /// A range, and what somebody knows of it who was told its changes alone.
-    struct Range {
+    /// A range, and a mirror of it built only from its change events.
+    struct MirroredRange {
         state: RangeState,
-        rows: Rows,
+        rows: MockRows,
         index: u64,
-        told: BTreeMap<Bytes, Record>,
+        mirror: BTreeMap<Bytes, Record>,
     }
 
-    impl Range {
+    impl MirroredRange {
         fn new() -> Self {
             let descriptor = Descriptor {
                 id: RangeId(5),
@@ -190,29 +204,32 @@ mod tests {
             };
             Self {
                 state: RangeState::empty(descriptor, ReplicaId(11), StoreId(1)),
-                rows: Rows::default(),
+                rows: MockRows::default(),
                 index: 9,
-                told: BTreeMap::new(),
+                mirror: BTreeMap::new(),
             }
         }
 
-        /// Applies an entry, and tells what it has changed.
-        fn entry(&mut self, ms: u64, writes: Vec<Write>) -> Vec<Change> {
+        /// Applies an entry and returns its changes.
+        fn apply_entry(&mut self, ms: u64, writes: Vec<Write>) -> Vec<Change> {
             self.index += 1;
-            let (stamp, before) = (Revision::at_millis(ms), self.state.last_revision);
-            let now_ms = before.advance_to(stamp).millis();
-            let command = Command::Writes { stamp, writes };
+            let (timestamp, before) = (Revision::at_millis(ms), self.state.last_revision);
+            let now_ms = before.advance_to(timestamp).millis();
+            let command = Command::Writes { timestamp, writes };
             let applied = apply::apply(&mut self.state, self.index, &command, &self.rows).unwrap();
-            let (Command::Writes { writes, .. }, Answer::Writes(answers)) = (&command, &applied.answer)
+            let (Command::Writes { writes, .. }, CommandResult::Writes(results)) =
+                (&command, &applied.result)
             else {
                 unreachable!("they are writes");
             };
             let after = self.state.last_revision;
-            let changes = of_entry((before, after), writes, answers, &applied.rows).unwrap();
+            let changes = extract((before, after), writes, results, &applied.rows).unwrap();
             let mut rows = self.rows.0.borrow_mut();
             for row in applied.rows.rows() {
                 match &row.value {
-                    Some(value) => drop(rows.insert(bytes::Bytes::copy_from_slice(&row.key), value.clone())),
+                    Some(value) => {
+                        drop(rows.insert(bytes::Bytes::copy_from_slice(&row.key), value.clone()))
+                    }
                     None => drop(rows.remove(&row.key[..])),
                 }
             }
@@ -220,34 +237,37 @@ mod tests {
             assert!(changes.is_sorted_by_key(|change| change.revision));
             for change in &changes {
                 assert!(change.revision > before && change.revision <= after);
-                self.learn(change, now_ms);
+                self.apply_to_mirror(change, now_ms);
             }
             changes
         }
 
-        fn learn(&mut self, change: &Change, now_ms: u64) {
+        fn apply_to_mirror(&mut self, change: &Change, now_ms: u64) {
             let (key, revision) = (change.key.as_bytes(), change.revision);
-            let known = self.told.remove(key);
-            let is_newer = known.as_ref().is_none_or(|known| known.revision < revision);
-            assert!(is_newer, "{change:?} after {known:?}");
-            match &change.news {
-                News::Put { value, expires_ms } => {
+            let previous = self.mirror.remove(key);
+            let is_newer = previous
+                .as_ref()
+                .is_none_or(|previous| previous.revision < revision);
+            assert!(is_newer, "{change:?} after {previous:?}");
+            match &change.kind {
+                ChangeKind::Put { value, expires_ms } => {
                     let record = Record {
                         revision,
                         expires_ms: *expires_ms,
                         value: value.clone(),
                     };
-                    self.told.insert(key.clone(), record);
+                    self.mirror.insert(key.clone(), record);
                 }
-                News::Deleted => assert!(known.is_some(), "{change:?} of nothing"),
-                News::Expired => {
-                    let has_expired = |record: Record| record.expires_ms != 0 && record.expires_ms <= now_ms;
-                    assert!(known.is_some_and(has_expired), "{change:?} too early");
+                ChangeKind::Deleted => assert!(previous.is_some(), "{change:?} for an absent key"),
+                ChangeKind::Expired => {
+                    let has_expired =
+                        |record: Record| record.expires_ms != 0 && record.expires_ms <= now_ms;
+                    assert!(previous.is_some_and(has_expired), "{change:?} too early");
                 }
             }
         }
 
-        /// The records on disk.
+        /// Returns the stored records.
         fn records(&self) -> BTreeMap<Bytes, Record> {
             let rows = self.rows.0.borrow();
             let records = rows
@@ -271,7 +291,7 @@ mod tests {
             key: name(key),
             condition: Condition::None,
             mutation,
-            once: None,
+            idempotency_key: None,
         }
     }
 
@@ -291,47 +311,51 @@ mod tests {
     fn deletion(key: u8) -> Action {
         Action {
             key: name(key),
-            act: Act::Delete,
+            kind: ActionKind::Delete,
         }
     }
 
-    /// Key, revision less the first one's, and whether a record is there now; none if it had expired.
+    /// Summarizes each change as its key, its revision relative to the first change, and whether
+    /// the record exists afterwards (`None` if it expired).
     fn outline(changes: &[Change]) -> Vec<(u8, u64, Option<bool>)> {
         let first = changes.first().map_or(0, |change| change.revision.0);
         let outline = changes.iter().map(|change| {
-            let is_there = match change.news {
-                News::Put { .. } => Some(true),
-                News::Deleted => Some(false),
-                News::Expired => None,
+            let exists = match change.kind {
+                ChangeKind::Put { .. } => Some(true),
+                ChangeKind::Deleted => Some(false),
+                ChangeKind::Expired => None,
             };
             (
                 change.key.as_bytes()[0] - b'a',
                 change.revision.0 - first,
-                is_there,
+                exists,
             )
         });
         outline.collect()
     }
 
     #[test]
-    fn a_repeated_write_changes_nothing_not_even_in_the_same_entry() {
-        let mut range = Range::new();
-        let named = |sequence, write| Write {
+    fn duplicate_write_emits_no_change() {
+        let mut range = MirroredRange::new();
+        let in_session = |sequence, write| Write {
             session: SessionId(7),
             sequence,
             ..write
         };
-        let (first, second) = (named(1, put(0, 0)), named(2, write(0, Mutation::Delete)));
-        let changes = range.entry(5, vec![first.clone(), second.clone(), first.clone()]);
+        let (first, second) = (
+            in_session(1, put(0, 0)),
+            in_session(2, write(0, Mutation::Delete)),
+        );
+        let changes = range.apply_entry(5, vec![first.clone(), second.clone(), first.clone()]);
         assert_eq!(outline(&changes), [(0, 0, Some(true)), (0, 1, Some(false))]);
-        assert!(range.entry(6, vec![second, first]).is_empty());
+        assert!(range.apply_entry(6, vec![second, first]).is_empty());
     }
 
     #[test]
-    fn a_transaction_changes_what_it_finds_at_one_revision() {
-        let mut range = Range::new();
-        range.entry(5, vec![put(0, 0), put(1, 0)]);
-        let changes = range.entry(
+    fn transaction_changes_share_one_revision() {
+        let mut range = MirroredRange::new();
+        range.apply_entry(5, vec![put(0, 0), put(1, 0)]);
+        let changes = range.apply_entry(
             6,
             vec![
                 write(0, txn(vec![deletion(0), deletion(2), deletion(1)])),
@@ -346,26 +370,31 @@ mod tests {
     }
 
     #[test]
-    fn what_has_expired_is_told_when_it_is_removed_unless_it_is_written_again() {
-        let mut range = Range::new();
-        range.entry(5, vec![put(0, 1), put(1, 1), put(2, 1)]);
-        let removals = [0, 1, 2].map(|key| write(key, Mutation::Delete));
-        let changes = range.entry(9, [&removals[..], &[put(1, 0), put(3, 0)]].concat());
+    fn expiry_is_emitted_on_delete_unless_rewritten() {
+        let mut range = MirroredRange::new();
+        range.apply_entry(5, vec![put(0, 1), put(1, 1), put(2, 1)]);
+        let deletes = [0, 1, 2].map(|key| write(key, Mutation::Delete));
+        let changes = range.apply_entry(9, [&deletes[..], &[put(1, 0), put(3, 0)]].concat());
         assert_eq!(
             outline(&changes),
-            [(1, 0, Some(true)), (3, 1, Some(true)), (0, 1, None), (2, 1, None)]
+            [
+                (1, 0, Some(true)),
+                (3, 1, Some(true)),
+                (0, 1, None),
+                (2, 1, None)
+            ]
         );
     }
 
     #[test]
-    fn a_change_has_memory_of_its_own() {
-        let mut range = Range::new();
-        let changes = range.entry(5, vec![put(0, 0), put(1, 0)]);
-        // Whoever was told has it, too.
-        range.told.clear();
+    fn change_owns_its_key_and_value() {
+        let mut range = MirroredRange::new();
+        let changes = range.apply_entry(5, vec![put(0, 0), put(1, 0)]);
+        // The mirror shares the buffers.
+        range.mirror.clear();
         for change in changes {
             assert!(change.key.as_bytes().is_unique());
-            assert!(matches!(&change.news, News::Put { value, .. } if value.is_unique()));
+            assert!(matches!(&change.kind, ChangeKind::Put { value, .. } if value.is_unique()));
         }
     }
 
@@ -373,12 +402,15 @@ mod tests {
         let value = || (0u8..3).prop_map(|value| Bytes::from(vec![value; 3]));
         let ttl_ms = || prop_oneof![Just(0u64), 1u64..20];
         let act = prop_oneof![
-            2 => (value(), ttl_ms()).prop_map(|(value, ttl_ms)| Act::Put { value, ttl_ms }),
-            2 => Just(Act::Delete),
-            1 => Just(Act::Get),
+            2 => (value(), ttl_ms()).prop_map(|(value, ttl_ms)| ActionKind::Put { value, ttl_ms }),
+            2 => Just(ActionKind::Delete),
+            1 => Just(ActionKind::Get),
         ];
         let branch = prop::collection::btree_map(0u8..5, act, 0..4).prop_map(|acts| {
-            let action = |(key, act)| Action { key: name(key), act };
+            let action = |(key, act)| Action {
+                key: name(key),
+                kind: act,
+            };
             acts.into_iter().map(action).collect::<Vec<_>>()
         });
         prop_oneof![
@@ -406,13 +438,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn who_is_told_all_changes_knows_all_records(
+        fn replaying_changes_reproduces_the_records(
             entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..40),
         ) {
-            let mut range = Range::new();
+            let mut range = MirroredRange::new();
             for (ms, writes) in entries {
-                range.entry(ms, writes);
-                prop_assert_eq!(&range.told, &range.records());
+                range.apply_entry(ms, writes);
+                prop_assert_eq!(&range.mirror, &range.records());
             }
         }
     }

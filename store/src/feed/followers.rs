@@ -1,7 +1,9 @@
-//! Has the other replicas of a watched range remember what changes, so that any of them can go on when its leader is lost.
+//! Makes the followers of a watched range buffer changes, so that any of them can serve watches
+//! after a failover.
 //!
-//! The leader's store tells theirs: when somebody begins to watch, when the range has other members, and again and again, for a store may have
-//! been started anew. That is one message for all the ranges that two stores share. It says for how long, so nobody has to take it back.
+//! The leader's store sends the request when a watch starts, when the membership changes, and
+//! periodically, because a store may have restarted. One message covers all ranges that two stores
+//! share. It carries a retention time, so it never has to be revoked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,88 +11,103 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::feed::{Keep, MAX_KEPT};
+use holdfast_common::proto::feed::{FeedRetainRequest, MAX_RETAIN_RANGES};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use tokio_util::sync::CancellationToken;
 
-use super::WANTED;
+use super::RETENTION;
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Time between two rounds.
-const INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between refreshes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The ranges that a store is to remember the changes of, each with for how long, milliseconds.
-type Ranges = Vec<(RangeId, u32)>;
+/// The ranges whose changes a store should buffer, each with a retention time in milliseconds.
+type RangeRetentions = Vec<(RangeId, u32)>;
 
-/// Looks after what is remembered here, and elsewhere for the ranges that are led here, until `shutdown`.
+/// Maintains the local feeds, and the followers' feeds of the ranges that this store leads, until
+/// `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
-    let mut ticks = clock::every(INTERVAL);
+    let mut ticks = clock::every(REFRESH_INTERVAL);
     loop {
         let replicas = tokio::select! {
             biased;
             () = shutdown.cancelled() => return,
             _ = ticks.tick() => host.replicas(),
-            ranges = host.site.feeds.to_announce() => {
+            ranges = host.ctx.feeds.next_announcements() => {
                 ranges.into_iter().filter_map(|range| host.replica(range)).collect()
             }
         };
         let now = clock::now();
-        for (store, ranges) in wanted(&host, &replicas, now) {
-            for ranges in ranges.chunks(MAX_KEPT) {
-                tell(&host, store, ranges.to_vec(), now);
+        for (store, ranges) in retentions_by_store(&host, &replicas, now) {
+            for ranges in ranges.chunks(MAX_RETAIN_RANGES) {
+                send_retentions(&host, store, ranges.to_vec(), now);
             }
         }
     }
 }
 
-/// What each of the other stores is to remember. What nobody wants any more is forgotten here.
-fn wanted(host: &Host, replicas: &[Arc<Replica>], now: Instant) -> BTreeMap<StoreId, Ranges> {
-    let mut wanted: BTreeMap<_, Ranges> = BTreeMap::new();
+/// Returns the ranges that each other store should buffer. Also drops the local buffers that have
+/// expired.
+fn retentions_by_store(
+    host: &Host,
+    replicas: &[Arc<Replica>],
+    now: Instant,
+) -> BTreeMap<StoreId, RangeRetentions> {
+    let mut by_store: BTreeMap<_, RangeRetentions> = BTreeMap::new();
     for replica in replicas {
-        let left = replica.shared.feed().tend(now);
-        let Some(left) = left.filter(|_| replica.leads()) else {
+        let remaining = replica.shared.feed().maintain(now);
+        let Some(remaining) = remaining.filter(|_| replica.is_leader()) else {
             continue;
         };
-        let left_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        let remaining_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
         let descriptor = replica.descriptor();
         let members = descriptor.iter().flat_map(|range| &range.replicas);
-        for member in members.filter(|member| member.store != host.site.store) {
-            let ranges = wanted.entry(member.store).or_default();
-            ranges.push((replica.range, left_ms));
+        for member in members.filter(|member| member.store != host.ctx.store) {
+            let ranges = by_store.entry(member.store).or_default();
+            ranges.push((replica.range, remaining_ms));
         }
     }
-    wanted
+    by_store
 }
 
-/// Lost, it is said again.
-fn tell(host: &Host, store: StoreId, ranges: Ranges, now: Instant) {
-    let Some(address) = host.site.addresses.get(store) else {
+/// Best effort: the next refresh replaces a lost message.
+fn send_retentions(host: &Host, store: StoreId, ranges: RangeRetentions, now: Instant) {
+    let Some(address) = host.ctx.addresses.get(store) else {
         return;
     };
-    let peer = host.site.client.peer(&address, Lane::Fast);
-    let body = proto::encode(&Keep { ranges });
-    peer.call_with(method::STORE_KEEP, body, now + INTERVAL, drop);
+    let peer = host.ctx.client.peer(&address, Lane::Fast);
+    let body = proto::encode(&FeedRetainRequest { ranges });
+    peer.call_with(
+        method::STORE_FEED_RETAIN,
+        body,
+        now + REFRESH_INTERVAL,
+        drop,
+    );
 }
 
 impl Host {
-    /// A range has other bounds or members: those who are new are to remember, too.
-    pub(crate) fn keep_elsewhere(&self, range: RangeId) {
+    /// Asks new replicas to buffer changes too, after a watched range's bounds or membership
+    /// changed.
+    pub(crate) fn announce_feed(&self, range: RangeId) {
         let replica = self.replica(range);
-        if replica.is_some_and(|replica| replica.shared.feed().is_kept()) {
-            self.site.feeds.announce(range);
+        if replica.is_some_and(|replica| replica.shared.feed().is_enabled()) {
+            self.ctx.feeds.announce(range);
         }
     }
 
-    /// Remembers what changes in the ranges that a leader's store names, as far as they have replicas here.
-    pub(crate) fn keep(&self, request: &Keep) {
+    /// Enables the feeds of the ranges in a leader's request that have a local replica.
+    pub(crate) fn enable_feeds(&self, request: &FeedRetainRequest) {
         let now = clock::now();
-        for (range, left_ms) in request.ranges.iter().take(MAX_KEPT) {
+        for (range, remaining_ms) in request.ranges.iter().take(MAX_RETAIN_RANGES) {
             if let Some(replica) = self.replica(*range) {
-                let left = Duration::from_millis(u64::from(*left_ms)).min(WANTED);
-                replica.shared.feed().keep(&self.site.feeds, now + left);
+                let remaining = Duration::from_millis(u64::from(*remaining_ms)).min(RETENTION);
+                replica
+                    .shared
+                    .feed()
+                    .enable(&self.ctx.feeds, now + remaining);
             }
         }
     }

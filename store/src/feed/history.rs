@@ -1,184 +1,202 @@
-//! The last changes of a range, in the order of their revisions. Pure.
+//! Change history: the recent changes of a range in revision order. Performs no I/O.
 //!
-//! It is complete above a floor, which each part of the keys has for itself ([`Floors`]): forgetting a change raises that of its part, and
-//! what other ranges bring along keeps theirs. A reader needs no place of his own in it: the revision that he has reached tells where
-//! to go on, also after a split, a merge, or at another replica.
+//! The history is complete above a compact revision, which is tracked per key segment
+//! ([`CompactRevisions`]). Evicting a change raises that of its segment, and changes merged in from
+//! another range keep theirs. A watcher needs no position in the buffer: its revision says where to
+//! resume, even after a split or merge or on another replica.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{Change, News, Told};
+use holdfast_common::proto::feed::{Change, ChangeKind, FeedBatch};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
-use super::compact_revisions::Floors;
+use super::compact_revisions::CompactRevisions;
 use crate::failpoint;
 
-/// Bytes of changes from which on the rest goes into the next item.
-const ITEM_BYTES: usize = 256 << 10;
+/// Size at which a page is full and the remaining changes go into the next one.
+const PAGE_BYTES: usize = 256 << 10;
 
-/// Most changes that are looked at for one item: nothing is applied meanwhile.
+/// Maximum changes examined per page. The apply path is blocked during a read.
 const MAX_VISITED: usize = 4_096;
 
-/// What a change takes beside its key and value, about.
-const CHANGE_BYTES: usize = 160;
+/// Approximate memory overhead of a change beyond its key and value.
+const CHANGE_OVERHEAD_BYTES: usize = 160;
 
-/// See the module.
+/// A buffer of changes in revision order, evicted oldest first.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct ChangeHistory {
     changes: VecDeque<Change>,
-    /// What they take.
+    /// Memory used by the changes.
     bytes: usize,
-    /// No change up to here is yet to come.
+    /// All changes up to this revision have been appended.
     through: Revision,
-    /// What lies above is the last entry's.
-    last: Revision,
-    floors: Floors,
+    /// Changes above this revision belong to the last entry.
+    last_entry_start: Revision,
+    compact_revisions: CompactRevisions,
 }
 
-/// A reader has not reached what is remembered.
+/// The watcher's revision is below the compact revision of its span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Forgotten;
+pub(super) struct HistoryCompacted;
 
-/// What there is for a reader.
+/// One page of changes for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
-    pub(super) told: Told,
-    /// Whether there is no more.
-    pub(super) is_all: bool,
+pub(super) struct HistoryPage {
+    pub(super) item: FeedBatch,
+    /// No further changes are buffered.
+    pub(super) is_last: bool,
 }
 
-impl History {
-    /// Of a range whose last revision is `through`: what comes next will be remembered.
-    pub(super) fn begin(through: Revision) -> Self {
-        Self::of(VecDeque::new(), through, Floors::at(through))
+impl ChangeHistory {
+    /// Creates an empty history for a range whose last revision is `through`.
+    pub(super) fn new(through: Revision) -> Self {
+        Self::from_parts(VecDeque::new(), through, CompactRevisions::new(through))
     }
 
-    fn of(changes: VecDeque<Change>, through: Revision, floors: Floors) -> Self {
+    fn from_parts(
+        changes: VecDeque<Change>,
+        through: Revision,
+        compact_revisions: CompactRevisions,
+    ) -> Self {
         Self {
-            bytes: changes.iter().map(size).sum(),
+            bytes: changes.iter().map(change_bytes).sum(),
             changes,
             through,
-            last: through,
-            floors,
+            last_entry_start: through,
+            compact_revisions,
         }
     }
 
-    /// Up to which revision it has come.
+    /// Returns the revision that the history has reached.
     pub(super) fn through(&self) -> Revision {
         self.through
     }
 
-    /// What it takes, bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds what an entry has changed, which may be nothing, in the order of revisions. They lie above all others, and not above `through`.
+    /// Appends an entry's changes, possibly none. They must be in revision order, above all earlier
+    /// changes and not above `through`.
     pub(super) fn append(&mut self, changes: Vec<Change>, through: Revision) {
         if !changes.is_empty() {
-            self.last = self.through;
+            self.last_entry_start = self.through;
         }
-        self.bytes += changes.iter().map(size).sum::<usize>();
+        self.bytes += changes.iter().map(change_bytes).sum::<usize>();
         self.changes.extend(changes);
         self.through = through;
     }
 
-    /// Has it forget changes of other keys without those of a span counting as forgotten, if there is room to tell them apart.
-    pub(super) fn set_apart(&mut self, span: &Span) {
-        self.floors.set_apart(span);
+    /// Gives `span` its own compact revision, if the segment limit allows, so that evicting other
+    /// keys does not affect it.
+    pub(super) fn track_span(&mut self, span: &Span) {
+        self.compact_revisions.track_span(span);
     }
 
-    /// Forgets the oldest changes until the others take no more than `most` bytes. If it `spares` the last entry, that one's stay.
-    pub(super) fn forget(&mut self, most: usize, spares: bool) {
-        while self.bytes > most
+    /// Evicts the oldest changes until at most `max_bytes` remain. With `keep_last_entry`, the last
+    /// entry's changes are never evicted.
+    pub(super) fn evict(&mut self, max_bytes: usize, keep_last_entry: bool) {
+        while self.bytes > max_bytes
             && let Some(oldest) = self.changes.front()
-            && !(spares && oldest.revision > self.last)
+            && !(keep_last_entry && oldest.revision > self.last_entry_start)
         {
-            self.floors.raise(oldest.key.as_ref(), oldest.revision);
-            self.bytes -= size(oldest);
+            self.compact_revisions
+                .raise(oldest.key.as_ref(), oldest.revision);
+            self.bytes -= change_bytes(oldest);
             self.changes.pop_front();
         }
-        // By itself a queue keeps all the room that it ever had.
+        // A `VecDeque` never shrinks by itself.
         if self.changes.len() < self.changes.capacity() / 4 {
             self.changes.shrink_to(2 * self.changes.len());
         }
     }
 
-    /// Cuts off what it has of the keys from `at` on.
+    /// Splits off the changes of the keys from `at` on.
     pub(super) fn split_off(&mut self, at: &[u8]) -> Self {
-        let (last, through) = (self.last, self.through);
+        let (last_entry_start, through) = (self.last_entry_start, self.through);
         let changes = std::mem::take(&mut self.changes).into_iter();
         let (left, right) = changes.partition(|change| change.key.as_bytes()[..] < *at);
-        let floors = self.floors.split_off(at);
+        let compact_revisions = self.compact_revisions.split_off(at);
         *self = Self {
-            last,
-            ..Self::of(left, through, self.floors.clone())
+            last_entry_start,
+            ..Self::from_parts(left, through, self.compact_revisions.clone())
         };
         Self {
-            last,
-            ..Self::of(right, through, floors)
+            last_entry_start,
+            ..Self::from_parts(right, through, compact_revisions)
         }
     }
 
-    /// Takes over what `right` has of the keys from `at` on. None of their last entries is spared any more: two that had the same revision
-    /// would have to be told in one item, however large both are.
-    pub(super) fn join(&mut self, at: &[u8], right: Self) {
+    /// Merges in `right`, the history of the keys from `at` on. Neither last entry is protected
+    /// from eviction afterwards: if they shared a revision, they would have to be sent in one page
+    /// regardless of size.
+    pub(super) fn merge(&mut self, at: &[u8], right: Self) {
         let mut changes: Vec<_> = std::mem::take(&mut self.changes).into();
         changes.extend(right.changes);
         changes.sort_by_key(|change| change.revision);
-        self.floors.join(at, &right.floors);
+        self.compact_revisions.merge(at, &right.compact_revisions);
         let through = self.through.max(right.through);
-        *self = Self::of(changes.into(), through, self.floors.clone());
+        *self = Self::from_parts(changes.into(), through, self.compact_revisions.clone());
     }
 
-    /// What has changed in `span` after a revision, as much as belongs into one item; changes that share a revision are never parted. A
-    /// reader who is ahead has missed nothing.
-    pub(super) fn read(&self, span: &Span, after: Revision, keys_only: bool) -> Result<Found, Forgotten> {
-        if self.floors.of(span) > after && !failpoint::forgetting_is_hidden() {
-            return Err(Forgotten);
+    /// Returns one page of the changes in `span` after revision `after`. Changes with the same
+    /// revision are never split across pages. A watcher that is ahead of the history has missed
+    /// nothing.
+    pub(super) fn read(
+        &self,
+        span: &Span,
+        after: Revision,
+        keys_only: bool,
+    ) -> Result<HistoryPage, HistoryCompacted> {
+        if self.compact_revisions.max_in(span) > after && !failpoint::feed_eviction_is_hidden() {
+            return Err(HistoryCompacted);
         }
-        let mut found = Found {
-            told: Told {
+        let mut page = HistoryPage {
+            item: FeedBatch {
                 changes: Vec::new(),
                 through: self.through.max(after),
-                held: Vec::new(),
+                locks: Vec::new(),
             },
-            is_all: true,
+            is_last: true,
         };
-        let first = self.changes.partition_point(|change| change.revision <= after);
+        let first = self
+            .changes
+            .partition_point(|change| change.revision <= after);
         let (mut bytes, mut reached) = (0, after);
         for (visited, change) in self.changes.range(first..).enumerate() {
-            if (bytes >= ITEM_BYTES || visited >= MAX_VISITED) && change.revision > reached {
-                found.told.through = reached;
-                found.is_all = false;
+            if (bytes >= PAGE_BYTES || visited >= MAX_VISITED) && change.revision > reached {
+                page.item.through = reached;
+                page.is_last = false;
                 break;
             }
             reached = change.revision;
             if span.contains(change.key.as_ref()) {
-                let change = told(change, keys_only);
-                bytes += size(&change);
-                found.told.changes.push(change);
+                let change = project(change, keys_only);
+                bytes += change_bytes(&change);
+                page.item.changes.push(change);
             }
         }
-        Ok(found)
+        Ok(page)
     }
 }
 
-fn size(change: &Change) -> usize {
-    let value = match &change.news {
-        News::Put { value, .. } => value.len(),
-        News::Deleted | News::Expired => 0,
+fn change_bytes(change: &Change) -> usize {
+    let value = match &change.kind {
+        ChangeKind::Put { value, .. } => value.len(),
+        ChangeKind::Deleted | ChangeKind::Expired => 0,
     };
-    CHANGE_BYTES + change.key.as_bytes().len() + value
+    CHANGE_OVERHEAD_BYTES + change.key.as_bytes().len() + value
 }
 
-fn told(change: &Change, keys_only: bool) -> Change {
-    match &change.news {
-        News::Put { expires_ms, .. } if keys_only => Change {
+fn project(change: &Change, keys_only: bool) -> Change {
+    match &change.kind {
+        ChangeKind::Put { expires_ms, .. } if keys_only => Change {
             key: change.key.clone(),
             revision: change.revision,
-            news: News::Put {
+            kind: ChangeKind::Put {
                 value: Bytes::new(),
                 expires_ms: *expires_ms,
             },
@@ -198,7 +216,7 @@ mod tests {
         Change {
             key: Key::new(key.to_owned()).unwrap(),
             revision: Revision(revision),
-            news: News::Put {
+            kind: ChangeKind::Put {
                 value: vec![7; length].into(),
                 expires_ms: 0,
             },
@@ -209,26 +227,30 @@ mod tests {
         Span::new(start, end).unwrap()
     }
 
-    /// All that a reader gets who comes back until there is no more.
-    fn read_all(history: &History, span: &Span, after: u64) -> Result<Vec<Change>, Forgotten> {
+    /// Reads pages until the last one and returns all changes.
+    fn read_all(
+        history: &ChangeHistory,
+        span: &Span,
+        after: u64,
+    ) -> Result<Vec<Change>, HistoryCompacted> {
         let (mut changes, mut reached) = (Vec::new(), Revision(after));
         loop {
-            let found = history.read(span, reached, false)?;
-            assert!(found.told.through >= reached, "it never falls");
-            reached = found.told.through;
-            changes.extend(found.told.changes);
-            if found.is_all {
+            let page = history.read(span, reached, false)?;
+            assert!(page.item.through >= reached, "the revision never decreases");
+            reached = page.item.through;
+            changes.extend(page.item.changes);
+            if page.is_last {
                 return Ok(changes);
             }
         }
     }
 
     #[test]
-    fn a_reader_goes_on_where_he_was_and_comes_along_with_the_range() {
-        let mut history = History::begin(Revision(10));
+    fn read_resumes_after_a_revision_and_reports_progress() {
+        let mut history = ChangeHistory::new(Revision(10));
         history.append(vec![put("a", 11, 1), put("m", 12, 1)], Revision(12));
         history.append(Vec::new(), Revision(20));
-        let read = |span: Span, after| history.read(&span, Revision(after), false).unwrap().told;
+        let read = |span: Span, after| history.read(&span, Revision(after), false).unwrap().item;
         let both = [put("a", 11, 1), put("m", 12, 1)];
         for (span, after, changes, through) in [
             (span("", ""), 10, &both[..], 20),
@@ -237,69 +259,80 @@ mod tests {
             (span("x", "y"), 10, &[], 20),
             (span("", ""), 99, &[], 99),
         ] {
-            let told = read(span, after);
-            assert_eq!((&told.changes[..], told.through), (changes, Revision(through)));
+            let item = read(span, after);
+            assert_eq!(
+                (&item.changes[..], item.through),
+                (changes, Revision(through))
+            );
         }
-        assert_eq!(history.read(&span("x", "y"), Revision(9), false), Err(Forgotten));
+        assert_eq!(
+            history.read(&span("x", "y"), Revision(9), false),
+            Err(HistoryCompacted)
+        );
     }
 
     #[test]
-    fn values_stay_behind_when_only_keys_are_asked_for() {
-        let mut history = History::begin(Revision(10));
+    fn keys_only_omits_values() {
+        let mut history = ChangeHistory::new(Revision(10));
         history.append(vec![put("a", 11, 100)], Revision(11));
-        let found = history.read(&Span::everything(), Revision(10), true).unwrap();
-        assert_eq!(found.told.changes, [put("a", 11, 0)]);
+        let page = history
+            .read(&Span::everything(), Revision(10), true)
+            .unwrap();
+        assert_eq!(page.item.changes, [put("a", 11, 0)]);
     }
 
     #[test]
-    fn items_are_bounded_and_never_part_what_has_one_revision() {
-        let mut history = History::begin(Revision(10));
-        let large = ["a", "b"].map(|key| put(key, 11, ITEM_BYTES));
+    fn pages_are_bounded_and_never_split_a_revision() {
+        let mut history = ChangeHistory::new(Revision(10));
+        let large = ["a", "b"].map(|key| put(key, 11, PAGE_BYTES));
         history.append(large.to_vec(), Revision(11));
         history.append(vec![put("c", 12, 1)], Revision(12));
         let everything = Span::everything();
         let first = history.read(&everything, Revision(10), false).unwrap();
-        assert_eq!((first.told.changes.len(), first.told.through), (2, Revision(11)));
-        assert!(!first.is_all);
+        assert_eq!(
+            (first.item.changes.len(), first.item.through),
+            (2, Revision(11))
+        );
+        assert!(!first.is_last);
         let second = history.read(&everything, Revision(11), false).unwrap();
-        assert_eq!((second.told.changes.len(), second.is_all), (1, true));
+        assert_eq!((second.item.changes.len(), second.is_last), (1, true));
     }
 
     #[test]
-    fn who_asks_for_little_among_much_is_told_how_far_he_has_come() {
-        let mut history = History::begin(Revision(0));
+    fn page_without_matches_still_reports_progress() {
+        let mut history = ChangeHistory::new(Revision(0));
         let count = 2 * MAX_VISITED as u64 + 1;
         for revision in 1..=count {
             history.append(vec![put("hot", revision, 1)], Revision(revision));
         }
-        let found = history.read(&span("a", "b"), Revision(0), false).unwrap();
-        assert_eq!((found.told.changes.len(), found.is_all), (0, false));
-        assert_eq!(found.told.through, Revision(MAX_VISITED as u64));
+        let page = history.read(&span("a", "b"), Revision(0), false).unwrap();
+        assert_eq!((page.item.changes.len(), page.is_last), (0, false));
+        assert_eq!(page.item.through, Revision(MAX_VISITED as u64));
         let all = read_all(&history, &span("hot", ""), 0).unwrap();
         assert_eq!(all.len() as u64, count);
     }
 
     #[test]
-    fn the_oldest_are_forgotten_and_the_last_entry_may_be_spared() {
-        let mut history = History::begin(Revision(10));
+    fn eviction_is_oldest_first_and_can_keep_the_last_entry() {
+        let mut history = ChangeHistory::new(Revision(10));
         history.append(vec![put("a", 11, 100)], Revision(11));
         history.append(vec![put("b", 12, 100), put("c", 13, 100)], Revision(13));
         history.append(Vec::new(), Revision(14));
-        history.forget(0, true);
+        history.evict(0, true);
         let everything = Span::everything();
-        assert_eq!(read_all(&history, &everything, 10), Err(Forgotten));
+        assert_eq!(read_all(&history, &everything, 10), Err(HistoryCompacted));
         assert_eq!(read_all(&history, &everything, 11).unwrap().len(), 2);
-        history.forget(0, false);
+        history.evict(0, false);
         assert_eq!(history.bytes(), 0);
-        assert_eq!(read_all(&history, &everything, 12), Err(Forgotten));
+        assert_eq!(read_all(&history, &everything, 12), Err(HistoryCompacted));
         assert_eq!(read_all(&history, &everything, 13), Ok(Vec::new()));
     }
 
-    /// He was away while others changed a lot.
+    /// The watcher was disconnected while other keys changed heavily.
     #[test]
-    fn who_comes_back_to_keys_that_hardly_change_is_not_too_late() {
-        let mut history = History::begin(Revision(10));
-        history.set_apart(&span("m", "n"));
+    fn watcher_of_a_tracked_cold_span_can_resume() {
+        let mut history = ChangeHistory::new(Revision(10));
+        history.track_span(&span("m", "n"));
         for revision in 11..20 {
             history.append(
                 vec![put("a", revision, 1), put("x", revision, 1)],
@@ -307,45 +340,51 @@ mod tests {
             );
         }
         history.append(vec![put("m", 20, 1)], Revision(20));
-        history.forget(CHANGE_BYTES + 2, false);
-        assert_eq!(read_all(&history, &span("m", "n"), 10), Ok(vec![put("m", 20, 1)]));
+        history.evict(CHANGE_OVERHEAD_BYTES + 2, false);
+        assert_eq!(
+            read_all(&history, &span("m", "n"), 10),
+            Ok(vec![put("m", 20, 1)])
+        );
         for (start, end) in [("a", "b"), ("x", ""), ("", "")] {
-            assert_eq!(read_all(&history, &span(start, end), 18), Err(Forgotten));
+            assert_eq!(
+                read_all(&history, &span(start, end), 18),
+                Err(HistoryCompacted)
+            );
         }
     }
 
-    /// What changes take is counted without the queue's room for more of them.
+    /// Memory accounting ignores the queue's unused capacity.
     #[test]
-    fn whoever_forgets_gives_the_room_back() {
-        let mut history = History::begin(Revision(0));
+    fn eviction_shrinks_the_queue() {
+        let mut history = ChangeHistory::new(Revision(0));
         for revision in 1..=10_000 {
             history.append(vec![put("a", revision, 1)], Revision(revision));
         }
-        history.forget(100 * CHANGE_BYTES, true);
-        let (left, room) = (history.changes.len(), history.changes.capacity());
-        assert!(left > 0 && room <= 4 * left, "{room} for {left}");
+        history.evict(100 * CHANGE_OVERHEAD_BYTES, true);
+        let (len, capacity) = (history.changes.len(), history.changes.capacity());
+        assert!(len > 0 && capacity <= 4 * len, "{capacity} for {len}");
     }
 
-    /// What happens to a range, and to a neighbour that comes and goes.
+    /// An operation on a range or on the neighbor that splits from it and merges back.
     #[derive(Clone, Debug)]
     enum Event {
         /// An entry that changes these keys, all at one revision or each at its own.
-        Entry { keys: Vec<u8>, is_one: bool },
-        /// All is forgotten but so many bytes.
-        Forget(usize),
-        /// The keys from here on become another range's, if none is there, and their own again otherwise.
-        Part(u8),
-        /// Somebody watches this key.
-        SetApart(u8),
+        Entry { keys: Vec<u8>, same_revision: bool },
+        /// Evicts all but this many bytes.
+        Evict(usize),
+        /// Splits at this key if there is no neighbor, and otherwise merges the neighbor back.
+        SplitOrMerge(u8),
+        /// A watcher subscribes to this key.
+        TrackSpan(u8),
     }
 
     fn any_event() -> impl Strategy<Value = Event> {
         prop_oneof![
             6 => (prop::collection::btree_set(0u8..9, 0..4), any::<bool>())
-                .prop_map(|(keys, is_one)| Event::Entry { keys: keys.into_iter().collect(), is_one }),
-            1 => (0usize..2_000).prop_map(Event::Forget),
-            2 => (1u8..9).prop_map(Event::Part),
-            1 => (0u8..9).prop_map(Event::SetApart),
+                .prop_map(|(keys, same_revision)| Event::Entry { keys: keys.into_iter().collect(), same_revision }),
+            1 => (0usize..2_000).prop_map(Event::Evict),
+            2 => (1u8..9).prop_map(Event::SplitOrMerge),
+            1 => (0u8..9).prop_map(Event::TrackSpan),
         ]
     }
 
@@ -355,45 +394,45 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_told_is_what_has_changed_or_it_is_forgotten(
+        fn read_returns_exactly_the_changes_or_compacted(
             events in prop::collection::vec(any_event(), 1..60),
             from in 0u8..9,
             length in 1u8..9,
         ) {
-            let mut range = History::begin(Revision(1));
-            let (mut neighbour, mut all, mut last) = (None::<(u8, History)>, Vec::new(), 1u64);
-            let mut has_forgotten = false;
+            let mut range = ChangeHistory::new(Revision(1));
+            let (mut neighbor, mut all, mut last) = (None::<(u8, ChangeHistory)>, Vec::new(), 1u64);
+            let mut has_evicted = false;
             for event in events {
                 match event {
-                    Event::Entry { keys, is_one } => {
+                    Event::Entry { keys, same_revision } => {
                         let before = last;
-                        let (mut left, mut right) = (Vec::new(), Vec::new());
+                        let (mut len, mut right) = (Vec::new(), Vec::new());
                         for (count, key) in (1..).zip(keys) {
-                            last = if is_one { before + 1 } else { before + count };
+                            last = if same_revision { before + 1 } else { before + count };
                             let change = put(&name(key), last, 10);
                             all.push(change.clone());
-                            let is_right = neighbour.as_ref().is_some_and(|(at, _)| key >= *at);
-                            if is_right { right.push(change) } else { left.push(change) }
+                            let is_right = neighbor.as_ref().is_some_and(|(at, _)| key >= *at);
+                            if is_right { right.push(change) } else { len.push(change) }
                         }
                         last += 1;
-                        range.append(left, Revision(last));
-                        if let Some((_, neighbour)) = &mut neighbour {
-                            neighbour.append(right, Revision(last));
+                        range.append(len, Revision(last));
+                        if let Some((_, neighbor)) = &mut neighbor {
+                            neighbor.append(right, Revision(last));
                         }
                     }
-                    Event::Forget(most) => {
-                        has_forgotten |= range.bytes() > most;
-                        range.forget(most, false);
+                    Event::Evict(max_bytes) => {
+                        has_evicted |= range.bytes() > max_bytes;
+                        range.evict(max_bytes, false);
                     }
-                    Event::Part(key) => match neighbour.take() {
-                        None => neighbour = Some((key, range.split_off(name(key).as_bytes()))),
-                        Some((at, right)) => range.join(name(at).as_bytes(), right),
+                    Event::SplitOrMerge(key) => match neighbor.take() {
+                        None => neighbor = Some((key, range.split_off(name(key).as_bytes()))),
+                        Some((at, right)) => range.merge(name(at).as_bytes(), right),
                     },
-                    Event::SetApart(key) => range.set_apart(&Span::new(name(key), name(key + 1)).unwrap()),
+                    Event::TrackSpan(key) => range.track_span(&Span::new(name(key), name(key + 1)).unwrap()),
                 }
             }
-            if let Some((at, right)) = neighbour {
-                range.join(name(at).as_bytes(), right);
+            if let Some((at, right)) = neighbor {
+                range.merge(name(at).as_bytes(), right);
             }
             let wanted = Span::new(name(from), name(from + length)).unwrap();
             for after in 1..=last {
@@ -403,8 +442,8 @@ mod tests {
                     .cloned()
                     .collect();
                 match read_all(&range, &wanted, after) {
-                    Ok(told) => prop_assert_eq!(told, expected),
-                    Err(Forgotten) => prop_assert!(has_forgotten, "all of it was remembered"),
+                    Ok(item) => prop_assert_eq!(item, expected),
+                    Err(HistoryCompacted) => prop_assert!(has_evicted, "nothing was evicted"),
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! What all feeds of a store share: memory, and word of those that begin, end, or go from one range to another.
+//! Store-wide change feed state: the memory budget, watch streams, announcements to followers and
+//! buffer handovers between ranges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,61 +11,62 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Kept;
+use super::FeedBuffer;
 
-/// Most that a feed remembers, bytes, but for its last entry.
-const MOST_BYTES: usize = 8 << 20;
+/// Maximum size of one feed's buffer, not counting its last entry.
+const MAX_FEED_BYTES: usize = 8 << 20;
 
-/// See the module.
-pub(crate) struct Feeds {
-    room: Arc<Room>,
-    /// Ranges whose feeds other replicas may not have heard of.
+/// State shared by all change feeds of a store.
+pub(crate) struct FeedManager {
+    budget: Arc<FeedBudget>,
+    /// Ranges whose followers may not know yet that they should buffer changes.
     to_announce: Mutex<Vec<RangeId>>,
-    news: Notify,
-    /// What ranges remember whose replica here has ended, or is yet to begin.
-    left: Mutex<HashMap<RangeId, Kept, IdHash>>,
-    /// Those who are told.
+    announce_notify: Notify,
+    /// Buffers of ranges whose local replica has stopped or has not started yet.
+    handovers: Mutex<HashMap<RangeId, FeedBuffer, IdHash>>,
+    /// The running watch streams.
     streams: TaskTracker,
-    /// The store stops: nobody is told any more.
+    /// Cancelled when the store stops, which ends all streams.
     stopped: CancellationToken,
 }
 
-/// Half of it is for whoever changes a lot. Of the other half each feed has an equal part for itself.
-struct Room {
-    most: usize,
+/// Memory budget of all feeds. One half is a common pool for busy feeds, and the other is divided
+/// equally among all feeds.
+struct FeedBudget {
+    max_bytes: usize,
     bytes: AtomicUsize,
     feeds: AtomicUsize,
 }
 
-impl Feeds {
-    /// Feeds that may take `most` bytes together.
-    pub(crate) fn new(most: usize) -> Self {
-        let room = Room {
-            most,
+impl FeedManager {
+    /// Creates a manager whose feeds may use `max_bytes` in total.
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        let budget = FeedBudget {
+            max_bytes,
             bytes: AtomicUsize::new(0),
             feeds: AtomicUsize::new(0),
         };
         Self {
-            room: Arc::new(room),
+            budget: Arc::new(budget),
             to_announce: Mutex::default(),
-            news: Notify::new(),
-            left: Mutex::default(),
+            announce_notify: Notify::new(),
+            handovers: Mutex::default(),
             streams: TaskTracker::new(),
             stopped: CancellationToken::new(),
         }
     }
 
-    /// What they take, bytes.
+    /// Returns the memory used by all feeds, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.room.bytes.load(Ordering::Relaxed)
+        self.budget.bytes.load(Ordering::Relaxed)
     }
 
-    /// How many are told.
+    /// Returns the number of running watch streams.
     pub(crate) fn streams(&self) -> usize {
         self.streams.len()
     }
 
-    /// Ends all streams, and returns when each reader was sent how far he has come.
+    /// Ends all streams and waits until each watcher has been sent its final progress notification.
     pub(crate) async fn stop(&self) {
         self.stopped.cancel();
         self.streams.close();
@@ -76,96 +78,101 @@ impl Feeds {
         self.stopped.cancelled().await;
     }
 
-    /// Keeps what is remembered of a range until it is [asked](Self::take) for.
-    pub(crate) fn leave(&self, range: RangeId, feed: Kept) {
-        self.left.lock().insert(range, feed);
+    /// Keeps a range's buffer until it is [taken](Self::take_handover).
+    pub(crate) fn put_handover(&self, range: RangeId, buffer: FeedBuffer) {
+        self.handovers.lock().insert(range, buffer);
     }
 
-    /// What was left of a range.
-    pub(crate) fn take(&self, range: RangeId) -> Option<Kept> {
-        self.left.lock().remove(&range)
+    /// Takes the buffer that was handed over for a range.
+    pub(crate) fn take_handover(&self, range: RangeId) -> Option<FeedBuffer> {
+        self.handovers.lock().remove(&range)
     }
 
-    /// A part of the room for one more.
-    pub(super) fn share(&self) -> Share {
-        Share::of(&self.room)
+    /// Returns a share of the budget for a new feed.
+    pub(super) fn share(&self) -> FeedMemoryShare {
+        FeedMemoryShare::new(&self.budget)
     }
 
-    /// Runs a task that tells somebody.
-    pub(super) fn tell(&self, stream: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns the task of a watch stream.
+    pub(super) fn spawn_stream(&self, stream: impl Future<Output = ()> + Send + 'static) {
         self.streams.spawn(stream);
     }
 
-    /// The other replicas of a range are to hear at once that its changes are to be remembered.
+    /// Schedules an immediate request to a range's followers to buffer its changes.
     pub(super) fn announce(&self, range: RangeId) {
         self.to_announce.lock().push(range);
-        self.news.notify_one();
+        self.announce_notify.notify_one();
     }
 
-    /// Waits until there is something to announce: the ranges.
-    pub(super) async fn to_announce(&self) -> Vec<RangeId> {
-        self.news.notified().await;
+    /// Waits for ranges to announce and returns them.
+    pub(super) async fn next_announcements(&self) -> Vec<RangeId> {
+        self.announce_notify.notified().await;
         std::mem::take(&mut *self.to_announce.lock())
     }
 }
 
-/// One feed's part of the room, given back when dropped.
-pub(super) struct Share {
-    room: Arc<Room>,
+/// One feed's share of the memory budget, released on drop.
+pub(super) struct FeedMemoryShare {
+    budget: Arc<FeedBudget>,
     bytes: usize,
 }
 
-impl Share {
-    fn of(room: &Arc<Room>) -> Self {
-        room.feeds.fetch_add(1, Ordering::Relaxed);
+impl FeedMemoryShare {
+    fn new(budget: &Arc<FeedBudget>) -> Self {
+        budget.feeds.fetch_add(1, Ordering::Relaxed);
         Self {
-            room: room.clone(),
+            budget: budget.clone(),
             bytes: 0,
         }
     }
 
-    /// One for another feed.
-    pub(super) fn another(&self) -> Self {
-        Self::of(&self.room)
+    /// Returns a share of the same budget for another feed.
+    pub(super) fn sibling(&self) -> Self {
+        Self::new(&self.budget)
     }
 
-    /// The feed takes so many bytes now.
+    /// Sets the feed's current memory usage.
     pub(super) fn set(&mut self, bytes: usize) {
-        self.room.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.room.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.bytes = bytes;
     }
 
-    /// How much the feed may take, bytes: no more than it does when the common half is used up.
-    pub(super) fn most(&self) -> usize {
-        self.room_beside(self.bytes)
+    /// Returns the feed's size limit. Once the common pool is exhausted, a feed above its fair
+    /// share cannot grow.
+    pub(super) fn max_bytes(&self) -> usize {
+        self.allowance(self.bytes)
     }
 
-    /// How much it may keep of that, bytes: half of what it has beyond its own part goes to others when the common half is used up.
-    pub(super) fn to_keep(&self) -> usize {
-        self.room_beside(self.bytes / 2)
+    /// Returns the size that the feed should shrink to. Once the common pool is exhausted, that is
+    /// half its current size, but at least its fair share.
+    pub(super) fn shrink_target(&self) -> usize {
+        self.allowance(self.bytes / 2)
     }
 
-    fn room_beside(&self, had: usize) -> usize {
-        let (half, taken) = (self.room.most / 2, self.room.bytes.load(Ordering::Relaxed));
-        if taken < half {
-            return MOST_BYTES;
+    fn allowance(&self, retained: usize) -> usize {
+        let (half, used) = (
+            self.budget.max_bytes / 2,
+            self.budget.bytes.load(Ordering::Relaxed),
+        );
+        if used < half {
+            return MAX_FEED_BYTES;
         }
-        let own = half / self.room.feeds.load(Ordering::Relaxed).max(1);
-        own.max(had).min(MOST_BYTES)
+        let fair_share = half / self.budget.feeds.load(Ordering::Relaxed).max(1);
+        fair_share.max(retained).min(MAX_FEED_BYTES)
     }
 
-    /// Whether the others leave anything for it.
-    pub(super) fn has_room(&self) -> bool {
-        let all = self.room.bytes.load(Ordering::Relaxed);
-        all.saturating_sub(self.bytes) < self.room.most
+    /// Returns true if the other feeds have not used up the whole budget.
+    pub(super) fn has_capacity(&self) -> bool {
+        let total = self.budget.bytes.load(Ordering::Relaxed);
+        total.saturating_sub(self.bytes) < self.budget.max_bytes
     }
 }
 
-impl Drop for Share {
+impl Drop for FeedMemoryShare {
     fn drop(&mut self) {
-        self.room.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.room.feeds.fetch_sub(1, Ordering::Relaxed);
+        self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.feeds.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -174,28 +181,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_feed_takes_what_it_needs_until_others_need_it_too() {
-        let feeds = Feeds::new(4 * MOST_BYTES);
+    fn feed_grows_until_others_need_the_memory() {
+        let feeds = FeedManager::new(4 * MAX_FEED_BYTES);
         let mut shares: Vec<_> = (0..8).map(|_| feeds.share()).collect();
-        shares[0].set(MOST_BYTES);
-        assert_eq!(shares[1].most(), MOST_BYTES);
-        shares[1].set(MOST_BYTES);
-        // Of the other half an eighth belongs to each.
-        assert_eq!((shares[0].most(), shares[2].most()), (MOST_BYTES, MOST_BYTES / 4));
-        assert_eq!(shares[0].to_keep(), MOST_BYTES / 2);
-        shares[0].set(MOST_BYTES / 2);
-        assert_eq!(shares[2].most(), MOST_BYTES);
+        shares[0].set(MAX_FEED_BYTES);
+        assert_eq!(shares[1].max_bytes(), MAX_FEED_BYTES);
+        shares[1].set(MAX_FEED_BYTES);
+        // Each feed gets an eighth of the reserved half.
+        assert_eq!(
+            (shares[0].max_bytes(), shares[2].max_bytes()),
+            (MAX_FEED_BYTES, MAX_FEED_BYTES / 4)
+        );
+        assert_eq!(shares[0].shrink_target(), MAX_FEED_BYTES / 2);
+        shares[0].set(MAX_FEED_BYTES / 2);
+        assert_eq!(shares[2].max_bytes(), MAX_FEED_BYTES);
     }
 
     #[test]
-    fn what_others_take_is_not_there_until_they_give_it_back() {
-        let feeds = Feeds::new(100);
+    fn memory_is_unavailable_until_released() {
+        let feeds = FeedManager::new(100);
         let (mut one, mut other) = (feeds.share(), feeds.share());
         one.set(500);
-        assert!(one.has_room() && !other.has_room(), "its own does not count");
+        assert!(
+            one.has_capacity() && !other.has_capacity(),
+            "a feed's own usage does not count"
+        );
         one.set(60);
         other.set(30);
-        assert!(other.has_room());
+        assert!(other.has_capacity());
         assert_eq!(feeds.bytes(), 90);
         drop((one, other));
         assert_eq!(feeds.bytes(), 0);

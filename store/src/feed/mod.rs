@@ -1,17 +1,22 @@
-//! What has changed in a range lately, for those who watch its keys (`docs/internals/watches.md`).
+//! Change feed: the recent changes of a range, for watches (`docs/internals/watches.md`).
 //!
-//! Each replica of a range that is watched has a [`Feed`]: the last changes, in memory, as it applied them. Whoever asks the range's
-//! leader is told by a [stream] of his own, which reads the feed at its reader's pace. The others remember, too ([`followers`]), so that any of
-//! them can go on when the leader is lost, and tell a leader what it does not remember ([`catch_up`]). While nobody watches there is nothing but
-//! a flag, which applying an entry looks at.
+//! Each replica of a watched range has a [`ChangeFeed`], an in-memory buffer of the changes that it
+//! applied most recently. The leader serves each watcher through its own [stream], which reads the
+//! buffer at the watcher's pace. Followers buffer changes too ([`followers`]), so that any of them
+//! can continue after a failover or supply changes that the leader lacks ([`catch_up`]). Without
+//! watchers, the only cost is one flag check per applied entry.
 //!
-//! What an entry has changed is found out by a pure function ([`changes`]), and so is what is remembered of it, for how long, and what
-//! a reader gets ([`History`]).
+//! Extracting an entry's changes ([`changes`]) and retaining and reading them ([`ChangeHistory`])
+//! perform no I/O.
 //!
-//! **No gap.** A history is complete from its beginning on because every entry says from which revision it came ([`Changed`]): where that
-//! is not what the history has reached, something was missed, and it begins anew. And it begins in one of two ways. The first entry does it
-//! that is applied after the flag was set, and ends its run. Or a reader does, who has set the flag, then had a majority confirm what is committed, and
-//! waited until that was applied: the entry, or run of them, that was under way when he came, and may not have seen the flag, is behind him then.
+//! **No gaps.** A history is complete from its start, because every entry carries the revision that
+//! preceded it ([`EntryChanges`]). If that differs from the revision the history has reached,
+//! changes were missed and the history restarts. A history starts in one of two ways:
+//!
+//! * with the first entry that is applied after the flag is set and ends its apply batch; or
+//! * by a watcher that sets the flag, confirms the commit index with a quorum and waits until it is
+//!   applied. Any entry or apply batch that was in flight and may have missed the flag then
+//!   precedes the watcher's start.
 
 mod catch_up;
 mod changes;
@@ -29,303 +34,338 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::feed::{Change, FeedRequest, Told};
+use holdfast_common::proto::feed::{Change, FeedBatch, FeedRequest};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(crate) use self::catch_up::remind;
+pub(crate) use self::catch_up::serve_catch_up;
 pub(crate) use self::followers::run;
-use self::history::{Forgotten, Found, History};
-pub(crate) use self::manager::Feeds;
-pub(crate) use self::retention::Kept;
+use self::history::{ChangeHistory, HistoryCompacted, HistoryPage};
+pub(crate) use self::manager::FeedManager;
+pub(crate) use self::retention::FeedBuffer;
 pub(crate) use self::stream::serve;
-use self::watchers::Readers;
-use crate::fsm::apply::{Answer, Applied};
+use self::watchers::Watchers;
+use crate::fsm::apply::{ApplyOutput, CommandResult};
 use crate::fsm::command::Command;
 use crate::fsm::state::RangeState;
 
-/// How long changes are remembered after the last reader has left.
-const WANTED: Duration = Duration::from_secs(10 * 60);
+/// Time for which changes are retained after the last watcher leaves.
+const RETENTION: Duration = Duration::from_secs(10 * 60);
 
-/// What a replica remembers of its range's changes, and who reads that. See the module.
+/// A replica's buffer of recent changes and the watchers that read it.
 #[derive(Default)]
-pub(crate) struct Feed {
-    /// Whether anything is to be remembered.
-    is_kept: AtomicBool,
-    state: Mutex<State>,
+pub(crate) struct ChangeFeed {
+    /// True while changes are buffered.
+    is_enabled: AtomicBool,
+    state: Mutex<FeedState>,
 }
 
 #[derive(Default)]
-struct State {
-    kept: Option<Kept>,
-    readers: Readers,
+struct FeedState {
+    buffer: Option<FeedBuffer>,
+    watchers: Watchers,
 }
 
-/// What an entry has changed.
-pub(crate) struct Changed {
-    /// The range's last revision before it.
+/// The changes made by one log entry.
+pub(crate) struct EntryChanges {
+    /// The range's last revision before the entry.
     before: Revision,
-    /// And after it.
+    /// The range's last revision after the entry.
     after: Revision,
-    /// In the order of their revisions.
+    /// In revision order.
     changes: Vec<Change>,
 }
 
-/// Why a reader gets no more.
+/// The reason why a watcher cannot continue reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NoMore {
-    /// What comes next for him is not remembered.
-    Forgotten,
-    /// The range has other bounds than when he came, or other rows, or its replica has ended: he is to come again.
-    Dismissed,
+enum FeedReadError {
+    /// The watcher's next changes are not in the buffer.
+    Compacted,
+    /// The range's bounds or data were replaced since the watcher subscribed, or the replica
+    /// stopped. The watcher must resubscribe.
+    Invalidated,
 }
 
-impl From<Forgotten> for NoMore {
-    fn from(_: Forgotten) -> Self {
-        Self::Forgotten
+impl From<HistoryCompacted> for FeedReadError {
+    fn from(_: HistoryCompacted) -> Self {
+        Self::Compacted
     }
 }
 
-/// For whoever applies entries.
-impl Feed {
-    /// What applying a command has changed, if that is to be remembered: it is to be [appended](Self::append) when readers see it.
-    /// `before` and `after` are the range's last revisions around it.
-    pub(crate) fn changed_by(
+/// Methods for the apply path.
+impl ChangeFeed {
+    /// Returns the changes made by an applied command if the feed is enabled.
+    /// [Append](Self::append) them once the writes are visible to readers. `before` and `after` are
+    /// the range's last revisions around the command.
+    pub(crate) fn extract_changes(
         &self,
         before: Revision,
         command: &Command,
-        applied: &Applied,
+        applied: &ApplyOutput,
         after: Revision,
-    ) -> Option<Changed> {
-        if !self.is_kept() {
+    ) -> Option<EntryChanges> {
+        if !self.is_enabled() {
             return None;
         }
-        let (Command::Writes { writes, .. }, Answer::Writes(answers)) = (command, &applied.answer) else {
+        let (Command::Writes { writes, .. }, CommandResult::Writes(results)) =
+            (command, &applied.result)
+        else {
             return None;
         };
-        match changes::of_entry((before, after), writes, answers, &applied.rows) {
-            Ok(changes) => Some(Changed {
+        match changes::extract((before, after), writes, results, &applied.rows) {
+            Ok(changes) => Some(EntryChanges {
                 before,
                 after,
                 changes,
             }),
-            Err(damage) => {
-                tracing::error!(%damage, "what an entry has changed is not known: who watches begins anew");
+            Err(corruption) => {
+                tracing::error!(%corruption, "failed to extract the changes of an entry; the \
+                    change feed restarts and watchers must resync");
                 None
             }
         }
     }
 
-    /// Remembers what an entry has changed, and wakes whom that concerns.
-    pub(crate) fn append(&self, changed: Changed) {
-        let woken = {
+    /// Buffers an entry's changes and wakes the affected watchers.
+    pub(crate) fn append(&self, entry: EntryChanges) {
+        let to_wake = {
             let mut state = self.state.lock();
-            let State { kept, readers } = &mut *state;
-            let Some(kept) = kept else { return };
-            let concerned = readers.concerned(&changed);
-            if kept.append(changed, readers.len()) {
-                readers.everybody()
+            let FeedState { buffer, watchers } = &mut *state;
+            let Some(buffer) = buffer else { return };
+            let affected = watchers.on_entry(&entry);
+            if buffer.append(entry, watchers.len()) {
+                watchers.all()
             } else {
-                concerned
+                affected
             }
         };
-        woken.iter().for_each(|reader| reader.notify_one());
+        to_wake.iter().for_each(|watcher| watcher.notify_one());
     }
 
-    /// Wakes all readers: this replica leads the range no more.
-    pub(crate) fn wake(&self) {
-        let readers = self.state.lock().readers.everybody();
-        readers.iter().for_each(|reader| reader.notify_one());
+    /// Wakes all watchers because this replica lost leadership.
+    pub(crate) fn wake_all(&self) {
+        let watchers = self.state.lock().watchers.all();
+        watchers.iter().for_each(|watcher| watcher.notify_one());
     }
 
-    /// Cuts off what it remembers of the keys from `at` on, for the range that has them now. To be called when the new bounds are seen: who
-    /// reads under the old ones is to find all of it.
-    pub(crate) fn cut(&self, at: &[u8]) -> Option<Kept> {
+    /// Splits off the buffered changes of the keys from `at` on, for the new right range. Call this
+    /// after the new bounds are visible, so that a watcher that reads under the old bounds finds
+    /// all changes.
+    pub(crate) fn split_off(&self, at: &[u8]) -> Option<FeedBuffer> {
         let mut state = self.state.lock();
-        let dismissed = state.readers.dismiss();
-        let kept = state.kept.as_mut()?;
-        let mut right = kept.another();
-        if let Some(mut left) = kept.history.take() {
-            right.put_back(left.split_off(at));
-            kept.put_back(left);
+        let invalidated = state.watchers.invalidate_all();
+        let buffer = state.buffer.as_mut()?;
+        let mut right = buffer.sibling();
+        if let Some(mut left) = buffer.history.take() {
+            right.set_history(left.split_off(at));
+            buffer.set_history(left);
         }
         drop(state);
-        dismissed.iter().for_each(|reader| reader.notify_one());
+        invalidated.iter().for_each(|watcher| watcher.notify_one());
         Some(right)
     }
 
-    /// The range takes over `source`, of which `feed` was remembered, if anything. `last` was its own last revision until then. To be called
-    /// before the new bounds are seen: who reads under them is to find both parts.
-    pub(crate) fn join(&self, last: Revision, source: &RangeState, feed: Option<Kept>) {
+    /// Merges in the buffer, if any, of the merged range `source`. `last_revision` is this range's
+    /// last revision before the merge. Call this before the new bounds are visible, so that a
+    /// watcher that reads under them finds both parts.
+    pub(crate) fn merge(
+        &self,
+        last_revision: Revision,
+        source: &RangeState,
+        source_buffer: Option<FeedBuffer>,
+    ) {
         let mut state = self.state.lock();
-        let own = state.kept.take();
-        let Some(mut kept) = own.or_else(|| feed.as_ref().map(Kept::another)) else {
+        let own = state.buffer.take();
+        let Some(mut buffer) = own.or_else(|| source_buffer.as_ref().map(FeedBuffer::sibling))
+        else {
             return;
         };
-        let right = match feed {
-            Some(mut feed) => {
-                kept.until = kept.until.max(feed.until);
-                feed.history_to(source.last_revision)
+        let right = match source_buffer {
+            Some(mut source_buffer) => {
+                buffer.expires_at = buffer.expires_at.max(source_buffer.expires_at);
+                source_buffer.take_history_at(source.last_revision)
             }
-            // Since it froze nothing has changed in it.
-            None => History::begin(source.last_revision),
+            // The source has not changed since it was frozen.
+            None => ChangeHistory::new(source.last_revision),
         };
-        let mut history = kept.history_to(last);
-        history.join(source.descriptor.span.start(), right);
-        kept.put_back(history);
-        kept.shrink();
-        state.kept = Some(kept);
-        self.is_kept.store(true, Ordering::Relaxed);
-        let dismissed = state.readers.dismiss();
+        let mut history = buffer.take_history_at(last_revision);
+        history.merge(source.descriptor.span.start(), right);
+        buffer.set_history(history);
+        buffer.shrink();
+        state.buffer = Some(buffer);
+        self.is_enabled.store(true, Ordering::Relaxed);
+        let invalidated = state.watchers.invalidate_all();
         drop(state);
-        dismissed.iter().for_each(|reader| reader.notify_one());
+        invalidated.iter().for_each(|watcher| watcher.notify_one());
     }
 
-    /// Goes on with what was remembered of the range, whose last revision is `last`, before anything more is applied.
-    pub(crate) fn resume(&self, mut feed: Kept, last: Revision) {
-        let history = feed.history_to(last);
-        feed.put_back(history);
-        self.state.lock().kept = Some(feed);
-        self.is_kept.store(true, Ordering::Relaxed);
+    /// Continues with a buffer handed over for this range, which is at `last_revision`. Call this
+    /// before applying further entries.
+    pub(crate) fn resume(&self, mut buffer: FeedBuffer, last_revision: Revision) {
+        let history = buffer.take_history_at(last_revision);
+        buffer.set_history(history);
+        self.state.lock().buffer = Some(buffer);
+        self.is_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Gives away what it remembers: its replica has ended.
-    pub(crate) fn take(&self) -> Option<Kept> {
-        self.is_kept.store(false, Ordering::Relaxed);
-        self.state.lock().kept.take()
+    /// Takes the buffer out of the feed of a replica that has stopped.
+    pub(crate) fn take(&self) -> Option<FeedBuffer> {
+        self.is_enabled.store(false, Ordering::Relaxed);
+        self.state.lock().buffer.take()
     }
 
-    /// Begins anew: the range's rows have come from elsewhere.
-    pub(crate) fn forget(&self) {
+    /// Discards the history because a Raft snapshot replaced the range's data.
+    pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
-        state.readers.dismiss();
-        if let Some(kept) = &mut state.kept {
-            kept.forget();
+        state.watchers.invalidate_all();
+        if let Some(buffer) = &mut state.buffer {
+            buffer.reset();
         }
     }
 }
 
-/// For whoever reads, or wants it to be there to read.
-impl Feed {
-    /// Whether changes are remembered.
-    pub(crate) fn is_kept(&self) -> bool {
-        self.is_kept.load(Ordering::Relaxed)
+/// Methods for watchers and retention.
+impl ChangeFeed {
+    /// Returns true if changes are being buffered.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Has it remember what changes, until then at least. Whether it did not before.
-    fn keep(&self, feeds: &Feeds, until: Instant) -> bool {
+    /// Enables buffering until at least `until`. Returns true if it was disabled before.
+    fn enable(&self, feeds: &FeedManager, until: Instant) -> bool {
         let mut state = self.state.lock();
-        let is_new = state.kept.is_none();
-        let kept = state.kept.get_or_insert_with(|| Kept::new(feeds.share(), until));
-        kept.until = until.max(kept.until);
-        self.is_kept.store(true, Ordering::Relaxed);
+        let is_new = state.buffer.is_none();
+        let buffer = state
+            .buffer
+            .get_or_insert_with(|| FeedBuffer::new(feeds.share(), until));
+        buffer.expires_at = until.max(buffer.expires_at);
+        self.is_enabled.store(true, Ordering::Relaxed);
         is_new
     }
 
-    /// For how long changes are still to be remembered, here and by the other replicas. What nobody wants any more is forgotten, and some
-    /// of what others need the room for. To be called regularly.
-    fn tend(&self, now: Instant) -> Option<Duration> {
-        if !self.is_kept() {
+    /// Returns the remaining retention time, for this replica and the others. Drops the buffer if
+    /// it has expired, and shrinks it if other feeds need the memory. Call this periodically.
+    fn maintain(&self, now: Instant) -> Option<Duration> {
+        if !self.is_enabled() {
             return None;
         }
         let mut state = self.state.lock();
-        let State { kept, readers } = &mut *state;
-        let wanted = kept.as_mut()?;
-        if !readers.is_empty() {
-            wanted.until = now + WANTED;
+        let FeedState { buffer, watchers } = &mut *state;
+        let active = buffer.as_mut()?;
+        if !watchers.is_empty() {
+            active.expires_at = now + RETENTION;
         }
-        if wanted.until <= now {
-            self.is_kept.store(false, Ordering::Relaxed);
-            *kept = None;
+        if active.expires_at <= now {
+            self.is_enabled.store(false, Ordering::Relaxed);
+            *buffer = None;
             return None;
         }
-        wanted.shrink();
-        Some(wanted.until - now)
+        active.shrink();
+        Some(active.expires_at - now)
     }
 
-    /// Whether it has begun to remember.
-    fn has_begun(&self) -> bool {
+    /// Returns true if the history has started.
+    fn has_history(&self) -> bool {
         let state = self.state.lock();
-        state.kept.as_ref().is_some_and(|kept| kept.history.is_some())
+        state
+            .buffer
+            .as_ref()
+            .is_some_and(|buffer| buffer.history.is_some())
     }
 
-    /// Begins, unless it has, with what comes after the range's `last` revision. Up to where it has come; none if its replica has ended.
-    fn begin(&self, last: impl FnOnce() -> Revision) -> Option<Revision> {
+    /// Starts the history after `last_revision` unless it has already started. Returns the revision
+    /// that the history has reached, or `None` if the replica has stopped.
+    fn start_history(&self, last_revision: impl FnOnce() -> Revision) -> Option<Revision> {
         let mut state = self.state.lock();
-        let kept = state.kept.as_mut()?;
-        if kept.history.is_none() {
-            kept.put_back(History::begin(last()));
+        let buffer = state.buffer.as_mut()?;
+        if buffer.history.is_none() {
+            buffer.set_history(ChangeHistory::new(last_revision()));
         }
-        kept.history.as_ref().map(History::through)
+        buffer.history.as_ref().map(ChangeHistory::through)
     }
 
-    /// Somebody watches these keys. When he has been away, he is not to be too late for what others have changed.
-    fn set_apart(&self, span: &Span) {
+    /// Gives a watched span its own compact revision, so that evicting the changes of other keys
+    /// does not stop its watcher from resuming.
+    fn track_span(&self, span: &Span) {
         let mut state = self.state.lock();
-        let kept = state.kept.as_mut();
-        if let Some(history) = kept.and_then(|kept| kept.history.as_mut()) {
-            history.set_apart(span);
+        let buffer = state.buffer.as_mut();
+        if let Some(history) = buffer.and_then(|buffer| buffer.history.as_mut()) {
+            history.track_span(span);
         }
     }
 
-    /// Somebody begins to read: his number, and what wakes him.
-    fn enter(&self, span: &Span) -> (u64, Arc<Notify>) {
-        self.state.lock().readers.add(span)
+    /// Registers a watcher and returns its id and wake-up signal.
+    fn add_watcher(&self, span: &Span) -> (u64, Arc<Notify>) {
+        self.state.lock().watchers.add(span)
     }
 
-    /// A reader has left. What changes is remembered for a while, in case he comes back.
-    fn leave(&self, reader: u64) {
+    /// Unregisters a watcher. Changes are retained for a while in case it reconnects.
+    fn remove_watcher(&self, watcher: u64) {
         let mut state = self.state.lock();
-        state.readers.remove(reader);
-        if let Some(kept) = &mut state.kept {
-            kept.until = clock::now() + WANTED;
+        state.watchers.remove(watcher);
+        if let Some(buffer) = &mut state.buffer {
+            buffer.expires_at = clock::now() + RETENTION;
         }
     }
 
-    /// How far a reader has come who was told everything up to `told`.
-    fn reached(&self, reader: u64, told: Revision) -> Revision {
-        self.state.lock().readers.at(reader, told)
+    /// Returns the revision reached by a watcher that was sent all changes up to `sent_through`.
+    fn watcher_revision(&self, watcher: u64, sent_through: Revision) -> Revision {
+        self.state.lock().watchers.advance(watcher, sent_through)
     }
 
-    /// What there is for a reader who was told everything up to `told`, and how many strides the feed has made. He is to read until there is
-    /// no more: then he comes along by himself with what does not concern him.
-    fn read(&self, reader: u64, told: Revision, request: &FeedRequest) -> Result<(Found, u64), NoMore> {
+    /// Returns a watcher's next page of changes after `sent_through`, and the feed's progress
+    /// epoch. The watcher must read until no changes remain; only then does it advance
+    /// automatically past entries outside its span.
+    fn read(
+        &self,
+        watcher: u64,
+        sent_through: Revision,
+        request: &FeedRequest,
+    ) -> Result<(HistoryPage, u64), FeedReadError> {
         let mut state = self.state.lock();
-        if state.readers.is_dismissed(reader) {
-            return Err(NoMore::Dismissed);
+        if state.watchers.is_invalidated(watcher) {
+            return Err(FeedReadError::Invalidated);
         }
-        let at = state.readers.at(reader, told);
-        let kept = state.kept.as_ref().ok_or(NoMore::Dismissed)?;
-        let history = kept.history.as_ref().ok_or(NoMore::Dismissed)?;
-        let found = history.read(&request.span, at, request.keys_only)?;
-        let strides = kept.strides;
-        if found.told.changes.is_empty() {
-            state.readers.at(reader, found.told.through);
+        let revision = state.watchers.advance(watcher, sent_through);
+        let buffer = state.buffer.as_ref().ok_or(FeedReadError::Invalidated)?;
+        let history = buffer.history.as_ref().ok_or(FeedReadError::Invalidated)?;
+        let page = history.read(&request.span, revision, request.keys_only)?;
+        let progress_epoch = buffer.progress_epoch;
+        if page.item.changes.is_empty() {
+            state.watchers.advance(watcher, page.item.through);
         }
-        Ok((found, strides))
+        Ok((page, progress_epoch))
     }
 
-    /// What it remembers beyond a revision, as much as belongs into one item, for another replica that does not.
-    fn recall(&self, request: &FeedRequest, after: Revision) -> Result<Told, Forgotten> {
+    /// Returns one page of the changes after `after`, for another replica that lacks them.
+    fn read_for_catch_up(
+        &self,
+        request: &FeedRequest,
+        after: Revision,
+    ) -> Result<FeedBatch, HistoryCompacted> {
         let state = self.state.lock();
-        let history = state.kept.as_ref().and_then(|kept| kept.history.as_ref());
-        let found = history.ok_or(Forgotten)?;
-        Ok(found.read(&request.span, after, request.keys_only)?.told)
+        let history = state
+            .buffer
+            .as_ref()
+            .and_then(|buffer| buffer.history.as_ref());
+        let retained = history.ok_or(HistoryCompacted)?;
+        Ok(retained.read(&request.span, after, request.keys_only)?.item)
     }
 }
 
 #[cfg(test)]
-impl Feed {
-    /// Has it remember what changes, and gives what tells how many changes that are since the range's birth; none if some were missed.
+impl ChangeFeed {
+    /// Enables the feed and returns a function that counts the changes since the range was created,
+    /// or returns `None` if some were missed.
     pub(crate) fn count_changes(&self) -> impl Fn() -> Option<usize> {
-        self.keep(&Feeds::new(64 << 20), clock::now() + WANTED);
+        self.enable(&FeedManager::new(64 << 20), clock::now() + RETENTION);
         move || {
             let state = self.state.lock();
-            let history = state.kept.as_ref()?.history.as_ref()?;
-            let found = history.read(&Span::everything(), Revision::default(), true);
-            Some(found.ok()?.told.changes.len())
+            let history = state.buffer.as_ref()?.history.as_ref()?;
+            let page = history.read(&Span::everything(), Revision::default(), true);
+            Some(page.ok()?.item.changes.len())
         }
     }
 }

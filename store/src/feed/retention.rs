@@ -1,100 +1,109 @@
-//! What is remembered of a range, for how long, and in how much memory.
+//! A range's change buffer with its retention time and memory limit.
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::revision::Revision;
 
-use super::Changed;
-use super::history::History;
-use super::manager::Share;
+use super::EntryChanges;
+use super::history::ChangeHistory;
+use super::manager::FeedMemoryShare;
 
-/// A *stride* is as much as this part of what is remembered. After each of them all readers hear how far the range has come: who watches
-/// keys that hardly change, in a range that changes a lot, could not go on elsewhere otherwise.
-const STRIDE_PART: usize = 4;
+/// All watchers get a progress notification each time the buffer size divided by this has been
+/// appended. Without it, a watcher of cold keys in a busy range could not resume on another
+/// replica.
+const PROGRESS_DIVISOR: usize = 4;
 
-/// Least that makes a stride, bytes, unless there is room for little more.
-const STRIDE_BYTES: usize = 256 << 10;
+/// Minimum bytes between progress notifications, unless the memory limit is very low.
+const MIN_PROGRESS_BYTES: usize = 256 << 10;
 
-/// Least that makes one then, bytes for each reader: to tell him costs about as much as it takes to apply that.
-const STRIDE_BYTES_EACH: usize = 128;
+/// Minimum bytes per watcher between progress notifications under a low memory limit. Notifying one
+/// watcher costs about as much as applying this many bytes.
+const MIN_PROGRESS_BYTES_PER_WATCHER: usize = 128;
 
-/// What is remembered of a range. It goes where the keys go, when ranges split and merge.
-pub struct Kept {
-    /// When nobody wants it any more.
-    pub(super) until: Instant,
-    /// None until the next entry is applied, or somebody reads.
-    pub(super) history: Option<History>,
-    share: Share,
-    /// Bytes that were added since the last stride.
-    moved: usize,
-    /// How many there were.
-    pub(super) strides: u64,
+/// A range's buffered changes. They follow their keys through splits and merges.
+pub struct FeedBuffer {
+    /// Time at which the buffer is dropped unless it is renewed.
+    pub(super) expires_at: Instant,
+    /// `None` until the next entry is applied or a watcher subscribes.
+    pub(super) history: Option<ChangeHistory>,
+    memory: FeedMemoryShare,
+    /// Bytes appended since the last progress notification.
+    bytes_since_progress: usize,
+    /// Number of progress notifications so far.
+    pub(super) progress_epoch: u64,
 }
 
-impl Kept {
-    /// Nothing as yet.
-    pub(super) fn new(share: Share, until: Instant) -> Self {
+impl FeedBuffer {
+    /// Creates an empty buffer.
+    pub(super) fn new(memory: FeedMemoryShare, expires_at: Instant) -> Self {
         Self {
-            until,
+            expires_at,
             history: None,
-            share,
-            moved: 0,
-            strides: 0,
+            memory,
+            bytes_since_progress: 0,
+            progress_epoch: 0,
         }
     }
 
-    /// Nothing as yet, of another range that is wanted as this one is.
-    pub(super) fn another(&self) -> Self {
-        Self::new(self.share.another(), self.until)
+    /// Creates an empty buffer with the same expiry, for another range.
+    pub(super) fn sibling(&self) -> Self {
+        Self::new(self.memory.sibling(), self.expires_at)
     }
 
-    /// What is remembered, if that is complete up to the range's `last` revision; else it begins there.
-    pub(super) fn history_to(&mut self, last: Revision) -> History {
+    /// Takes the history if it ends exactly at `last_revision`. Otherwise returns a new one that
+    /// starts there.
+    pub(super) fn take_history_at(&mut self, last_revision: Revision) -> ChangeHistory {
         let history = self.history.take();
-        let history = history.filter(|history| history.through() == last);
-        history.unwrap_or_else(|| History::begin(last))
+        let history = history.filter(|history| history.through() == last_revision);
+        history.unwrap_or_else(|| ChangeHistory::new(last_revision))
     }
 
-    /// Adds what an entry has changed. Whether that ends a stride for so many `readers`.
-    pub(super) fn append(&mut self, changed: Changed, readers: usize) -> bool {
-        let mut history = self.history_to(changed.before);
-        let (before, most) = (history.bytes(), self.share.most());
-        history.append(changed.changes, changed.after);
-        self.moved += history.bytes() - before;
-        history.forget(most, self.share.has_room());
-        let is_stride = self.moved > stride(history.bytes(), most, readers);
-        if is_stride {
-            self.moved = 0;
-            self.strides += 1;
+    /// Appends an entry's changes. Returns true if a progress notification is due, given the number
+    /// of `watchers`.
+    pub(super) fn append(&mut self, entry: EntryChanges, watchers: usize) -> bool {
+        let mut history = self.take_history_at(entry.before);
+        let (before, max_bytes) = (history.bytes(), self.memory.max_bytes());
+        history.append(entry.changes, entry.after);
+        self.bytes_since_progress += history.bytes() - before;
+        history.evict(max_bytes, self.memory.has_capacity());
+        let progress_due = self.bytes_since_progress
+            > progress_interval_bytes(history.bytes(), max_bytes, watchers);
+        if progress_due {
+            self.bytes_since_progress = 0;
+            self.progress_epoch += 1;
         }
-        self.put_back(history);
-        is_stride
+        self.set_history(history);
+        progress_due
     }
 
-    /// Takes what others need. To be called regularly.
+    /// Evicts changes to free memory that other feeds need. Call this periodically.
     pub(super) fn shrink(&mut self) {
         if let Some(mut history) = self.history.take() {
-            history.forget(self.share.to_keep(), self.share.has_room());
-            self.put_back(history);
+            history.evict(self.memory.shrink_target(), self.memory.has_capacity());
+            self.set_history(history);
         }
     }
 
-    /// Begins anew.
-    pub(super) fn forget(&mut self) {
+    /// Discards the history.
+    pub(super) fn reset(&mut self) {
         self.history = None;
-        self.share.set(0);
+        self.memory.set(0);
     }
 
-    /// Remembers this from now on.
-    pub(super) fn put_back(&mut self, history: History) {
-        self.share.set(history.bytes());
+    /// Stores `history` and updates the memory accounting.
+    pub(super) fn set_history(&mut self, history: ChangeHistory) {
+        self.memory.set(history.bytes());
         self.history = Some(history);
     }
 }
 
-/// What makes a stride, bytes, when so many are `kept` and at most `most` can be.
-fn stride(kept: usize, most: usize, readers: usize) -> usize {
-    let where_tight = (most / STRIDE_PART).max(readers * STRIDE_BYTES_EACH);
-    STRIDE_BYTES.max(kept / STRIDE_PART).min(where_tight)
+/// Returns the bytes between progress notifications for a buffer that holds `buffered` of at most
+/// `max_bytes`.
+fn progress_interval_bytes(buffered: usize, max_bytes: usize, watchers: usize) -> usize {
+    let low_memory_interval =
+        (max_bytes / PROGRESS_DIVISOR).max(watchers * MIN_PROGRESS_BYTES_PER_WATCHER);
+    MIN_PROGRESS_BYTES
+        .max(buffered / PROGRESS_DIVISOR)
+        .min(low_memory_interval)
 }
 
 #[cfg(test)]
@@ -102,17 +111,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stride_is_a_part_of_what_is_remembered_however_little_that_is() {
+    fn progress_interval_scales_with_the_buffer() {
         const MIB: usize = 1 << 20;
-        for (kept, most, readers, bytes) in [
-            (0, 8 * MIB, 1, STRIDE_BYTES),
+        for (buffered, max_bytes, watchers, bytes) in [
+            (0, 8 * MIB, 1, MIN_PROGRESS_BYTES),
             (8 * MIB, 8 * MIB, 1, 2 * MIB),
             (16 << 10, 16 << 10, 1, 4 << 10),
-            // To tell them all may not become most of what there is to do.
+            // Notifying the watchers must not dominate the work.
             (16 << 10, 16 << 10, 1_000, 128_000),
-            (16 << 10, 16 << 10, 1_000_000, STRIDE_BYTES),
+            (16 << 10, 16 << 10, 1_000_000, MIN_PROGRESS_BYTES),
         ] {
-            assert_eq!(stride(kept, most, readers), bytes, "{readers} readers of {kept}");
+            assert_eq!(
+                progress_interval_bytes(buffered, max_bytes, watchers),
+                bytes,
+                "{watchers} watchers, {buffered} bytes buffered"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Telling somebody what changes, for as long as this replica leads the range and holds all that he watches.
+//! Watch stream: sends changes to one watcher for as long as this replica leads the range and the
+//! range contains the watched span.
 //!
-//! Nothing is queued for him: he is woken when there may be something, and what there is then is read from the feed and sent, if he has
-//! read enough of what he was sent before. So a slow reader costs no memory; but what he has not read may be forgotten.
+//! Watchers have no queue of their own. When notified, the stream reads from the shared change
+//! buffer and sends what its flow-control window allows. A slow watcher uses no extra memory, but
+//! its unread events may be evicted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,280 +12,314 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::feed::{FeedRequest, MAX_HELD, Refused, SIGN_OF_LIFE, Told};
+use holdfast_common::proto::feed::{
+    FeedBatch, FeedError, FeedRequest, KEEPALIVE_INTERVAL, MAX_FEED_LOCKS,
+};
 use holdfast_common::proto::kv;
-use holdfast_common::proto::txn::Holder;
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::{Closed, Reply, StreamReply, TrySendError};
 use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
-use super::catch_up::{Recalled, ask_others};
-use super::history::Found;
-use super::{Feed, NoMore, WANTED};
-use crate::metrics::{self, Cause};
+use super::catch_up::{CatchUpResult, fetch_from_peers};
+use super::history::HistoryPage;
+use super::{ChangeFeed, FeedReadError, RETENTION};
+use crate::metrics::{self, WakeCause};
 use crate::replica::Replica;
-use crate::replica::read::lease::Lease;
-use crate::replica::writes::stopping;
+use crate::replica::read::lease::LeaseState;
+use crate::replica::writes::stopping_error;
 
-/// How long a majority may take to confirm that a replica leads.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for confirming leadership with a quorum.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most hidden keys that a sign of life looks at.
-const MAX_HIDDEN: usize = 4_096;
+/// Maximum number of read-blocking locks examined per keepalive.
+const MAX_LOCKS_SCANNED: usize = 4_096;
 
-/// Why a stream ends.
-enum Ended {
-    /// Its reader has left.
-    Left,
-    /// He is to ask again: here, elsewhere, or for something else.
-    Refused(Refused),
+/// The reason why a stream ended.
+enum StreamEnd {
+    /// The watcher disconnected.
+    Disconnected,
+    /// The watcher must resubscribe: here, on another store, or with a different request.
+    Rejected(FeedError),
 }
 
-impl From<Closed> for Ended {
+impl From<Closed> for StreamEnd {
     fn from(_: Closed) -> Self {
-        Self::Left
+        Self::Disconnected
     }
 }
 
-impl From<kv::Error> for Ended {
+impl From<kv::Error> for StreamEnd {
     fn from(error: kv::Error) -> Self {
-        Self::Refused(error.into())
+        Self::Rejected(error.into())
     }
 }
 
-/// Tells whoever asks what changes.
+/// Serves a watch request by spawning its stream.
 pub(crate) fn serve(replica: Arc<Replica>, request: FeedRequest, reply: Reply) {
-    let site = replica.site.clone();
+    let ctx = replica.ctx.clone();
     let mut stream = reply.into_stream();
-    site.feeds.tell(async move {
-        let ended = tell(&replica, &request, &mut stream).await;
+    ctx.feeds.spawn_stream(async move {
+        let result = run_stream(&replica, &request, &mut stream).await;
         drop(replica);
-        if let Err(Ended::Refused(refused)) = ended {
-            // Where there is no room for it, that the stream is cut short has to do.
-            let refused = proto::encode(&Err::<Told, _>(refused));
-            if stream.try_send(refused).is_ok() {
+        if let Err(StreamEnd::Rejected(rejection)) = result {
+            // If the send window is full, the truncated stream has to signal the error.
+            let rejection = proto::encode(&Err::<FeedBatch, _>(rejection));
+            if stream.try_send(rejection).is_ok() {
                 stream.finish();
             }
         }
     });
 }
 
-async fn tell(replica: &Replica, request: &FeedRequest, stream: &mut StreamReply) -> Result<(), Ended> {
+async fn run_stream(
+    replica: &Replica,
+    request: &FeedRequest,
+    stream: &mut StreamReply,
+) -> Result<(), StreamEnd> {
     replica.admit_span(request.target, &request.span)?;
-    if !replica.leads() {
-        return Err(replica.refer().into());
+    if !replica.is_leader() {
+        return Err(replica.redirect().into());
     }
-    let reader = Reader::enter(replica, request);
-    // Once more: a split that was applied just before he came has not dismissed him. He would be told that he knows all that has changed,
-    // without what has changed in the other part.
+    let subscription = Subscription::new(replica, request);
+    // Check again: a split applied just before the subscription did not invalidate it. The watcher
+    // would be reported as caught up while missing the changes in the other half.
     replica.admit_span(request.target, &request.span)?;
-    let mut telling = Telling {
-        reader,
-        told: request.after.unwrap_or_default(),
-        strides: 0,
+    let mut sender = FeedSender {
+        subscription,
+        sent_through: request.after.unwrap_or_default(),
+        progress_epoch: 0,
     };
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
-        () = replica.stopped() => Err(stopping().into()),
-        () = replica.site.feeds.stopped() => Err(stopping().into()),
-        ended = telling.run(stream) => ended,
+        () = replica.stopped() => Err(stopping_error().into()),
+        () = replica.ctx.feeds.stopped() => Err(stopping_error().into()),
+        result = sender.run(stream) => result,
     };
-    telling.say_where(stream);
-    ended
+    sender.send_final_progress(stream);
+    result
 }
 
-/// As a linearizable read does.
-async fn make_sure_to_lead(replica: &Replica) -> Result<(), kv::Error> {
+/// Verifies leadership as a linearizable read does: by lease, or else with a quorum.
+async fn ensure_leader(replica: &Replica) -> Result<(), kv::Error> {
     match replica.lease() {
-        Lease::Held => Ok(()),
-        Lease::Lapsed => confirm(replica).await,
-        Lease::NotLeader => Err(replica.not_leader()),
+        LeaseState::Valid => Ok(()),
+        LeaseState::Expired => confirm(replica).await,
+        LeaseState::NotLeader => Err(replica.not_leader()),
     }
 }
 
-/// Has a majority confirm that the replica leads, and waits until it has applied what was committed before.
+/// Confirms leadership with a quorum and waits until all previously committed entries are applied
+/// (ReadIndex).
 async fn confirm(replica: &Replica) -> Result<(), kv::Error> {
-    let confirmed = clock::timeout(PATIENCE, replica.confirm()).await;
+    let confirmed = clock::timeout(CONFIRM_TIMEOUT, replica.read_index()).await;
     confirmed.unwrap_or_else(|_| {
-        // It may have slept through the loss of the others.
-        replica.wake(Cause::Unanswered);
+        // A hibernated leader may not have noticed that it lost its followers.
+        replica.wake(WakeCause::StalledRequest);
         Err(kv::Error::NotReady(
-            "the range's leader does not reach a majority in time".to_owned(),
+            "the range's leader timed out waiting for a quorum".to_owned(),
         ))
     })
 }
 
-/// Somebody who reads a replica's feed, until dropped.
-struct Reader<'a> {
+/// A watcher's registration with a replica's feed, removed on drop.
+struct Subscription<'a> {
     replica: &'a Replica,
     request: &'a FeedRequest,
-    number: u64,
-    news: Arc<Notify>,
+    watcher_id: u64,
+    notify: Arc<Notify>,
 }
 
-impl<'a> Reader<'a> {
-    /// From now on the feed is kept, here and by the other replicas.
-    fn enter(replica: &'a Replica, request: &'a FeedRequest) -> Self {
-        let (feed, feeds) = (replica.shared.feed(), &replica.site.feeds);
-        if feed.keep(feeds, clock::now() + WANTED) {
+impl<'a> Subscription<'a> {
+    /// Registers the watcher and enables the feed on this and the other replicas.
+    fn new(replica: &'a Replica, request: &'a FeedRequest) -> Self {
+        let (feed, feeds) = (replica.shared.feed(), &replica.ctx.feeds);
+        if feed.enable(feeds, clock::now() + RETENTION) {
             feeds.announce(replica.range);
         }
-        let (number, news) = feed.enter(&request.span);
+        let (watcher_id, notify) = feed.add_watcher(&request.span);
         Self {
             replica,
             request,
-            number,
-            news,
+            watcher_id,
+            notify,
         }
     }
 
-    fn feed(&self) -> &Feed {
+    fn feed(&self) -> &ChangeFeed {
         self.replica.shared.feed()
     }
 
-    /// Has the feed begin, if it has not. Up to which revision it has come.
-    async fn begin(&self) -> Result<Revision, kv::Error> {
-        if !self.feed().has_begun() {
+    /// Starts the feed's history if necessary, and returns the revision that it has reached.
+    async fn start_history(&self) -> Result<Revision, kv::Error> {
+        if !self.feed().has_history() {
             confirm(self.replica).await?;
         }
-        let last = || self.replica.shared.read().last_revision;
-        let through = self.feed().begin(last).ok_or_else(stopping)?;
-        self.feed().set_apart(&self.request.span);
+        let last_revision = || self.replica.shared.read().last_revision;
+        let through = self
+            .feed()
+            .start_history(last_revision)
+            .ok_or_else(stopping_error)?;
+        self.feed().track_span(&self.request.span);
         Ok(through)
     }
 
-    /// Who hides some of his keys, and did so by `through`. If one was abandoned, what it has yet to change is never told unless somebody sees
-    /// to it.
-    fn held(&self, through: Revision) -> Vec<Holder> {
-        let view = self.replica.shared.read();
-        let is_locked = view.is_locked && view.last_revision <= through;
-        let locks = is_locked.then(|| view.locks.clone());
-        drop(view);
-        let mut first = BTreeMap::new();
-        let hidden = locks.iter().flat_map(|locks| locks.hidden(&self.request.span));
-        for (key, lock) in hidden.take(MAX_HIDDEN) {
-            first.entry(lock.txn).or_insert((key, lock));
-            if first.len() > MAX_HELD {
-                first.pop_last();
+    /// Returns the transactions that hold read-blocking locks in the watched span and already did
+    /// at `through`. If one was abandoned, its remaining changes are never delivered unless its
+    /// locks are resolved.
+    fn blocking_locks(&self, through: Revision) -> Vec<LockInfo> {
+        let state = self.replica.shared.read();
+        let is_locked = state.has_locks && state.last_revision <= through;
+        let locks = is_locked.then(|| state.locks.clone());
+        drop(state);
+        let mut oldest = BTreeMap::new();
+        let blocking = locks
+            .iter()
+            .flat_map(|locks| locks.blocking_reads(&self.request.span));
+        for (key, lock) in blocking.take(MAX_LOCKS_SCANNED) {
+            oldest.entry(lock.txn).or_insert((key, lock));
+            if oldest.len() > MAX_FEED_LOCKS {
+                oldest.pop_last();
             }
         }
-        let holders = first.into_values().map(|(key, lock)| *lock.holder(key));
+        let holders = oldest.into_values().map(|(key, lock)| *lock.holder(key));
         holders.collect()
     }
 
-    /// Waits for news; false when there was none until then.
-    async fn wait(&self, stream: &StreamReply, until: Instant) -> Result<bool, Closed> {
+    /// Waits for a notification. Returns false if `deadline` passes first.
+    async fn wait(&self, stream: &StreamReply, deadline: Instant) -> Result<bool, Closed> {
         tokio::select! {
             biased;
             () = stream.closed() => Err(Closed),
-            () = clock::sleep_until(until) => Ok(false),
-            () = self.news.notified() => Ok(true),
+            () = clock::sleep_until(deadline) => Ok(false),
+            () = self.notify.notified() => Ok(true),
         }
     }
 }
 
-impl Drop for Reader<'_> {
+impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        self.feed().leave(self.number);
+        self.feed().remove_watcher(self.watcher_id);
     }
 }
 
-/// What a reader was told.
-struct Telling<'a> {
-    reader: Reader<'a>,
-    /// Everything up to here.
-    told: Revision,
-    /// How many strides the feed had made then.
-    strides: u64,
+/// The send state of one watch stream.
+struct FeedSender<'a> {
+    subscription: Subscription<'a>,
+    /// All changes up to this revision have been sent.
+    sent_through: Revision,
+    /// The feed's progress epoch at the last send.
+    progress_epoch: u64,
 }
 
-impl Telling<'_> {
-    /// Tells him what changes, and again and again that this replica leads.
-    async fn run(&mut self, stream: &mut StreamReply) -> Result<(), Ended> {
-        let through = self.reader.begin().await?;
-        self.told = self.reader.request.after.unwrap_or(through);
+impl FeedSender<'_> {
+    /// Sends changes as they arrive, and periodic keepalives that confirm this replica's
+    /// leadership.
+    async fn run(&mut self, stream: &mut StreamReply) -> Result<(), StreamEnd> {
+        let through = self.subscription.start_history().await?;
+        self.sent_through = self.subscription.request.after.unwrap_or(through);
         loop {
-            make_sure_to_lead(self.reader.replica).await?;
-            self.tell(stream, true).await?;
-            let due = clock::now() + SIGN_OF_LIFE;
-            while self.reader.wait(stream, due).await? {
-                self.tell(stream, false).await?;
+            ensure_leader(self.subscription.replica).await?;
+            self.send_changes(stream, true).await?;
+            let due = clock::now() + KEEPALIVE_INTERVAL;
+            while self.subscription.wait(stream, due).await? {
+                self.send_changes(stream, false).await?;
             }
         }
     }
 
-    /// Tells him at the end how far he has come, if nothing of his has changed lately: who tells him next may remember less.
-    fn say_where(&self, stream: &mut StreamReply) {
-        let through = self.reader.feed().reached(self.reader.number, self.told);
-        if through > self.told {
-            let told = Told {
+    /// Sends a last progress notification if the watched span has not changed recently. The replica
+    /// that serves the watcher next may have a shorter history.
+    fn send_final_progress(&self, stream: &mut StreamReply) {
+        let through = self
+            .subscription
+            .feed()
+            .watcher_revision(self.subscription.watcher_id, self.sent_through);
+        if through > self.sent_through {
+            let item = FeedBatch {
                 changes: Vec::new(),
                 through,
-                held: Vec::new(),
+                locks: Vec::new(),
             };
-            // If he has left, or has much to read, he does without.
-            let _ = stream.try_send(proto::encode(&Ok::<_, Refused>(told)));
+            // Best effort: the watcher may have disconnected, or its window may be full.
+            let _ = stream.try_send(proto::encode(&Ok::<_, FeedError>(item)));
         }
     }
 
-    /// Sends what he does not know yet; an item `in_any_case`.
-    async fn tell(&mut self, stream: &mut StreamReply, mut in_any_case: bool) -> Result<(), Ended> {
-        let (replica, request) = (self.reader.replica, self.reader.request);
+    /// Sends all unsent changes. With `force`, sends an item even if there are none.
+    async fn send_changes(
+        &mut self,
+        stream: &mut StreamReply,
+        mut force: bool,
+    ) -> Result<(), StreamEnd> {
+        let (replica, request) = (self.subscription.replica, self.subscription.request);
         loop {
             stream.ready().await?;
-            let found = self.reader.feed().read(self.reader.number, self.told, request);
-            // After it was read: if keys have gone to another range, so may have what changed in them.
+            let page = self.subscription.feed().read(
+                self.subscription.watcher_id,
+                self.sent_through,
+                request,
+            );
+            // Check after the read: if keys have moved to another range, their changes may have
+            // moved too.
             replica.admit_span(request.target, &request.span)?;
-            if !replica.leads() {
+            if !replica.is_leader() {
                 return Err(replica.not_leader().into());
             }
-            let (Found { mut told, is_all }, strides) = match found {
-                Ok(found) => found,
-                Err(NoMore::Forgotten) => {
-                    // Whatever is in it, he is to go on behind it.
-                    in_any_case = true;
-                    (self.recall().await?, self.strides)
+            let (HistoryPage { mut item, is_last }, progress_epoch) = match page {
+                Ok(page) => page,
+                Err(FeedReadError::Compacted) => {
+                    // Send the page even if it is empty, so that the watcher advances past it.
+                    force = true;
+                    (self.catch_up().await?, self.progress_epoch)
                 }
-                Err(NoMore::Dismissed) => return Err(has_other_bounds().into()),
+                Err(FeedReadError::Invalidated) => return Err(bounds_changed().into()),
             };
-            let (changes, through) = (told.changes.len(), told.through);
-            if in_any_case && is_all {
-                told.held = self.reader.held(through);
+            let (changes, through) = (item.changes.len(), item.through);
+            if force && is_last {
+                item.locks = self.subscription.blocking_locks(through);
             }
-            if changes > 0 || strides != self.strides || in_any_case {
-                match stream.try_send(proto::encode(&Ok::<_, Refused>(told))) {
-                    Ok(()) => metrics::told(changes),
-                    // Others on this connection took the room.
+            if changes > 0 || progress_epoch != self.progress_epoch || force {
+                match stream.try_send(proto::encode(&Ok::<_, FeedError>(item))) {
+                    Ok(()) => metrics::record_feed_events(changes),
+                    // Other streams on this connection used up the window.
                     Err(TrySendError::Full(_)) => continue,
                     Err(TrySendError::Closed(closed)) => return Err(closed.into()),
                 }
-                (self.told, self.strides, in_any_case) = (through, strides, false);
+                (self.sent_through, self.progress_epoch, force) = (through, progress_epoch, false);
             }
-            if changes == 0 && is_all {
+            if changes == 0 && is_last {
                 return Ok(());
             }
         }
     }
 
-    /// What comes next for him and is not remembered here, from another replica.
-    async fn recall(&self) -> Result<Found, Ended> {
-        let reader = &self.reader;
-        let after = reader.feed().reached(reader.number, self.told);
-        match ask_others(reader.replica, reader.request, after).await {
-            Recalled::Told(told) => Ok(Found { told, is_all: false }),
-            Recalled::NotYet => Err(have_yet_to_say().into()),
-            Recalled::Nothing => {
-                metrics::came_too_late();
-                Err(Ended::Refused(Refused::Forgotten))
+    /// Fetches the watcher's next changes from another replica, since they are not buffered here.
+    async fn catch_up(&self) -> Result<HistoryPage, StreamEnd> {
+        let subscription = &self.subscription;
+        let after = subscription
+            .feed()
+            .watcher_revision(subscription.watcher_id, self.sent_through);
+        match fetch_from_peers(subscription.replica, subscription.request, after).await {
+            CatchUpResult::Changes(item) => Ok(HistoryPage {
+                item,
+                is_last: false,
+            }),
+            CatchUpResult::RetryLater => Err(catch_up_pending().into()),
+            CatchUpResult::Compacted => {
+                metrics::record_watch_compacted();
+                Err(StreamEnd::Rejected(FeedError::Compacted))
             }
         }
     }
 }
 
-fn has_other_bounds() -> kv::Error {
+fn bounds_changed() -> kv::Error {
     kv::Error::NotReady("the range has just split or merged".to_owned())
 }
 
-fn have_yet_to_say() -> kv::Error {
-    kv::Error::NotReady("the range's other replicas have yet to say what has changed".to_owned())
+fn catch_up_pending() -> kv::Error {
+    kv::Error::NotReady(
+        "waiting for the range's other replicas to supply the missed changes".to_owned(),
+    )
 }

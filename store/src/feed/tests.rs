@@ -1,20 +1,20 @@
 use futures::FutureExt;
-use holdfast_common::proto::feed::News;
-use holdfast_common::proto::kv::Target;
+use holdfast_common::proto::feed::ChangeKind;
+use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Epoch};
 
 use super::*;
 
-/// An entry that deletes these keys, all at its last revision.
-fn entry(before: u64, after: u64, keys: &[&'static str]) -> Changed {
+/// Returns an entry that deletes these keys, all at its last revision.
+fn entry(before: u64, after: u64, keys: &[&'static str]) -> EntryChanges {
     let change = |key: &&'static str| Change {
         key: Key::new(*key).unwrap(),
         revision: Revision(after),
-        news: News::Deleted,
+        kind: ChangeKind::Deleted,
     };
-    Changed {
+    EntryChanges {
         before: Revision(before),
         after: Revision(after),
         changes: keys.iter().map(change).collect(),
@@ -23,7 +23,7 @@ fn entry(before: u64, after: u64, keys: &[&'static str]) -> Changed {
 
 fn request(start: &'static str, end: &'static str) -> FeedRequest {
     FeedRequest {
-        target: Target {
+        target: TargetRange {
             range: RangeId(1),
             bounds: 1,
         },
@@ -33,120 +33,144 @@ fn request(start: &'static str, end: &'static str) -> FeedRequest {
     }
 }
 
-/// Feeds that have room.
-fn feeds() -> Feeds {
-    Feeds::new(64 << 20)
+/// Returns a feed manager with ample memory.
+fn feeds() -> FeedManager {
+    FeedManager::new(64 << 20)
 }
 
 fn later(now: Instant, seconds: u64) -> Instant {
     now + Duration::from_secs(seconds)
 }
 
-/// A feed that is kept, and has begun behind a revision.
-fn begun(feeds: &Feeds, last: u64) -> Feed {
-    let feed = Feed::default();
-    assert!(feed.keep(feeds, clock::now() + WANTED));
-    assert_eq!(feed.begin(|| Revision(last)), Some(Revision(last)));
+/// Returns an enabled feed whose history starts after revision `last`.
+fn started_feed(feeds: &FeedManager, last: u64) -> ChangeFeed {
+    let feed = ChangeFeed::default();
+    assert!(feed.enable(feeds, clock::now() + RETENTION));
+    assert_eq!(feed.start_history(|| Revision(last)), Some(Revision(last)));
     feed
 }
 
-/// What somebody is told who comes now, and was told everything up to a revision: the revisions of the changes.
-fn told(feed: &Feed, request: &FeedRequest, after: u64) -> Result<Vec<u64>, NoMore> {
-    let (reader, _) = feed.enter(&request.span);
-    let found = feed.read(reader, Revision(after), request);
-    feed.leave(reader);
-    let changes = found?.0.told.changes;
+/// Returns the revisions of the changes that a new watcher resuming after `after` receives.
+fn revisions_after(
+    feed: &ChangeFeed,
+    request: &FeedRequest,
+    after: u64,
+) -> Result<Vec<u64>, FeedReadError> {
+    let (watcher, _) = feed.add_watcher(&request.span);
+    let page = feed.read(watcher, Revision(after), request);
+    feed.remove_watcher(watcher);
+    let changes = page?.0.item.changes;
     Ok(changes.iter().map(|change| change.revision.0).collect())
 }
 
 #[test]
-fn an_entry_that_nobody_noticed_is_a_gap_and_one_that_is_noticed_late_is_none() {
+fn missed_entry_is_a_gap_but_a_late_append_is_not() {
     let (feeds, all) = (feeds(), request("", ""));
-    let feed = begun(&feeds, 5);
+    let feed = started_feed(&feeds, 5);
     feed.append(entry(5, 7, &["a"]));
     feed.append(entry(9, 11, &["a"]));
-    assert_eq!(told(&feed, &all, 7), Err(NoMore::Forgotten));
-    assert_eq!(told(&feed, &all, 9), Ok(vec![11]));
+    assert_eq!(
+        revisions_after(&feed, &all, 7),
+        Err(FeedReadError::Compacted)
+    );
+    assert_eq!(revisions_after(&feed, &all, 9), Ok(vec![11]));
 
-    // Its reader came when readers saw the entry, and it was not in the feed.
-    let feed = begun(&feeds, 7);
+    // The watcher subscribed when the entry was visible to readers but not yet in the feed.
+    let feed = started_feed(&feeds, 7);
     feed.append(entry(5, 7, &["a"]));
     feed.append(entry(7, 9, &["b"]));
-    assert_eq!(told(&feed, &all, 7), Ok(vec![9]));
-    assert_eq!(told(&feed, &all, 5), Ok(vec![7, 9]));
+    assert_eq!(revisions_after(&feed, &all, 7), Ok(vec![9]));
+    assert_eq!(revisions_after(&feed, &all, 5), Ok(vec![7, 9]));
 }
 
 #[test]
-fn nothing_is_remembered_before_somebody_wants_it_nor_long_after() {
+fn changes_are_buffered_only_while_enabled() {
     let (feeds, now) = (feeds(), clock::now());
-    let feed = Feed::default();
+    let feed = ChangeFeed::default();
     feed.append(entry(1, 3, &["a"]));
-    assert!(feed.tend(now).is_none() && !feed.has_begun());
+    assert!(feed.maintain(now).is_none() && !feed.has_history());
 
-    feed.keep(&feeds, later(now, 60));
+    feed.enable(&feeds, later(now, 60));
     feed.append(entry(3, 5, &["a"]));
-    assert_eq!(feed.tend(later(now, 20)), Some(Duration::from_secs(40)));
-    let (reader, _) = feed.enter(&Span::everything());
-    assert_eq!(feed.tend(later(now, 90)), Some(WANTED), "somebody reads");
+    assert_eq!(feed.maintain(later(now, 20)), Some(Duration::from_secs(40)));
+    let (watcher, _) = feed.add_watcher(&Span::everything());
+    assert_eq!(
+        feed.maintain(later(now, 90)),
+        Some(RETENTION),
+        "a watcher extends the retention"
+    );
     assert!(feeds.bytes() > 0);
-    feed.leave(reader);
-    assert_eq!(feed.tend(later(now, 90) + 2 * WANTED), None);
-    assert_eq!((feed.has_begun(), feeds.bytes()), (false, 0));
+    feed.remove_watcher(watcher);
+    assert_eq!(feed.maintain(later(now, 90) + 2 * RETENTION), None);
+    assert_eq!((feed.has_history(), feeds.bytes()), (false, 0));
 }
 
-/// Others would have less room until the next change.
+/// Otherwise other feeds would have less memory until the next change.
 #[test]
-fn what_is_forgotten_takes_no_memory() {
+fn reset_releases_memory() {
     let feeds = feeds();
-    let feed = begun(&feeds, 1);
+    let feed = started_feed(&feeds, 1);
     feed.append(entry(1, 3, &["a"]));
     assert!(feeds.bytes() > 0);
-    feed.forget();
-    assert_eq!((feed.has_begun(), feeds.bytes()), (false, 0));
+    feed.reset();
+    assert_eq!((feed.has_history(), feeds.bytes()), (false, 0));
 }
 
 #[test]
-fn who_watches_what_hardly_changes_comes_along_however_little_is_remembered() {
-    let feeds = Feeds::new(0);
-    let feed = begun(&feeds, 1);
+fn watcher_of_cold_keys_advances_despite_eviction() {
+    let feeds = FeedManager::new(0);
+    let feed = started_feed(&feeds, 1);
     let (cold, hot) = (request("x", ""), request("a", "b"));
-    let readers = [&cold, &hot].map(|request| feed.enter(&request.span).0);
-    for (reader, request) in readers.into_iter().zip([&cold, &hot]) {
-        let (found, _) = feed.read(reader, Revision(1), request).unwrap();
-        assert!(found.is_all && found.told.changes.is_empty());
+    let watchers = [&cold, &hot].map(|request| feed.add_watcher(&request.span).0);
+    for (watcher, request) in watchers.into_iter().zip([&cold, &hot]) {
+        let (page, _) = feed.read(watcher, Revision(1), request).unwrap();
+        assert!(page.is_last && page.item.changes.is_empty());
     }
     for revision in 1..100 {
         feed.append(entry(revision, revision + 1, &["a"]));
     }
-    let (found, _) = feed.read(readers[0], Revision(1), &cold).unwrap();
-    assert_eq!((found.told.changes.len(), found.told.through), (0, Revision(100)));
-    assert_eq!(feed.read(readers[1], Revision(1), &hot), Err(NoMore::Forgotten));
+    let (page, _) = feed.read(watchers[0], Revision(1), &cold).unwrap();
+    assert_eq!(
+        (page.item.changes.len(), page.item.through),
+        (0, Revision(100))
+    );
+    assert_eq!(
+        feed.read(watchers[1], Revision(1), &hot),
+        Err(FeedReadError::Compacted)
+    );
 }
 
 #[test]
-fn where_there_is_room_for_little_all_readers_soon_hear_how_far_the_range_has_come() {
-    let feeds = Feeds::new(64 << 10);
-    let feed = begun(&feeds, 1);
-    let (_, news) = feed.enter(&Span::new("x", "").unwrap());
+fn small_buffer_sends_progress_notifications_sooner() {
+    let feeds = FeedManager::new(64 << 10);
+    let feed = started_feed(&feeds, 1);
+    let (_, notify) = feed.add_watcher(&Span::new("x", "").unwrap());
     for revision in 1..500 {
         feed.append(entry(revision, revision + 1, &["a"]));
     }
-    assert!(news.notified().now_or_never().is_some());
+    assert!(notify.notified().now_or_never().is_some());
 }
 
 #[test]
-fn nobody_gets_past_a_split_in_the_range_that_was_split() {
-    let (feeds, last) = (feeds(), request("x", ""));
-    let feed = begun(&feeds, 1);
-    let (reader, news) = feed.enter(&last.span);
-    feed.read(reader, Revision(1), &last).unwrap();
+fn split_invalidates_watchers() {
+    let (feeds, tail) = (feeds(), request("x", ""));
+    let feed = started_feed(&feeds, 1);
+    let (watcher, notify) = feed.add_watcher(&tail.span);
+    feed.read(watcher, Revision(1), &tail).unwrap();
     feed.append(entry(1, 3, &["a"]));
-    drop(feed.cut(b"m"));
+    drop(feed.split_off(b"m"));
     feed.append(entry(3, 9, &["a"]));
-    let read = feed.read(reader, Revision(1), &last);
-    assert_eq!(read, Err(NoMore::Dismissed), "nothing is forgotten");
-    assert_eq!(feed.reached(reader, Revision(1)), Revision(3));
-    assert!(news.notified().now_or_never().is_some(), "he is to ask elsewhere");
+    let read = feed.read(watcher, Revision(1), &tail);
+    assert_eq!(
+        read,
+        Err(FeedReadError::Invalidated),
+        "invalidated, not compacted"
+    );
+    assert_eq!(feed.watcher_revision(watcher, Revision(1)), Revision(3));
+    assert!(
+        notify.notified().now_or_never().is_some(),
+        "the watcher is woken to resubscribe"
+    );
 }
 
 fn source(start: &'static str, last: u64) -> RangeState {
@@ -163,35 +187,47 @@ fn source(start: &'static str, last: u64) -> RangeState {
 }
 
 #[test]
-fn changes_go_where_their_keys_go() {
+fn changes_follow_their_keys_through_split_and_merge() {
     let (feeds, all) = (feeds(), request("", ""));
-    let left = begun(&feeds, 1);
+    let left = started_feed(&feeds, 1);
     left.append(entry(1, 3, &["a", "z"]));
-    let right = Feed::default();
-    right.resume(left.cut(b"m").unwrap(), Revision(3));
+    let right = ChangeFeed::default();
+    right.resume(left.split_off(b"m").unwrap(), Revision(3));
     left.append(entry(3, 9, &["b"]));
     right.append(entry(3, 5, &["y"]));
-    assert_eq!(told(&left, &all, 1), Ok(vec![3, 9]));
-    assert_eq!(told(&right, &all, 1), Ok(vec![3, 5]));
+    assert_eq!(revisions_after(&left, &all, 1), Ok(vec![3, 9]));
+    assert_eq!(revisions_after(&right, &all, 1), Ok(vec![3, 5]));
 
-    left.join(Revision(9), &source("m", 5), right.take());
-    assert!(!right.has_begun());
+    left.merge(Revision(9), &source("m", 5), right.take());
+    assert!(!right.has_history());
     left.append(entry(9, 11, &["z"]));
-    assert_eq!(told(&left, &all, 1), Ok(vec![3, 3, 5, 9, 11]));
-    assert_eq!(told(&left, &request("m", ""), 3), Ok(vec![5, 11]));
+    assert_eq!(revisions_after(&left, &all, 1), Ok(vec![3, 3, 5, 9, 11]));
+    assert_eq!(
+        revisions_after(&left, &request("m", ""), 3),
+        Ok(vec![5, 11])
+    );
 }
 
 #[test]
-fn a_range_that_takes_over_a_watched_one_is_watched_and_the_other_way_round() {
+fn merged_range_is_watched_if_either_part_was() {
     let feeds = feeds();
-    let (watched, unwatched) = (begun(&feeds, 5), Feed::default());
-    unwatched.join(Revision(9), &source("m", 5), watched.take());
+    let (watched, unwatched) = (started_feed(&feeds, 5), ChangeFeed::default());
+    unwatched.merge(Revision(9), &source("m", 5), watched.take());
     unwatched.append(entry(9, 11, &["a", "z"]));
-    assert_eq!(told(&unwatched, &request("m", ""), 5), Ok(vec![11]));
-    assert_eq!(told(&unwatched, &request("a", "m"), 8), Err(NoMore::Forgotten));
+    assert_eq!(
+        revisions_after(&unwatched, &request("m", ""), 5),
+        Ok(vec![11])
+    );
+    assert_eq!(
+        revisions_after(&unwatched, &request("a", "m"), 8),
+        Err(FeedReadError::Compacted)
+    );
 
-    let watched = begun(&feeds, 5);
-    watched.join(Revision(5), &source("m", 9), None);
-    assert_eq!(told(&watched, &request("a", "m"), 5), Ok(vec![]));
-    assert_eq!(told(&watched, &request("m", ""), 8), Err(NoMore::Forgotten));
+    let watched = started_feed(&feeds, 5);
+    watched.merge(Revision(5), &source("m", 9), None);
+    assert_eq!(revisions_after(&watched, &request("a", "m"), 5), Ok(vec![]));
+    assert_eq!(
+        revisions_after(&watched, &request("m", ""), 8),
+        Err(FeedReadError::Compacted)
+    );
 }

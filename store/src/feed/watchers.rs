@@ -1,4 +1,4 @@
-//! Those who read a feed: how far each has come, and how he is woken.
+//! The watchers of a change feed, with their revisions and wake-up signals.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,123 +7,130 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
-use super::Changed;
+use super::EntryChanges;
 
-/// See the module.
+/// The watchers registered with one feed.
 #[derive(Debug, Default)]
-pub(super) struct Readers {
-    /// How many there ever were.
-    count: u64,
-    present: BTreeMap<u64, Reader>,
+pub(super) struct Watchers {
+    /// The last watcher id assigned.
+    last_id: u64,
+    by_id: BTreeMap<u64, WatcherState>,
 }
 
 #[derive(Debug)]
-struct Reader {
+struct WatcherState {
     span: Span,
-    /// He knows all that changed in his span up to here.
-    at: Revision,
-    /// The range has other bounds than when he came, or other rows: he gets no farther here.
-    is_dismissed: bool,
-    news: Arc<Notify>,
+    /// The watcher has all changes in its span up to this revision.
+    revision: Revision,
+    /// The range's bounds or data were replaced since the watcher subscribed, so it cannot advance
+    /// here.
+    is_invalidated: bool,
+    notify: Arc<Notify>,
 }
 
-impl Readers {
-    /// Somebody begins to read; his number, and what wakes him.
+impl Watchers {
+    /// Registers a watcher and returns its id and wake-up signal.
     pub(super) fn add(&mut self, span: &Span) -> (u64, Arc<Notify>) {
-        let news = Arc::new(Notify::new());
-        let reader = Reader {
+        let notify = Arc::new(Notify::new());
+        let watcher = WatcherState {
             span: span.clone(),
-            at: Revision::ZERO,
-            is_dismissed: false,
-            news: news.clone(),
+            revision: Revision::ZERO,
+            is_invalidated: false,
+            notify: notify.clone(),
         };
-        self.count += 1;
-        self.present.insert(self.count, reader);
-        (self.count, news)
+        self.last_id += 1;
+        self.by_id.insert(self.last_id, watcher);
+        (self.last_id, notify)
     }
 
-    /// He has left.
-    pub(super) fn remove(&mut self, number: u64) {
-        self.present.remove(&number);
+    /// Unregisters a watcher.
+    pub(super) fn remove(&mut self, id: u64) {
+        self.by_id.remove(&id);
     }
 
-    /// Whether nobody reads.
+    /// Returns true if there are no watchers.
     pub(super) fn is_empty(&self) -> bool {
-        self.present.is_empty()
+        self.by_id.is_empty()
     }
 
-    /// How many there are.
+    /// Returns the number of watchers.
     pub(super) fn len(&self) -> usize {
-        self.present.len()
+        self.by_id.len()
     }
 
-    /// How far a reader has come, who knows everything up to `known`: maybe farther, if nothing of his has changed since.
-    pub(super) fn at(&mut self, number: u64, known: Revision) -> Revision {
-        let Some(reader) = self.present.get_mut(&number) else {
-            return known;
+    /// Advances a watcher to at least `sent_through` and returns its revision. That may be higher
+    /// if its span has not changed since.
+    pub(super) fn advance(&mut self, id: u64, sent_through: Revision) -> Revision {
+        let Some(watcher) = self.by_id.get_mut(&id) else {
+            return sent_through;
         };
-        if !reader.is_dismissed {
-            reader.at = known.max(reader.at);
+        if !watcher.is_invalidated {
+            watcher.revision = sent_through.max(watcher.revision);
         }
-        reader.at
+        watcher.revision
     }
 
-    /// Whether the range is not the one any more that a reader began with.
-    pub(super) fn is_dismissed(&self, number: u64) -> bool {
-        let reader = self.present.get(&number);
-        reader.is_some_and(|reader| reader.is_dismissed)
+    /// Returns true if the range's bounds or data were replaced since the watcher subscribed.
+    pub(super) fn is_invalidated(&self, id: u64) -> bool {
+        let watcher = self.by_id.get(&id);
+        watcher.is_some_and(|watcher| watcher.is_invalidated)
     }
 
-    /// Whom an entry concerns. The others know of it all that there is to know, and come along without being woken, however little of what
-    /// changes is remembered.
-    pub(super) fn concerned(&mut self, changed: &Changed) -> Vec<Arc<Notify>> {
-        let mut concerned = Vec::new();
+    /// Returns the signals of the watchers whose spans an entry changes. The other watchers, if
+    /// caught up, advance past the entry without being woken, so eviction cannot leave them behind.
+    pub(super) fn on_entry(&mut self, entry: &EntryChanges) -> Vec<Arc<Notify>> {
+        let mut affected = Vec::new();
         if self.is_empty() {
-            return concerned;
+            return affected;
         }
-        // There may be thousands of readers, and nothing is applied meanwhile: each is to cost a search, not a look at every key.
-        let keys = changed.changes.iter().map(|change| change.key.as_ref());
+        // There may be thousands of watchers and the apply path is blocked, so use a binary search
+        // per watcher instead of a scan of all keys.
+        let keys = entry.changes.iter().map(|change| change.key.as_ref());
         let mut keys: Vec<&[u8]> = keys.collect();
         keys.sort_unstable();
-        for reader in self.present.values_mut() {
-            let first = keys.partition_point(|key| **key < reader.span.start()[..]);
-            if keys.get(first).is_some_and(|key| reader.span.contains(key)) {
-                concerned.push(reader.news.clone());
-            } else if reader.at == changed.before && !reader.is_dismissed {
-                reader.at = changed.after;
+        for watcher in self.by_id.values_mut() {
+            let first = keys.partition_point(|key| **key < watcher.span.start()[..]);
+            if keys
+                .get(first)
+                .is_some_and(|key| watcher.span.contains(key))
+            {
+                affected.push(watcher.notify.clone());
+            } else if watcher.revision == entry.before && !watcher.is_invalidated {
+                watcher.revision = entry.after;
             }
         }
-        concerned
+        affected
     }
 
-    /// The range has other bounds now, or other rows: nobody gets any farther. Who is to hear of it.
-    pub(super) fn dismiss(&mut self) -> Vec<Arc<Notify>> {
-        let readers = self.present.values_mut();
-        readers.for_each(|reader| reader.is_dismissed = true);
-        self.everybody()
+    /// Stops all watchers from advancing because the range's bounds or data were replaced. Returns
+    /// their signals.
+    pub(super) fn invalidate_all(&mut self) -> Vec<Arc<Notify>> {
+        let watchers = self.by_id.values_mut();
+        watchers.for_each(|watcher| watcher.is_invalidated = true);
+        self.all()
     }
 
-    /// All of them.
-    pub(super) fn everybody(&self) -> Vec<Arc<Notify>> {
-        let readers = self.present.values();
-        readers.map(|reader| reader.news.clone()).collect()
+    /// Returns the signals of all watchers.
+    pub(super) fn all(&self) -> Vec<Arc<Notify>> {
+        let watchers = self.by_id.values();
+        watchers.map(|watcher| watcher.notify.clone()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::feed::{Change, News};
+    use holdfast_common::proto::feed::{Change, ChangeKind};
     use holdfast_common::types::key::Key;
 
     use super::*;
 
-    fn entry(before: u64, after: u64, keys: &[&'static str]) -> Changed {
+    fn entry(before: u64, after: u64, keys: &[&'static str]) -> EntryChanges {
         let change = |key: &&'static str| Change {
             key: Key::new(*key).unwrap(),
             revision: Revision(after),
-            news: News::Deleted,
+            kind: ChangeKind::Deleted,
         };
-        Changed {
+        EntryChanges {
             before: Revision(before),
             after: Revision(after),
             changes: keys.iter().map(change).collect(),
@@ -131,26 +138,30 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_concerned_comes_along_unless_he_is_behind() {
-        let mut readers = Readers::default();
-        let (one, news) = readers.add(&Span::new("a", "c").unwrap());
-        let (other, _) = readers.add(&Span::new("x", "").unwrap());
-        for reader in [one, other] {
-            assert_eq!(readers.at(reader, Revision(5)), Revision(5));
+    fn unaffected_watcher_advances_unless_it_lags() {
+        let mut watchers = Watchers::default();
+        let (one, notify) = watchers.add(&Span::new("a", "c").unwrap());
+        let (other, _) = watchers.add(&Span::new("x", "").unwrap());
+        for watcher in [one, other] {
+            assert_eq!(watchers.advance(watcher, Revision(5)), Revision(5));
         }
-        let woken = readers.concerned(&entry(5, 7, &["m", "b"]));
-        assert!(woken.len() == 1 && Arc::ptr_eq(&woken[0], &news));
-        assert!(readers.concerned(&entry(7, 9, &["m"])).is_empty());
-        let at = [one, other].map(|reader| readers.at(reader, Revision(5)));
-        assert_eq!(at, [Revision(5), Revision(9)], "one has something to hear");
-        readers.remove(one);
-        assert_eq!(readers.everybody().len(), 1);
+        let woken = watchers.on_entry(&entry(5, 7, &["m", "b"]));
+        assert!(woken.len() == 1 && Arc::ptr_eq(&woken[0], &notify));
+        assert!(watchers.on_entry(&entry(7, 9, &["m"])).is_empty());
+        let revision = [one, other].map(|watcher| watchers.advance(watcher, Revision(5)));
+        assert_eq!(
+            revision,
+            [Revision(5), Revision(9)],
+            "the first watcher has an unread change"
+        );
+        watchers.remove(one);
+        assert_eq!(watchers.all().len(), 1);
     }
 
     #[test]
-    fn an_entry_concerns_whoever_watches_one_of_its_keys() {
-        let changed = entry(5, 7, &["m", "b", "x", "b", "f"]);
-        for (start, end, is_concerned) in [
+    fn entry_affects_watchers_of_any_of_its_keys() {
+        let changes = entry(5, 7, &["m", "b", "x", "b", "f"]);
+        for (start, end, is_affected) in [
             ("b", "b\0", true),
             ("x", "x\0", true),
             ("c", "g", true),
@@ -161,23 +172,23 @@ mod tests {
             ("m\0", "x", false),
             ("y", "", false),
         ] {
-            let mut readers = Readers::default();
-            readers.add(&Span::new(start, end).unwrap());
-            let woken = readers.concerned(&changed).len();
-            assert_eq!(woken == 1, is_concerned, "{start:?} to {end:?}");
+            let mut watchers = Watchers::default();
+            watchers.add(&Span::new(start, end).unwrap());
+            let woken = watchers.on_entry(&changes).len();
+            assert_eq!(woken == 1, is_affected, "{start:?} to {end:?}");
         }
     }
 
-    /// What else has changed in his keys is in another range, and he would miss it.
+    /// Later changes to its keys are in another range, and advancing would skip them.
     #[test]
-    fn whoever_is_dismissed_stays_where_he_was() {
-        let mut readers = Readers::default();
-        let (reader, _) = readers.add(&Span::new("x", "").unwrap());
-        readers.at(reader, Revision(5));
-        assert!(!readers.is_dismissed(reader));
-        assert_eq!(readers.dismiss().len(), 1);
-        assert!(readers.is_dismissed(reader));
-        readers.concerned(&entry(5, 7, &["a"]));
-        assert_eq!(readers.at(reader, Revision(7)), Revision(5));
+    fn invalidated_watcher_does_not_advance() {
+        let mut watchers = Watchers::default();
+        let (watcher, _) = watchers.add(&Span::new("x", "").unwrap());
+        watchers.advance(watcher, Revision(5));
+        assert!(!watchers.is_invalidated(watcher));
+        assert_eq!(watchers.invalidate_all().len(), 1);
+        assert!(watchers.is_invalidated(watcher));
+        watchers.on_entry(&entry(5, 7, &["a"]));
+        assert_eq!(watchers.advance(watcher, Revision(7)), Revision(5));
     }
 }

@@ -1,5 +1,7 @@
-//! What others may know about a replica while it applies: the host checks epochs and spans against it, heartbeats report
-//! it. Updated after an entry's rows are visible and before anyone is answered.
+//! A replica's applied state, published for concurrent readers.
+//!
+//! The host checks epochs and spans against it, and heartbeats report it. The state machine updates
+//! it after an entry's rows are visible and before it sends any response.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,50 +12,55 @@ use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::state::{Merge, RangeState};
-use super::transactions::Locks;
-use crate::feed::Feed;
-use crate::worker::ttl_gc::{FirstExpiry, UNKNOWN};
+use super::state::{MergeState, RangeState};
+use super::transactions::LockTable;
+use crate::feed::ChangeFeed;
+use crate::worker::ttl_gc::{EarliestExpiry, UNKNOWN};
 
-/// A replica as of the last entry that it applied. Cheap to clone; all clones see the same.
+/// Shared handle to a replica's [`AppliedState`]. Cheap to clone; all clones see the same state.
 #[derive(Clone, Default)]
-pub struct SharedRange(Arc<Inner>);
+pub struct SharedAppliedState(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    view: RwLock<RangeView>,
+    state: RwLock<AppliedState>,
     log_bytes: AtomicU64,
     snapshot_sent: AtomicU64,
-    first_expiry: FirstExpiry,
-    feed: Feed,
+    first_expiry: EarliestExpiry,
+    feed: ChangeFeed,
 }
 
-/// See [`SharedRange`].
+/// A replica's state as of its last applied entry.
 #[derive(Clone, Debug, Default)]
-pub struct RangeView {
-    /// The range; none until the replica has had its first snapshot.
+pub struct AppliedState {
+    /// The range descriptor, or `None` while the replica is uninitialized (before its first
+    /// snapshot).
     pub descriptor: Option<Arc<Descriptor>>,
-    /// The last applied entry.
+    /// The last applied log entry.
     pub applied: Option<LogId>,
-    /// The largest revision that the range has given. Nothing expires before its milliseconds, whatever the clock says.
+    /// The highest revision that the range has assigned. Its timestamp is a lower bound on the time
+    /// used for TTL expiry, regardless of the local clock.
     pub last_revision: Revision,
-    /// Bytes of keys and records, about.
+    /// Approximate size of keys and records, in bytes.
     pub size_bytes: u64,
-    /// Rows, about.
+    /// Approximate number of keys.
     pub keys: u64,
-    /// Whether it is about to go into its left neighbour: then it serves nothing.
-    pub merge: Merge,
-    /// Whether transactions hold any of its keys: nobody else need look at [`locks`](Self::locks), which are elsewhere in memory.
-    pub is_locked: bool,
-    /// Which, and who they are. A lock is here before anybody is told of it, and until what was written under it can be read.
-    pub locks: Locks,
-    /// When the first of clients' names for writes may be forgotten, milliseconds since the Unix epoch; none if there are none.
-    pub names_end_ms: Option<u64>,
+    /// Progress of a merge into the left neighbour. A merging range serves no requests.
+    pub merge: MergeState,
+    /// True if any key is locked. Lets readers skip [`locks`](Self::locks), which are in a separate
+    /// allocation.
+    pub has_locks: bool,
+    /// Transaction locks. A lock appears here before it is acknowledged, and stays until the write
+    /// that releases it is readable.
+    pub locks: LockTable,
+    /// Earliest expiry of an idempotency key, in milliseconds since the Unix epoch, or `None` if
+    /// there are no keys.
+    pub idempotency_expiry_ms: Option<u64>,
 }
 
-impl RangeView {
-    /// A replica in this state, which has applied that much.
-    pub(crate) fn of(state: &RangeState, applied: Option<LogId>) -> Self {
+impl AppliedState {
+    /// Builds the published form of `state` as of the entry `applied`.
+    pub(crate) fn new(state: &RangeState, applied: Option<LogId>) -> Self {
         Self {
             descriptor: Some(state.descriptor.clone()),
             applied,
@@ -61,20 +68,22 @@ impl RangeView {
             size_bytes: state.size_bytes,
             keys: state.keys,
             merge: state.merge,
-            is_locked: !state.transactions.locks().is_empty(),
+            has_locks: !state.transactions.locks().is_empty(),
             locks: state.transactions.locks().clone(),
-            names_end_ms: state.tokens.first_end_ms(),
+            idempotency_expiry_ms: state.idempotency.next_expiry_ms(),
         }
     }
 
-    /// Becomes what [`of`](Self::of) would give, without touching what has not changed. The locks that it had come back if those have: there
-    /// may be much to free, for which no reader should wait.
+    /// Updates `self` in place to equal [`new`](Self::new), skipping unchanged fields.
+    ///
+    /// Returns the old lock table if it was replaced. Freeing it can be slow, so the caller drops
+    /// it after releasing the write lock.
     #[must_use]
-    pub(crate) fn refresh(&mut self, state: &RangeState, applied: LogId) -> Option<Locks> {
+    pub(crate) fn refresh(&mut self, state: &RangeState, applied: LogId) -> Option<LockTable> {
         if !self
             .descriptor
             .as_ref()
-            .is_some_and(|known| Arc::ptr_eq(known, &state.descriptor))
+            .is_some_and(|current| Arc::ptr_eq(current, &state.descriptor))
         {
             self.descriptor = Some(state.descriptor.clone());
         }
@@ -83,81 +92,82 @@ impl RangeView {
         self.size_bytes = state.size_bytes;
         self.keys = state.keys;
         self.merge = state.merge;
-        self.names_end_ms = state.tokens.first_end_ms();
+        self.idempotency_expiry_ms = state.idempotency.next_expiry_ms();
         let locks = state.transactions.locks();
-        if self.locks.is_same(locks) {
+        if self.locks.ptr_eq(locks) {
             return None;
         }
-        self.is_locked = !locks.is_empty();
+        self.has_locks = !locks.is_empty();
         Some(std::mem::replace(&mut self.locks, locks.clone()))
     }
 }
 
-impl SharedRange {
-    /// The present state, for a check that takes no time: applying waits while the guard is held, so never hold it across
-    /// an await.
-    pub fn read(&self) -> RwLockReadGuard<'_, RangeView> {
-        self.0.view.read()
+impl SharedAppliedState {
+    /// Locks the state for a quick check. The guard blocks apply, so never hold it across an await.
+    pub fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
+        self.0.state.read()
     }
 
-    /// A copy of the present state.
-    pub fn get(&self) -> RangeView {
-        self.0.view.read().clone()
+    /// Returns a copy of the current state.
+    pub fn get(&self) -> AppliedState {
+        self.0.state.read().clone()
     }
 
-    /// The range; none until the replica has had its first snapshot.
+    /// Returns the range descriptor, or `None` while the replica is uninitialized.
     pub fn descriptor(&self) -> Option<Arc<Descriptor>> {
-        self.0.view.read().descriptor.clone()
+        self.0.state.read().descriptor.clone()
     }
 
-    /// Whether the range is about to go into its left neighbour.
-    pub(crate) fn merge(&self) -> Merge {
-        self.0.view.read().merge
+    /// Returns the progress of a merge into the left neighbour.
+    pub(crate) fn merge_state(&self) -> MergeState {
+        self.0.state.read().merge
     }
 
-    /// Bytes of the entries applied since the process began.
+    /// Returns the total size of the entries applied since the process started, in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.0.log_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn count_log_bytes(&self, bytes: usize) {
+    pub(crate) fn add_log_bytes(&self, bytes: usize) {
         self.0.log_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Position of the newest snapshot taken for another replica, 0 for none.
+    /// Returns the log index of the newest snapshot taken for another replica, or 0 if there is
+    /// none.
     pub(crate) fn snapshot_sent(&self) -> u64 {
         self.0.snapshot_sent.load(Ordering::Acquire)
     }
 
-    pub(crate) fn snapshot_taken(&self, position: u64) {
-        self.0.snapshot_sent.fetch_max(position, Ordering::AcqRel);
+    pub(crate) fn record_snapshot_sent(&self, index: u64) {
+        self.0.snapshot_sent.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// When the first of its records expires, as far as is known.
-    pub(crate) fn first_expiry(&self) -> &FirstExpiry {
+    /// Returns the earliest known expiry time of the range's records.
+    pub(crate) fn first_expiry(&self) -> &EarliestExpiry {
         &self.0.first_expiry
     }
 
-    /// What has changed in it lately, while somebody wants to know.
-    pub(crate) fn feed(&self) -> &Feed {
+    /// Returns the change feed, which buffers recent changes while the range is watched.
+    pub(crate) fn feed(&self) -> &ChangeFeed {
         &self.0.feed
     }
 
-    /// What it is once its rows were loaded: nobody has looked through them yet, or knows what has changed in them.
-    pub(crate) fn set(&self, view: RangeView) {
-        // First: nobody may look for what changed in these bounds among what changed in others.
-        self.0.feed.forget();
-        *self.0.view.write() = view;
-        self.0.first_expiry.note(UNKNOWN);
+    /// Replaces the state after loading it from disk. Resets the change feed and the earliest
+    /// expiry, since neither is known for the loaded rows.
+    pub(crate) fn set(&self, state: AppliedState) {
+        // Reset the feed first, so that no watcher reads changes of the old span under the new one.
+        self.0.feed.reset();
+        *self.0.state.write() = state;
+        self.0.first_expiry.record(UNKNOWN);
     }
 
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut RangeView) -> T) -> T {
-        change(&mut self.0.view.write())
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut AppliedState) -> T) -> T {
+        change(&mut self.0.state.write())
     }
 }
 
-impl fmt::Debug for SharedRange {
+impl fmt::Debug for SharedAppliedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.view.read().fmt(f)
+        self.0.state.read().fmt(f)
     }
 }

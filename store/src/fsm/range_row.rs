@@ -1,15 +1,18 @@
-//! The range row: where a replica stands. It lies in the same batch as the rows that it describes, so whatever a crash
-//! leaves of the database, the applied position fits the data.
+//! The range row: a replica's persisted descriptor and apply state, like TiKV's `RegionLocalState`
+//! and `RaftApplyState` combined.
 //!
-//! Layout (integers little endian, `docs/internals/disk-format.md`):
+//! It is written in the same batch as the rows that it describes, so after any crash the applied
+//! index matches the data.
+//!
+//! Layout (little-endian integers, see `docs/internals/disk-format.md`):
 //!
 //! ```text
 //! version u8 = 3 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
 //! | bounds version u64 | start (u16 + bytes) | end (u16 + bytes)
 //! | membership's log id | configs u8 × (voters u16 × replica u64) | nodes u16 × (replica u64, store u64)
 //! | sessions u16 × (session u64, floor u64, since u64, used ms u64)
-//! | merge u8 (0 none, 1 frozen, 2 yielded), entry of the freeze u64
-//! | given up u64, committed u64
+//! | merge u8 (0 none, 1 frozen, 2 yielded), log index of the freeze u64
+//! | transaction watermark: floor u64, committed u64
 //! log id: present u8 | term u64 | index u64
 //! ```
 
@@ -23,63 +26,65 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
-use super::idempotency::Tokens;
+use super::idempotency::IdempotencyTable;
 use super::sessions;
-use super::sessions::{Floor, Sessions};
-use super::state::{Identity, Merge, RangeState};
-use super::transactions::{Mark, Transactions};
-use crate::storage::codec::{Reader, put_short};
-use crate::storage::corruption::Damage;
+use super::sessions::{SessionMeta, SessionTable};
+use super::state::{MergeState, RangeState, ReplicaIdentity};
+use super::transactions::{TxnTable, TxnWatermarks};
+use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 3;
-const WHAT: &str = "range row";
+const OBJECT: &str = "range row";
 
-/// What a log id takes, bytes.
+/// Encoded size of a log id.
 const LOG_ID_BYTES: usize = 17;
-/// What takes the same in every row: all but the span, the membership and the sessions.
+/// Size of the fixed-length fields: everything except the span, the membership and the sessions.
 const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 2 * 8;
 
-/// Most configurations of a membership: the old and the new one.
+/// Maximum number of configurations in a membership: the old and the new one of joint consensus.
 const MAX_CONFIGS: u8 = 2;
-/// No range is split or merged so often. So whoever raises the version need not look whether it can be raised.
-const MAX_BOUNDS: u64 = 1 << 62;
+/// No range splits or merges this often. Rejecting larger values on decode lets callers increment
+/// the version without an overflow check.
+const MAX_BOUNDS_VERSION: u64 = 1 << 62;
 
-/// A range row, decoded.
+/// A decoded range row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeRow {
-    /// The replica.
+    /// Id of the local replica.
     pub replica: ReplicaId,
-    /// The last applied entry; none when nothing was applied.
+    /// The last applied entry, or `None` if nothing was applied.
     pub applied: Option<LogId>,
     /// The last applied membership.
     pub membership: StoredMembership,
-    /// Raised by every split and merge.
+    /// Bounds version, incremented by every split and merge.
     pub bounds: u64,
-    /// The range's part of the key space.
+    /// The range's key span.
     pub span: Span,
-    /// The largest revision given.
+    /// The highest revision assigned.
     pub last_revision: Revision,
-    /// Bytes of keys and records, about.
+    /// Approximate size of the keys and records, in bytes.
     pub size_bytes: u64,
-    /// Rows, about.
+    /// Approximate number of keys.
     pub keys: u64,
-    /// The sessions whose outcomes are remembered.
-    pub floors: Vec<Floor>,
-    /// Whether the range is about to go into its left neighbour.
-    pub merge: Merge,
-    /// Which transactions over several ranges don't commit here any more.
-    pub given_up: Mark,
+    /// The sessions whose write outcomes are retained for deduplication.
+    pub session_floors: Vec<SessionMeta>,
+    /// State of the range's merge into its left neighbor.
+    pub merge: MergeState,
+    /// Watermarks for the cross-range transactions that can no longer commit here.
+    pub txn_watermarks: TxnWatermarks,
 }
 
-/// A membership with its part of the range's row: every entry writes that row, and hardly any changes the membership.
+/// A membership with its cached encoding. Every entry rewrites the range row, but few change the
+/// membership.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EncodedMembership {
     stored: StoredMembership,
-    part: Bytes,
+    encoded: Bytes,
 }
 
 impl EncodedMembership {
-    /// The membership.
+    /// Returns the decoded membership.
     pub fn stored(&self) -> &StoredMembership {
         &self.stored
     }
@@ -87,57 +92,61 @@ impl EncodedMembership {
 
 impl From<StoredMembership> for EncodedMembership {
     fn from(stored: StoredMembership) -> Self {
-        let part = encode_membership(&stored);
-        Self { stored, part }
+        let encoded = encode_membership(&stored);
+        Self { stored, encoded }
     }
 }
 
-/// Encodes the row of a range that has applied `applied` and lives under `membership`.
+/// Encodes the range row for `state` at log id `applied` with `membership`.
 pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMembership) -> Bytes {
-    encode_under(state, applied, &membership.clone().into())
+    encode_with_membership(state, applied, &membership.clone().into())
 }
 
-/// As [`encode`], for who writes many rows under one membership.
-pub fn encode_under(state: &RangeState, applied: Option<LogId>, membership: &EncodedMembership) -> Bytes {
-    let fields = Fields {
+/// Like [`encode`], but reuses the membership's encoding across many rows.
+pub fn encode_with_membership(
+    state: &RangeState,
+    applied: Option<LogId>,
+    membership: &EncodedMembership,
+) -> Bytes {
+    let fields = RowFields {
         replica: state.identity.replica,
         applied,
-        membership: &membership.part,
+        membership: &membership.encoded,
         bounds: state.descriptor.epoch.bounds,
         span: &state.descriptor.span,
         last_revision: state.last_revision,
         size_bytes: state.size_bytes,
         keys: state.keys,
         merge: state.merge,
-        given_up: state.transactions.mark(),
+        txn_watermarks: state.transactions.watermarks(),
     };
-    fields.encode(state.sessions.floors())
+    fields.encode(state.sessions.metas())
 }
 
-/// A row but for its sessions, borrowed from wherever it is.
-struct Fields<'a> {
+/// Borrowed fields of a range row, except the sessions.
+struct RowFields<'a> {
     replica: ReplicaId,
     applied: Option<LogId>,
-    /// As [`encode_membership`] makes it.
+    /// Output of [`encode_membership`].
     membership: &'a [u8],
     bounds: u64,
     span: &'a Span,
     last_revision: Revision,
     size_bytes: u64,
     keys: u64,
-    merge: Merge,
-    given_up: Mark,
+    merge: MergeState,
+    txn_watermarks: TxnWatermarks,
 }
 
-impl Fields<'_> {
-    fn encode(&self, floors: impl ExactSizeIterator<Item = Floor>) -> Bytes {
+impl RowFields<'_> {
+    fn encode(&self, session_floors: impl ExactSizeIterator<Item = SessionMeta>) -> Bytes {
         let (start, end) = (self.span.start(), self.span.end());
-        // Every entry makes such a row: not a byte more than it takes.
+        // Every entry writes this row, so allocate the exact size.
         let length = FIXED_BYTES
             + start.len()
             + end.len()
             + self.membership.len()
-            + sessions::floors_len(floors.len());
+            + sessions::session_metas_len(session_floors.len());
         let mut row = BytesMut::with_capacity(length);
         row.put_u8(VERSION);
         row.put_u64_le(self.replica.0);
@@ -146,13 +155,13 @@ impl Fields<'_> {
         row.put_u64_le(self.size_bytes);
         row.put_u64_le(self.keys);
         row.put_u64_le(self.bounds);
-        put_short(&mut row, start);
-        put_short(&mut row, end);
+        put_bytes_u16(&mut row, start);
+        put_bytes_u16(&mut row, end);
         row.put_slice(self.membership);
-        sessions::put_floors(&mut row, floors);
+        sessions::put_session_metas(&mut row, session_floors);
         put_merge(&mut row, self.merge);
-        row.put_u64_le(self.given_up.floor.0);
-        row.put_u64_le(self.given_up.committed.0);
+        row.put_u64_le(self.txn_watermarks.abort_floor.0);
+        row.put_u64_le(self.txn_watermarks.max_committed.0);
         debug_assert_eq!(row.len(), length);
         row.freeze()
     }
@@ -160,28 +169,31 @@ impl Fields<'_> {
 
 impl RangeRow {
     /// Decodes a stored row.
-    pub fn decode(row: Bytes) -> Result<Self, Damage> {
-        let mut reader = Reader::new(row, WHAT);
+    pub fn decode(row: Bytes) -> Result<Self, Corruption> {
+        let mut reader = Reader::new(row, OBJECT);
         let version = reader.u8()?;
         if version != VERSION {
-            return Err(reader.damage(format!("version {version}, this build reads {VERSION}")));
+            return Err(
+                reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
+            );
         }
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
-        let (last_revision, size_bytes, keys) = (Revision(reader.u64()?), reader.u64()?, reader.u64()?);
+        let (last_revision, size_bytes, keys) =
+            (Revision(reader.u64()?), reader.u64()?, reader.u64()?);
         let bounds = reader.u64()?;
-        if bounds > MAX_BOUNDS {
-            return Err(reader.damage(format!("version {bounds} of the bounds")));
+        if bounds > MAX_BOUNDS_VERSION {
+            return Err(reader.corruption(format!("bounds version {bounds} is out of range")));
         }
-        let (start, end) = (reader.short()?, reader.short()?);
-        let span = Span::new(start, end).map_err(|error| reader.damage(error.to_string()))?;
+        let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
+        let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
         let membership = read_membership(&mut reader)?;
-        let floors = sessions::read_floors(&mut reader)?;
+        let session_floors = sessions::read_session_metas(&mut reader)?;
         let merge = read_merge(&mut reader)?;
-        let given_up = Mark {
-            floor: Revision(reader.u64()?),
-            committed: Revision(reader.u64()?),
+        let txn_watermarks = TxnWatermarks {
+            abort_floor: Revision(reader.u64()?),
+            max_committed: Revision(reader.u64()?),
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(Self {
             replica,
             applied,
@@ -191,16 +203,16 @@ impl RangeRow {
             last_revision,
             size_bytes,
             keys,
-            floors,
+            session_floors,
             merge,
-            given_up,
+            txn_watermarks,
         })
     }
 
-    /// Encodes it.
+    /// Encodes the row.
     pub fn encode(&self) -> Bytes {
         let membership = encode_membership(&self.membership);
-        let fields = Fields {
+        let fields = RowFields {
             replica: self.replica,
             applied: self.applied,
             membership: &membership,
@@ -210,12 +222,12 @@ impl RangeRow {
             size_bytes: self.size_bytes,
             keys: self.keys,
             merge: self.merge,
-            given_up: self.given_up,
+            txn_watermarks: self.txn_watermarks,
         };
-        fields.encode(self.floors.iter().copied())
+        fields.encode(self.session_floors.iter().copied())
     }
 
-    /// The range as this row describes it.
+    /// Builds the range descriptor from this row.
     pub fn descriptor(&self, range: RangeId) -> Descriptor {
         let epoch = Epoch {
             bounds: self.bounds,
@@ -229,17 +241,18 @@ impl RangeRow {
         }
     }
 
-    /// The replicated state, with the outcomes, tokens and transactions that were read from their rows.
+    /// Builds the replicated state from this row and the sessions, idempotency keys and
+    /// transactions loaded from their own rows.
     pub fn into_state(
         self,
         range: RangeId,
         store: StoreId,
-        sessions: Sessions,
-        tokens: Tokens,
-        transactions: Transactions,
+        sessions: SessionTable,
+        tokens: IdempotencyTable,
+        transactions: TxnTable,
     ) -> RangeState {
         RangeState {
-            identity: Identity {
+            identity: ReplicaIdentity {
                 range,
                 replica: self.replica,
                 store,
@@ -250,18 +263,22 @@ impl RangeRow {
             keys: self.keys,
             sessions,
             merge: self.merge,
-            tokens,
+            idempotency: tokens,
             transactions,
         }
     }
 }
 
-/// The membership part of the epoch: the index of the entry that made the membership.
+/// Returns the membership part of the epoch: the log index of the membership entry.
 pub fn membership_epoch(membership: &StoredMembership) -> u64 {
-    membership.log_id().as_ref().map_or(0, |log_id| log_id.index)
+    membership
+        .log_id()
+        .as_ref()
+        .map_or(0, |log_id| log_id.index)
 }
 
-/// The replicas of a membership, ordered by id. In a joint configuration who is only in the old part is leaving.
+/// Returns the replicas of a membership, ordered by id. In a joint configuration, voters that are
+/// only in the old configuration are outgoing.
 pub fn replicas(membership: &Membership) -> Vec<Replica> {
     let configs = membership.get_joint_config();
     let role = |id: &ReplicaId| match configs.last() {
@@ -279,7 +296,8 @@ pub fn replicas(membership: &Membership) -> Vec<Replica> {
         .collect()
 }
 
-/// The membership of replicas of which none is leaving. It has no voters if they have none.
+/// Builds a non-joint membership from replicas, none of which may be outgoing. Without voters, the
+/// membership is empty.
 pub fn membership_of(replicas: &[Replica]) -> Membership {
     let voters: BTreeSet<ReplicaId> = replicas
         .iter()
@@ -288,9 +306,16 @@ pub fn membership_of(replicas: &[Replica]) -> Membership {
         .collect();
     let nodes: BTreeMap<ReplicaId, Node> = replicas
         .iter()
-        .map(|replica| (replica.id, Node { store: replica.store }))
+        .map(|replica| {
+            (
+                replica.id,
+                Node {
+                    store: replica.store,
+                },
+            )
+        })
         .collect();
-    // Refused only when a voter is missing from the nodes or there is no voter.
+    // Fails only if a voter is missing from the nodes or there is no voter.
     checked_membership(vec![voters], nodes).unwrap_or_default()
 }
 
@@ -300,60 +325,66 @@ fn put_log_id(row: &mut BytesMut, log_id: Option<&LogId>) {
     row.put_u64_le(log_id.map_or(0, |log_id| log_id.index));
 }
 
-fn read_log_id(reader: &mut Reader) -> Result<Option<LogId>, Damage> {
+fn read_log_id(reader: &mut Reader) -> Result<Option<LogId>, Corruption> {
     let (present, term, index) = (reader.u8()?, reader.u64()?, reader.u64()?);
     match present {
         0 => Ok(None),
         1 => Ok(Some(LogId::new_term_index(term, index))),
-        other => Err(reader.damage(format!("log id marked {other}"))),
+        other => Err(reader.corruption(format!("invalid log id tag {other}"))),
     }
 }
 
-fn put_merge(row: &mut BytesMut, merge: Merge) {
-    let (mark, entry) = match merge {
-        Merge::No => (0, 0),
-        Merge::Frozen { at } => (1, at),
-        Merge::Yielded { frozen } => (2, frozen),
+fn put_merge(row: &mut BytesMut, merge: MergeState) {
+    let (tag, entry) = match merge {
+        MergeState::Normal => (0, 0),
+        MergeState::Frozen { freeze_index: at } => (1, at),
+        MergeState::Yielded {
+            freeze_index: frozen,
+        } => (2, frozen),
     };
-    row.put_u8(mark);
+    row.put_u8(tag);
     row.put_u64_le(entry);
 }
 
-fn read_merge(reader: &mut Reader) -> Result<Merge, Damage> {
+fn read_merge(reader: &mut Reader) -> Result<MergeState, Corruption> {
     match (reader.u8()?, reader.u64()?) {
-        (0, 0) => Ok(Merge::No),
-        (1, at) => Ok(Merge::Frozen { at }),
-        (2, frozen) => Ok(Merge::Yielded { frozen }),
-        (mark, entry) => Err(reader.damage(format!("merge marked {mark}, entry {entry}"))),
+        (0, 0) => Ok(MergeState::Normal),
+        (1, at) => Ok(MergeState::Frozen { freeze_index: at }),
+        (2, frozen) => Ok(MergeState::Yielded {
+            freeze_index: frozen,
+        }),
+        (tag, entry) => {
+            Err(reader.corruption(format!("invalid merge state: tag {tag}, log index {entry}")))
+        }
     }
 }
 
 fn encode_membership(stored: &StoredMembership) -> Bytes {
-    let mut part = BytesMut::new();
-    put_log_id(&mut part, stored.log_id().as_ref());
+    let mut encoded = BytesMut::new();
+    put_log_id(&mut encoded, stored.log_id().as_ref());
     let configs = stored.membership().get_joint_config();
     debug_assert!(configs.len() <= 2);
-    part.put_u8(configs.len() as u8);
+    encoded.put_u8(configs.len() as u8);
     for config in configs {
-        part.put_u16_le(config.len() as u16);
+        encoded.put_u16_le(config.len() as u16);
         for replica in config {
-            part.put_u64_le(replica.0);
+            encoded.put_u64_le(replica.0);
         }
     }
-    part.put_u16_le(stored.nodes().count() as u16);
+    encoded.put_u16_le(stored.nodes().count() as u16);
     for (replica, node) in stored.nodes() {
-        part.put_u64_le(replica.0);
-        part.put_u64_le(node.store.0);
+        encoded.put_u64_le(replica.0);
+        encoded.put_u64_le(node.store.0);
     }
-    part.freeze()
+    encoded.freeze()
 }
 
-fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Damage> {
+fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Corruption> {
     let log_id = read_log_id(reader)?;
     let mut configs = Vec::new();
     let count = reader.u8()?;
     if count > MAX_CONFIGS {
-        return Err(reader.damage(format!("a membership of {count} configurations")));
+        return Err(reader.corruption(format!("membership has too many configurations: {count}")));
     }
     for _ in 0..count {
         let mut config = BTreeSet::new();
@@ -370,7 +401,8 @@ fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Damage> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(StoredMembership::new(log_id, Membership::default()));
     }
-    let membership = checked_membership(configs, nodes).map_err(|error| reader.damage(error.to_string()))?;
+    let membership =
+        checked_membership(configs, nodes).map_err(|error| reader.corruption(error.to_string()))?;
     Ok(StoredMembership::new(log_id, membership))
 }
 
@@ -410,51 +442,57 @@ mod tests {
             last_revision: Revision(99),
             size_bytes: 1_000,
             keys: 10,
-            floors: vec![Floor {
+            session_floors: vec![SessionMeta {
                 session: SessionId(1),
                 floor: 2,
-                since: 3,
-                used_ms: 4,
+                first_index: 3,
+                last_used_ms: 4,
             }],
-            merge: Merge::No,
-            given_up: Mark::default(),
+            merge: MergeState::Normal,
+            txn_watermarks: TxnWatermarks::default(),
         }
     }
 
     use holdfast_common::types::ids::SessionId;
 
     #[test]
-    fn rows_read_back() {
+    fn rows_round_trip() {
         assert_eq!(RangeRow::decode(row().encode()), Ok(row()));
         let first = RangeRow {
             applied: None,
             membership: StoredMembership::default(),
             span: Span::everything(),
-            floors: Vec::new(),
+            session_floors: Vec::new(),
             ..row()
         };
         assert_eq!(RangeRow::decode(first.encode()), Ok(first));
-        for merge in [Merge::Frozen { at: 8 }, Merge::Yielded { frozen: 9 }] {
+        for merge in [
+            MergeState::Frozen { freeze_index: 8 },
+            MergeState::Yielded { freeze_index: 9 },
+        ] {
             let merging = RangeRow { merge, ..row() };
             assert_eq!(RangeRow::decode(merging.encode()), Ok(merging));
         }
     }
 
     #[test]
-    fn the_transaction_mark_reads_back() {
-        let given_up = Mark {
-            floor: Revision(98),
-            committed: Revision(97),
+    fn transaction_watermark_round_trips() {
+        let watermark = TxnWatermarks {
+            abort_floor: Revision(98),
+            max_committed: Revision(97),
         };
-        let marked = RangeRow { given_up, ..row() };
+        let marked = RangeRow {
+            txn_watermarks: watermark,
+            ..row()
+        };
         assert_eq!(RangeRow::decode(marked.encode()), Ok(marked));
     }
 
     #[test]
-    fn the_row_of_a_state_is_the_state() {
-        let floors = row().floors;
-        let sessions = Sessions::rebuild(floors, []).unwrap();
-        let (tokens, transactions) = (Tokens::default(), Transactions::default());
+    fn row_round_trips_through_range_state() {
+        let floors = row().session_floors;
+        let sessions = SessionTable::rebuild(floors, []).unwrap();
+        let (tokens, transactions) = (IdempotencyTable::default(), TxnTable::default());
         let state = row().into_state(RangeId(5), StoreId(110), sessions, tokens, transactions);
         assert_eq!(state.validate(), Ok(()));
         assert_eq!(
@@ -464,20 +502,23 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_foreign_row_is_damage() {
-        let whole = row().encode();
-        for cut in 0..whole.len() {
-            assert!(RangeRow::decode(whole.slice(..cut)).is_err(), "cut to {cut}");
+    fn truncated_or_foreign_row_is_corrupt() {
+        let encoded = row().encode();
+        for length in 0..encoded.len() {
+            assert!(
+                RangeRow::decode(encoded.slice(..length)).is_err(),
+                "truncated to {length}"
+            );
         }
-        assert!(RangeRow::decode([&whole[..], &[0]].concat().into()).is_err());
+        assert!(RangeRow::decode([&encoded[..], &[0]].concat().into()).is_err());
         for version in [VERSION - 1, VERSION + 1] {
-            let other = [&[version], &whole[1..]].concat();
+            let other = [&[version], &encoded[1..]].concat();
             assert!(RangeRow::decode(other.into()).is_err());
         }
     }
 
     #[test]
-    fn a_joint_membership_names_who_leaves() {
+    fn joint_membership_marks_outgoing_replicas() {
         let descriptor = row().descriptor(RangeId(5));
         assert_eq!(
             descriptor.epoch,
@@ -501,39 +542,43 @@ mod tests {
     }
 
     #[test]
-    fn replicas_make_their_membership() {
+    fn membership_round_trips_through_replicas() {
         let uniform = membership(&[&[1, 3]], &[1, 2, 3], 5);
         let replicas = replicas(uniform.membership());
         assert_eq!(&membership_of(&replicas), uniform.membership());
     }
 
     #[test]
-    fn what_no_range_comes_to_is_damage() {
+    fn out_of_range_values_are_corrupt() {
         let old = RangeRow {
-            bounds: MAX_BOUNDS + 1,
+            bounds: MAX_BOUNDS_VERSION + 1,
             ..row()
         };
         assert!(RangeRow::decode(old.encode()).is_err());
-        let floor = row().floors[0];
-        let mut crowded = RangeRow {
-            floors: vec![floor; sessions::MAX_SESSIONS],
+        let floor = row().session_floors[0];
+        let mut max_sessions = RangeRow {
+            session_floors: vec![floor; sessions::MAX_SESSIONS],
             ..row()
         }
         .encode()
         .to_vec();
-        assert!(RangeRow::decode(crowded.clone().into()).is_ok());
-        // One session more, behind a count that says so.
+        assert!(RangeRow::decode(max_sessions.clone().into()).is_ok());
+        // Add one session too many, and adjust the count.
         let count = (sessions::MAX_SESSIONS as u16).to_le_bytes();
-        let at = crowded.windows(2).rposition(|pair| pair == count).unwrap();
-        crowded[at..at + 2].copy_from_slice(&(sessions::MAX_SESSIONS as u16 + 1).to_le_bytes());
-        crowded.splice(at + 2..at + 2, [0; 32]);
-        assert!(RangeRow::decode(crowded.into()).is_err());
-        // A membership of three configurations: a third one, empty, behind the two.
+        let offset = max_sessions
+            .windows(2)
+            .rposition(|pair| pair == count)
+            .unwrap();
+        max_sessions[offset..offset + 2]
+            .copy_from_slice(&(sessions::MAX_SESSIONS as u16 + 1).to_le_bytes());
+        max_sessions.splice(offset + 2..offset + 2, [0; 32]);
+        assert!(RangeRow::decode(max_sessions.into()).is_err());
+        // Insert a third configuration into the membership.
         let mut joint = row().encode().to_vec();
         let two = [2, 2, 0, 11];
-        let at = joint.windows(4).position(|bytes| bytes == two).unwrap();
-        joint[at] = 3;
-        joint.splice(at + 1..at + 1, [1, 0, 11, 0, 0, 0, 0, 0, 0, 0]);
+        let offset = joint.windows(4).position(|bytes| bytes == two).unwrap();
+        joint[offset] = 3;
+        joint.splice(offset + 1..offset + 1, [1, 0, 11, 0, 0, 0, 0, 0, 0, 0]);
         assert!(RangeRow::decode(joint.into()).is_err());
     }
 }

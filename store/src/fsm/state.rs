@@ -1,5 +1,6 @@
-//! A range's replicated state: what applying an entry reads and changes beside the rows themselves. The same on every
-//! replica that has applied the same entries, but for `replica` and `store`.
+//! A range's replicated in-memory state: everything that apply reads and updates besides the rows.
+//!
+//! Apart from `identity`, it is identical on all replicas that have applied the same entries.
 
 use std::sync::Arc;
 
@@ -7,67 +8,67 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
-use super::idempotency::Tokens;
-use super::sessions::Sessions;
-use super::transactions::Transactions;
+use super::idempotency::IdempotencyTable;
+use super::sessions::SessionTable;
+use super::transactions::TxnTable;
 
-/// Which replica of which range, on which store.
+/// Identifies a replica by range, replica and store ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// The range.
+pub struct ReplicaIdentity {
+    /// The range ID.
     pub range: RangeId,
-    /// The replica.
+    /// The replica ID.
     pub replica: ReplicaId,
-    /// The store that it lives on.
+    /// The store that hosts the replica.
     pub store: StoreId,
 }
 
-/// See the module.
+/// A range's replicated state as of the last applied entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeState {
-    /// The replica whose state this is.
-    pub identity: Identity,
-    /// Bounds, epoch and members.
+    /// The replica that owns this copy of the state.
+    pub identity: ReplicaIdentity,
+    /// The range's span, epoch and members.
     pub descriptor: Arc<Descriptor>,
-    /// The largest revision given.
+    /// The highest revision assigned so far.
     pub last_revision: Revision,
-    /// Bytes of keys and records, about.
+    /// Approximate size of keys and records, in bytes.
     pub size_bytes: u64,
-    /// Rows, about.
+    /// Approximate number of keys.
     pub keys: u64,
-    /// Outcomes of recent writes.
-    pub sessions: Sessions,
-    /// Whether it is about to go into its left neighbour.
-    pub merge: Merge,
-    /// Clients' names for recent writes.
-    pub tokens: Tokens,
-    /// Transactions over several ranges that are under way here.
-    pub transactions: Transactions,
+    /// Outcomes of recent writes, for deduplicating router retries.
+    pub sessions: SessionTable,
+    /// Progress of a merge into the left neighbour.
+    pub merge: MergeState,
+    /// Idempotency keys of recent writes, for deduplicating client retries.
+    pub idempotency: IdempotencyTable,
+    /// Locks and commit decisions of in-flight cross-range transactions.
+    pub transactions: TxnTable,
 }
 
-/// How far a range has come in going into its left neighbour (`docs/internals/split-merge.md`).
+/// Progress of merging a range into its left neighbour (`docs/internals/split-merge.md`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Merge {
-    /// It is a range like any other.
+pub enum MergeState {
+    /// No merge is in progress.
     #[default]
-    No,
-    /// It serves nothing, and may yet thaw.
+    Normal,
+    /// The merge is prepared: the range serves no requests, but can still be unfrozen.
     Frozen {
-        /// The entry that froze it.
-        at: u64,
+        /// Log index of the freeze entry.
+        freeze_index: u64,
     },
-    /// It has given itself up, and will be absorbed.
+    /// The merge can no longer be rolled back; the left neighbour will commit it.
     Yielded {
-        /// The entry that froze it.
-        frozen: u64,
+        /// Log index of the freeze entry.
+        freeze_index: u64,
     },
 }
 
 impl RangeState {
-    /// What this replica of a range has before anything was written: no rows, and nothing to remember.
+    /// Returns the state of a replica whose range has never been written.
     pub fn empty(descriptor: Descriptor, replica: ReplicaId, store: StoreId) -> Self {
         Self {
-            identity: Identity {
+            identity: ReplicaIdentity {
                 range: descriptor.id,
                 replica,
                 store,
@@ -76,26 +77,26 @@ impl RangeState {
             last_revision: Revision::ZERO,
             size_bytes: 0,
             keys: 0,
-            sessions: Sessions::default(),
-            merge: Merge::No,
-            tokens: Tokens::default(),
-            transactions: Transactions::default(),
+            sessions: SessionTable::default(),
+            merge: MergeState::Normal,
+            idempotency: IdempotencyTable::default(),
+            transactions: TxnTable::default(),
         }
     }
 
-    /// What holds of every state; a violation is a bug or damage.
+    /// Checks the state's invariants. An error indicates a bug or corruption.
     pub fn validate(&self) -> Result<(), String> {
         let descriptor = &self.descriptor;
         if descriptor.id != self.identity.range {
             return Err(format!(
-                "descriptor of range {} in range {}",
+                "descriptor of range {} found in the state of range {}",
                 descriptor.id, self.identity.range
             ));
         }
         if !descriptor.replicas.is_sorted_by(|a, b| a.id < b.id) {
             return Err("replicas are not ordered by id".into());
         }
-        self.tokens.validate(&descriptor.span)?;
+        self.idempotency.validate(&descriptor.span)?;
         self.transactions.validate(&descriptor.span)?;
         self.sessions.validate()
     }

@@ -1,10 +1,14 @@
-//! The disk guard: refuses puts before the disk is full, and keeps room to recover from a full one.
+//! Disk guard: rejects puts before the disk fills up, and reserves space to recover from a full
+//! disk.
 //!
-//! Past the soft limit a store still deletes, reads, moves replicas away and compacts, all of which a full disk would end.
-//! When some of the reserve is gone, too, the store *runs short*: other stores are told, and send it no more than they must
-//! ([`shortage`](crate::health::disk_status)).
-//! A reserve file takes space that nothing else can; when the file system is almost full all the same (another process's
-//! doing), it is given up, so that compaction and deletes can free more.
+//! Past the soft limit a store still serves deletes and reads, moves replicas away and compacts; a
+//! full disk would stop all of these. Once part of the free-space reserve is used as well, the
+//! store is *almost full* (TiKV's `AlmostFull`). It notifies the other stores, which then send it
+//! as little as they can (see [peer disk status](crate::health::disk_status)).
+//!
+//! A preallocated reserve file holds space that nothing else can take. If the file system nearly
+//! fills up anyway, because of another process, the guard deletes the file so that compaction and
+//! deletes can free more.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -20,190 +24,205 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics;
 
-/// Time between two looks at the disk.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between disk usage measurements.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const RESERVE_FILE: &str = "RESERVE";
 
-/// Size of the reserve file, bytes.
+/// Size of the reserve file, in bytes.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// Bytes that a merge takes for a while where the engine is not behind. The usual reserve has room for that.
-const USUAL_MERGE_BYTES: u64 = 704 << 20;
+/// Temporary space, in bytes, that a compaction needs when there is no backlog. The default
+/// free-space reserve covers this much.
+const NORMAL_COMPACTION_BYTES: u64 = 704 << 20;
 
-/// What the guard allows.
+/// Disk usage limits enforced by the guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limits {
-    /// Free bytes on the file system below which puts are refused.
+pub(crate) struct DiskLimits {
+    /// Puts are rejected when the file system has fewer free bytes than this.
     pub min_available: u64,
-    /// Most bytes that the directory may take before puts are refused.
+    /// Puts are rejected when the data directory uses more bytes than this.
     pub max_used: u64,
 }
 
-impl Limits {
-    /// `soft_limit` of 0 is none.
+impl DiskLimits {
+    /// A `soft_limit` of 0 means no limit.
     pub(crate) fn new(min_available: u64, soft_limit: u64) -> Self {
         Self {
             min_available,
-            max_used: if soft_limit == 0 { u64::MAX } else { soft_limit },
+            max_used: if soft_limit == 0 {
+                u64::MAX
+            } else {
+                soft_limit
+            },
         }
     }
 
-    /// The least that has to be free and the most that may be taken. Once puts are refused they are until there is a sixteenth
-    /// more room, so that the answer does not flap.
-    fn bounds(&self, refusing: bool) -> (u64, u64) {
-        let slack = |bound: u64| if refusing { bound / 16 } else { 0 };
+    /// Returns the minimum free bytes and the maximum used bytes. While puts are rejected, both are
+    /// 1/16 stricter, so that the state does not flap.
+    fn thresholds(&self, rejecting: bool) -> (u64, u64) {
+        let hysteresis = |bound: u64| if rejecting { bound / 16 } else { 0 };
         (
-            self.min_available.saturating_add(slack(self.min_available)),
-            self.max_used - slack(self.max_used),
+            self.min_available
+                .saturating_add(hysteresis(self.min_available)),
+            self.max_used - hysteresis(self.max_used),
         )
     }
 
-    /// Whether puts are to be refused.
-    fn refuse(&self, capacity: Capacity, refusing: bool) -> bool {
-        let (least, most) = self.bounds(refusing);
-        capacity.available < least || capacity.used > most
+    /// Returns true if puts must be rejected.
+    fn should_reject(&self, capacity: Capacity, rejecting: bool) -> bool {
+        let (min_available, max_used) = self.thresholds(rejecting);
+        capacity.available < min_available || capacity.used > max_used
     }
 
-    /// Whether others should do without the store as far as they can: from when a quarter of the reserve is gone, or as much is taken beyond
-    /// the soft limit, until puts are no longer refused. What is left by then is for merging tables.
-    fn is_short(&self, capacity: Capacity, refusing: bool, short: bool) -> bool {
-        let gone = self.min_available / 4;
-        capacity.available < self.min_available - gone
-            || capacity.used > self.max_used.saturating_add(gone)
-            || (refusing && short)
+    /// Returns true if other stores should avoid sending data to this one. The state starts when a
+    /// quarter of the reserve is used, or the soft limit is exceeded by that amount, and ends when
+    /// puts are accepted again. The remaining space is left for compaction.
+    fn is_almost_full(&self, capacity: Capacity, rejecting: bool, almost_full: bool) -> bool {
+        let margin = self.min_available / 4;
+        capacity.available < self.min_available - margin
+            || capacity.used > self.max_used.saturating_add(margin)
+            || (rejecting && almost_full)
     }
 
-    /// What can be filled until puts and snapshots are refused, and nothing while they are: what others may count on.
-    fn offer(&self, capacity: Capacity, refusing: bool) -> Capacity {
-        let (least, most) = self.bounds(refusing);
-        let left = capacity.available.saturating_sub(least);
+    /// Returns the capacity to advertise to others: the space left until puts and Raft snapshots
+    /// are rejected, and none while they are.
+    fn usable_capacity(&self, capacity: Capacity, rejecting: bool) -> Capacity {
+        let (min_available, max_used) = self.thresholds(rejecting);
+        let available = capacity.available.saturating_sub(min_available);
         let total = capacity.total.saturating_sub(self.min_available);
         Capacity {
-            // Zero would say that it is not known.
+            // A total of zero would mean "unknown".
             total: total.min(self.max_used).max(1),
             used: capacity.used,
-            available: left.min(most.saturating_sub(capacity.used)),
+            available: available.min(max_used.saturating_sub(capacity.used)),
         }
     }
 }
 
-/// Watches the disk of one data directory.
+/// Monitors the disk usage of one data directory.
 #[derive(Debug)]
 pub(crate) struct DiskGuard {
     dir: PathBuf,
-    limits: Limits,
-    refusing: AtomicBool,
-    short: AtomicBool,
-    free: AtomicU64,
-    /// Bytes of that which a large merge is going to need.
-    kept: AtomicU64,
+    limits: DiskLimits,
+    rejecting: AtomicBool,
+    almost_full: AtomicBool,
+    free_bytes: AtomicU64,
+    /// Free bytes set aside for an upcoming large compaction.
+    compaction_reserve: AtomicU64,
     capacity: Mutex<Capacity>,
 }
 
 impl DiskGuard {
-    /// Takes a first look. Blocks.
+    /// Creates the guard and takes the first measurement. Blocks.
     ///
     /// # Errors
-    /// The file system does not answer.
-    pub(crate) fn new(dir: &Path, limits: Limits) -> io::Result<Self> {
+    /// Fails if the file system cannot be queried.
+    pub(crate) fn new(dir: &Path, limits: DiskLimits) -> io::Result<Self> {
         let guard = Self {
             dir: dir.to_owned(),
             limits,
-            refusing: AtomicBool::new(false),
-            short: AtomicBool::new(false),
-            free: AtomicU64::new(0),
-            kept: AtomicU64::new(0),
+            rejecting: AtomicBool::new(false),
+            almost_full: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(0),
+            compaction_reserve: AtomicU64::new(0),
             capacity: Mutex::new(Capacity::default()),
         };
-        guard.look()?;
+        guard.refresh()?;
         Ok(guard)
     }
 
-    /// Whether what takes space is refused now.
-    pub(crate) fn refuses_puts(&self) -> bool {
-        self.refusing.load(Ordering::Relaxed)
+    /// Returns true if writes that consume space are currently rejected.
+    pub(crate) fn rejects_puts(&self) -> bool {
+        self.rejecting.load(Ordering::Relaxed)
     }
 
-    /// Whether the store runs short, so that others should do without it as far as they can.
-    pub(crate) fn is_short(&self) -> bool {
-        self.short.load(Ordering::Relaxed)
+    /// Returns true if the disk is almost full, so that other stores should avoid sending data
+    /// here.
+    pub(crate) fn is_almost_full(&self) -> bool {
+        self.almost_full.load(Ordering::Relaxed)
     }
 
-    /// What the limits leave of the disk, as of the last look.
+    /// Returns the usable capacity under the limits, as of the last measurement.
     pub(crate) fn capacity(&self) -> Capacity {
         *self.capacity.lock()
     }
 
-    /// Bytes that are free on the file system, whatever the limits leave of them, as of the last look.
-    pub(crate) fn free(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
+    /// Returns the file system's free bytes, ignoring the limits, as of the last measurement.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Keeps room for a merge of so many bytes, from the next look on. Writes that took it would leave a store that can't merge, and so can't make room.
-    pub(crate) fn keep_for_merge(&self, bytes: u64) {
-        let kept = bytes.saturating_sub(USUAL_MERGE_BYTES);
-        self.kept.store(kept, Ordering::Relaxed);
+    /// Reserves space for a compaction of `bytes`, starting with the next measurement. If writes
+    /// used that space, the store could not compact and so could not free any.
+    pub(crate) fn reserve_for_compaction(&self, bytes: u64) {
+        let compaction_reserve = bytes.saturating_sub(NORMAL_COMPACTION_BYTES);
+        self.compaction_reserve
+            .store(compaction_reserve, Ordering::Relaxed);
     }
 
-    /// Looks again and again until `shutdown`.
-    pub(crate) async fn watch(self: std::sync::Arc<Self>, shutdown: CancellationToken) {
-        let mut ticks = clock::every(INTERVAL);
+    /// Measures the disk periodically until `shutdown`.
+    pub(crate) async fn run(self: std::sync::Arc<Self>, shutdown: CancellationToken) {
+        let mut ticks = clock::every(CHECK_INTERVAL);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             let guard = self.clone();
-            let looked = blocking::run(move || guard.look()).await;
-            if let Ok(Err(error)) = looked {
-                tracing::warn!(%error, "the disk can't be measured");
+            let result = blocking::run(move || guard.refresh()).await;
+            if let Ok(Err(error)) = result {
+                tracing::warn!(%error, "failed to measure disk usage");
             }
         }
     }
 
-    fn look(&self) -> io::Result<()> {
+    fn refresh(&self) -> io::Result<()> {
         let mut capacity = measure(&self.dir)?;
-        self.free.store(capacity.available, Ordering::Relaxed);
-        self.mind_the_reserve(capacity)?;
+        self.free_bytes.store(capacity.available, Ordering::Relaxed);
+        self.manage_reserve_file(capacity)?;
         capacity.available = capacity
             .available
-            .saturating_sub(self.kept.load(Ordering::Relaxed));
-        let before = self.refuses_puts();
-        let now = self.limits.refuse(capacity, before);
-        let offered = self.limits.offer(capacity, now);
-        metrics::capacity(offered);
-        *self.capacity.lock() = offered;
-        self.refusing.store(now, Ordering::Relaxed);
-        match (before, now) {
-            (false, true) => tracing::error!(?capacity, "the disk is nearly full: puts are refused"),
-            (true, false) => tracing::info!(?capacity, "the disk has room again: puts are taken"),
+            .saturating_sub(self.compaction_reserve.load(Ordering::Relaxed));
+        let was_rejecting = self.rejects_puts();
+        let rejecting = self.limits.should_reject(capacity, was_rejecting);
+        let usable = self.limits.usable_capacity(capacity, rejecting);
+        metrics::set_capacity(usable);
+        *self.capacity.lock() = usable;
+        self.rejecting.store(rejecting, Ordering::Relaxed);
+        match (was_rejecting, rejecting) {
+            (false, true) => tracing::error!(?capacity, "disk space is low: rejecting puts"),
+            (true, false) => tracing::info!(?capacity, "disk space recovered: accepting puts"),
             _ => {}
         }
-        let short = self.limits.is_short(capacity, now, self.is_short());
-        let was_short = self.short.swap(short, Ordering::Relaxed);
-        if short && !was_short {
+        let almost_full = self
+            .limits
+            .is_almost_full(capacity, rejecting, self.is_almost_full());
+        let was_almost_full = self.almost_full.swap(almost_full, Ordering::Relaxed);
+        if almost_full && !was_almost_full {
             tracing::error!(
                 ?capacity,
-                "the disk runs short: other stores are to send no more than they must"
+                "disk is almost full: asking other stores to minimize replication to this store"
             );
         }
         Ok(())
     }
 
-    /// Sets the reserve file up while there is plenty of room, and gives it up when there is nearly none.
-    fn mind_the_reserve(&self, capacity: Capacity) -> io::Result<()> {
+    /// Creates the reserve file while space is plentiful, and deletes it when the disk is nearly
+    /// full.
+    fn manage_reserve_file(&self, capacity: Capacity) -> io::Result<()> {
         let path = self.dir.join(RESERVE_FILE);
         if capacity.available < RESERVE_BYTES / 2 {
-            give_up(&path)?;
+            release_reserve_file(&path)?;
         } else if capacity.available > 8 * RESERVE_BYTES
             && !path.exists()
-            && let Err(error) = set_up(&path)
+            && let Err(error) = create_reserve_file(&path)
         {
-            // Some file systems can't take space ahead, and a quota may allow less than is free. That is no reason not to run.
-            tracing::warn!(%error, "no space could be reserved on the disk");
+            // Some file systems cannot preallocate, and a quota may allow less than the free space.
+            // Neither should stop the store from running.
+            tracing::warn!(%error, "failed to preallocate the disk reserve file");
         }
         Ok(())
     }
 }
 
-fn set_up(reserve: &Path) -> io::Result<()> {
+fn create_reserve_file(reserve: &Path) -> io::Result<()> {
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -213,20 +232,21 @@ fn set_up(reserve: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives the reserve file in `dir` up if the disk is full: what is opened there next has to be able to write. Blocks.
+/// Deletes the reserve file in `dir` if the disk is full, so that the databases opened next can
+/// write. Blocks.
 ///
 /// # Errors
-/// The file system does not answer.
-pub(crate) fn make_room(dir: &Path) -> io::Result<()> {
+/// Fails on a file system error.
+pub(crate) fn release_reserve_if_full(dir: &Path) -> io::Result<()> {
     if measure(dir)?.available < RESERVE_BYTES / 2 {
-        give_up(&dir.join(RESERVE_FILE))?;
+        release_reserve_file(&dir.join(RESERVE_FILE))?;
     }
     Ok(())
 }
 
-fn give_up(reserve: &Path) -> io::Result<()> {
+fn release_reserve_file(reserve: &Path) -> io::Result<()> {
     match fs::remove_file(reserve) {
-        Ok(()) => tracing::error!("the disk is full: the reserve file was given up"),
+        Ok(()) => tracing::error!("disk is full: deleted the reserve file"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
@@ -235,7 +255,7 @@ fn give_up(reserve: &Path) -> io::Result<()> {
 
 fn measure(dir: &Path) -> io::Result<Capacity> {
     #[cfg(feature = "simulation")]
-    if holdfast_common::testing::simulation::is_on() {
+    if holdfast_common::testing::simulation::is_active() {
         return Ok(Capacity {
             total: 64 * RESERVE_BYTES,
             used: 0,
@@ -263,74 +283,102 @@ mod tests {
     }
 
     #[test]
-    fn puts_are_refused_past_either_limit() {
-        let limits = Limits::new(160, 1_600);
-        assert!(!limits.refuse(capacity(1_600, 160), false));
-        assert!(limits.refuse(capacity(1_601, 160), false));
-        assert!(limits.refuse(capacity(1_600, 159), false));
-        assert!(!Limits::new(160, 0).refuse(capacity(u64::MAX, 160), false));
+    fn puts_are_rejected_past_either_limit() {
+        let limits = DiskLimits::new(160, 1_600);
+        assert!(!limits.should_reject(capacity(1_600, 160), false));
+        assert!(limits.should_reject(capacity(1_601, 160), false));
+        assert!(limits.should_reject(capacity(1_600, 159), false));
+        assert!(!DiskLimits::new(160, 0).should_reject(capacity(u64::MAX, 160), false));
     }
 
     #[test]
-    fn puts_leave_the_room_that_a_large_merge_needs() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let guard = DiskGuard::new(dir.path(), Limits::new(1, 0)).expect("a guard");
-        for (merge, is_refused) in [(USUAL_MERGE_BYTES, false), (u64::MAX, true), (0, false)] {
-            guard.keep_for_merge(merge);
-            guard.look().expect("a look");
-            assert_eq!(guard.refuses_puts(), is_refused, "a merge of {merge} bytes");
-            assert!(guard.free() > 0);
+    fn space_is_reserved_for_a_large_compaction() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let guard = DiskGuard::new(dir.path(), DiskLimits::new(1, 0)).expect("create the guard");
+        for (compaction_bytes, is_rejected) in [
+            (NORMAL_COMPACTION_BYTES, false),
+            (u64::MAX, true),
+            (0, false),
+        ] {
+            guard.reserve_for_compaction(compaction_bytes);
+            guard.refresh().expect("measure the disk");
+            assert_eq!(
+                guard.rejects_puts(),
+                is_rejected,
+                "compaction of {compaction_bytes} bytes"
+            );
+            assert!(guard.free_bytes() > 0);
         }
     }
 
     #[test]
-    fn a_refusal_ends_only_with_some_room_to_spare() {
-        let limits = Limits::new(160, 1_600);
-        assert!(limits.refuse(capacity(100, 169), true));
-        assert!(!limits.refuse(capacity(100, 170), true));
-        assert!(limits.refuse(capacity(1_501, 1_000), true));
-        assert!(!limits.refuse(capacity(1_500, 1_000), true));
+    fn rejection_ends_with_hysteresis() {
+        let limits = DiskLimits::new(160, 1_600);
+        assert!(limits.should_reject(capacity(100, 169), true));
+        assert!(!limits.should_reject(capacity(100, 170), true));
+        assert!(limits.should_reject(capacity(1_501, 1_000), true));
+        assert!(!limits.should_reject(capacity(1_500, 1_000), true));
     }
 
     #[test]
-    fn a_store_runs_short_once_some_of_the_reserve_is_gone_and_until_puts_are_taken() {
-        let limits = Limits::new(160, 1_600);
-        assert!(!limits.is_short(capacity(1_640, 120), true, false));
-        assert!(limits.is_short(capacity(1_600, 119), true, false));
-        assert!(limits.is_short(capacity(1_641, 160), true, false));
-        assert!(limits.is_short(capacity(100, 169), true, true));
-        assert!(!limits.is_short(capacity(100, 170), false, true));
-        assert!(!Limits::new(0, 0).is_short(capacity(u64::MAX, 0), false, false));
+    fn almost_full_lasts_until_puts_are_accepted() {
+        let limits = DiskLimits::new(160, 1_600);
+        assert!(!limits.is_almost_full(capacity(1_640, 120), true, false));
+        assert!(limits.is_almost_full(capacity(1_600, 119), true, false));
+        assert!(limits.is_almost_full(capacity(1_641, 160), true, false));
+        assert!(limits.is_almost_full(capacity(100, 169), true, true));
+        assert!(!limits.is_almost_full(capacity(100, 170), false, true));
+        assert!(!DiskLimits::new(0, 0).is_almost_full(capacity(u64::MAX, 0), false, false));
     }
 
     #[test]
-    fn what_is_offered_ends_where_refusals_begin() {
-        let offer = |limits: Limits, capacity, refusing| {
-            let offered = limits.offer(capacity, refusing);
-            (offered.total, offered.used, offered.available)
+    fn usable_capacity_ends_where_rejection_starts() {
+        let usable_capacity = |limits: DiskLimits, capacity, rejecting| {
+            let usable = limits.usable_capacity(capacity, rejecting);
+            (usable.total, usable.used, usable.available)
         };
-        let both = Limits::new(160, 1_600);
-        assert_eq!(offer(both, capacity(100, 1_000), false), (1_600, 100, 840));
-        assert_eq!(offer(both, capacity(1_000, 5_000), false), (1_600, 1_000, 600));
-        assert_eq!(offer(both, capacity(100, 100), true), (1_600, 100, 0));
-        assert_eq!(offer(both, capacity(100, 169), true).2, 0, "still refused");
-        assert_eq!(offer(both, capacity(100, 170), false).2, 10, "and no more");
-        assert_eq!(offer(both, capacity(1_700, 5_000), true).2, 0);
-        let reserve = Limits::new(160, 0);
-        assert_eq!(offer(reserve, capacity(100, 1_000), false), (9_840, 100, 840));
+        let both = DiskLimits::new(160, 1_600);
         assert_eq!(
-            offer(Limits::new(20_000, 0), capacity(100, 1_000), true),
+            usable_capacity(both, capacity(100, 1_000), false),
+            (1_600, 100, 840)
+        );
+        assert_eq!(
+            usable_capacity(both, capacity(1_000, 5_000), false),
+            (1_600, 1_000, 600)
+        );
+        assert_eq!(
+            usable_capacity(both, capacity(100, 100), true),
+            (1_600, 100, 0)
+        );
+        assert_eq!(
+            usable_capacity(both, capacity(100, 169), true).2,
+            0,
+            "still rejecting"
+        );
+        assert_eq!(
+            usable_capacity(both, capacity(100, 170), false).2,
+            10,
+            "accepting again"
+        );
+        assert_eq!(usable_capacity(both, capacity(1_700, 5_000), true).2, 0);
+        let reserve = DiskLimits::new(160, 0);
+        assert_eq!(
+            usable_capacity(reserve, capacity(100, 1_000), false),
+            (9_840, 100, 840)
+        );
+        assert_eq!(
+            usable_capacity(DiskLimits::new(20_000, 0), capacity(100, 1_000), true),
             (1, 100, 0)
         );
     }
 
     #[test]
-    fn the_directory_is_measured_with_everything_below_it() {
+    fn usage_includes_subdirectories() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         fs::write(dir.path().join("data/table"), vec![0; 1_000]).unwrap();
         fs::write(dir.path().join("LOCK"), "").unwrap();
-        // On a disk of its own it has this as well, which is root's.
+        // A dedicated file system also has this directory, which is owned by root.
         fs::create_dir(dir.path().join("lost+found")).unwrap();
         fs::write(dir.path().join("lost+found/#12"), vec![0; 500]).unwrap();
         let measured = measure(dir.path()).unwrap();
@@ -338,34 +386,34 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_can_be_reserved_there_is_no_reserve() {
+    fn failure_to_create_the_reserve_file_is_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
-        let nowhere = dir.path().join("missing/file");
-        std::os::unix::fs::symlink(nowhere, dir.path().join(RESERVE_FILE)).unwrap();
-        let guard = DiskGuard::new(dir.path(), Limits::new(0, 0)).unwrap();
-        assert!(!guard.refuses_puts());
+        let dangling = dir.path().join("missing/file");
+        std::os::unix::fs::symlink(dangling, dir.path().join(RESERVE_FILE)).unwrap();
+        let guard = DiskGuard::new(dir.path(), DiskLimits::new(0, 0)).unwrap();
+        assert!(!guard.rejects_puts());
     }
 
     #[test]
-    fn the_reserve_is_given_up_if_it_is_there() {
+    fn releasing_the_reserve_file_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = dir.path().join(RESERVE_FILE);
         fs::write(&reserve, vec![0; 1_000]).unwrap();
-        give_up(&reserve).unwrap();
+        release_reserve_file(&reserve).unwrap();
         assert!(!reserve.exists());
-        give_up(&reserve).unwrap();
+        release_reserve_file(&reserve).unwrap();
     }
 
     #[test]
-    fn puts_are_refused_on_a_directory_over_its_limit_and_no_room_is_offered() {
+    fn directory_over_its_limit_rejects_puts() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("table"), vec![0; 1_000]).unwrap();
-        let full = DiskGuard::new(dir.path(), Limits::new(0, 999)).unwrap();
-        assert!(full.refuses_puts() && full.capacity().available == 0);
+        let full = DiskGuard::new(dir.path(), DiskLimits::new(0, 999)).unwrap();
+        assert!(full.rejects_puts() && full.capacity().available == 0);
         assert!(
-            !DiskGuard::new(dir.path(), Limits::new(0, 0))
+            !DiskGuard::new(dir.path(), DiskLimits::new(0, 0))
                 .unwrap()
-                .refuses_puts()
+                .rejects_puts()
         );
     }
 }

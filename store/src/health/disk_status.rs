@@ -1,4 +1,6 @@
-//! Stores whose disks run short [tell](crate::health::peer_status) the others, which send them no more than they must then (`replica/room.rs`).
+//! Disk usage status: a store whose disk is almost full [notifies](crate::health::peer_status) its
+//! peers. Their leaders then stop replicating to it unless the quorum needs it (see
+//! `Replica::check_disk_full_peers`).
 
 use std::collections::BTreeSet;
 
@@ -9,32 +11,34 @@ use holdfast_common::types::ids::StoreId;
 use super::peer_status;
 use crate::host::Host;
 
-/// How it was at the last look.
+/// Disk status as of the previous tick.
 #[derive(Debug, Default)]
-pub(crate) struct LastLook {
-    /// Whether this store ran short.
-    here: bool,
-    /// The others that did.
-    elsewhere: BTreeSet<StoreId>,
+pub(crate) struct DiskStatusState {
+    /// True if this store's disk was almost full.
+    local_almost_full: bool,
+    /// Peer stores whose disks were almost full.
+    almost_full_peers: BTreeSet<StoreId>,
 }
 
-/// Tells the others if this store runs short, and has leaders here mind those that do. To be called every second or so.
-pub(crate) fn look(host: &Host, last: &mut LastLook, now: Instant) {
-    let here = host.site.disk.is_short();
-    if here || last.here {
-        peer_status::tell(host, method::STORE_SHORT, here, now);
+/// Broadcasts this store's disk status and applies the peers' status to local leaders. Call about
+/// once per second.
+pub(crate) fn tick(host: &Host, last: &mut DiskStatusState, now: Instant) {
+    let local_almost_full = host.ctx.disk.is_almost_full();
+    if local_almost_full || last.local_almost_full {
+        peer_status::broadcast(host, method::STORE_DISK_ALMOST_FULL, local_almost_full, now);
     }
-    last.here = here;
-    let elsewhere = host.site.shortages.known(now);
-    if elsewhere != last.elsewhere {
-        tracing::warn!(stores = ?elsewhere, "which other stores run short of room, and are sent no more than they must be, has changed");
+    last.local_almost_full = local_almost_full;
+    let almost_full_peers = host.ctx.almost_full_stores.affected_stores(now);
+    if almost_full_peers != last.almost_full_peers {
+        tracing::warn!(stores = ?almost_full_peers, "set of peer stores with almost full disks \
+            changed; replication to them is paused unless needed for a quorum");
     }
-    // Once more when there are none left: that ends what was done about them.
-    if !elsewhere.is_empty() || !last.elsewhere.is_empty() {
+    // Runs once more after the set becomes empty, to resume replication.
+    if !almost_full_peers.is_empty() || !last.almost_full_peers.is_empty() {
         let replicas = host.replicas();
         replicas
             .iter()
-            .for_each(|replica| replica.mind_room(&elsewhere, now));
+            .for_each(|replica| replica.check_disk_full_peers(&almost_full_peers, now));
     }
-    last.elsewhere = elsewhere;
+    last.almost_full_peers = almost_full_peers;
 }

@@ -1,8 +1,9 @@
-//! What stores tell each other of their own troubles: that they [run short](crate::health::disk_status) of room, that their [disk is slow](crate::health::slow_disk),
-//! that they are [about to stop](crate::server::graceful_shutdown).
+//! Peer status: health flags that stores broadcast to each other ([disk almost
+//! full](crate::health::disk_status), [slow disk](crate::health::slow_disk),
+//! [stopping](crate::server::graceful_shutdown)).
 //!
-//! It is said again and again as long as it lasts, and once when it is over. Who falls silent is believed to be well after a while, as it is by a store
-//! that has not heard of it.
+//! A store rebroadcasts its status while the condition holds and sends one message when it clears.
+//! Entries expire if they are not refreshed; a store with no entry is assumed healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,60 +18,71 @@ use parking_lot::Mutex;
 
 use crate::host::Host;
 
-/// For how long a store that has complained is believed.
-pub(crate) const BELIEVED: Duration = Duration::from_secs(10);
+/// Time after which a status that was not refreshed expires.
+pub(crate) const STATUS_TTL: Duration = Duration::from_secs(10);
 
-/// How long another store may take to hear of it: the next word is under way by then.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for delivering a status. The next broadcast is in flight by then.
+const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The other stores that complain of one trouble, and when each last did.
+/// The peer stores that report one particular condition, with the time of each one's last report.
 #[derive(Debug, Default)]
-pub(crate) struct Complaints(Mutex<BTreeMap<StoreId, Instant>>);
+pub(crate) struct PeerStatus(Mutex<BTreeMap<StoreId, Instant>>);
 
-impl Complaints {
-    /// `store` says whether it has the trouble.
-    pub(crate) fn hear(&self, store: StoreId, has_it: bool, now: Instant) {
-        let mut known = self.0.lock();
-        if has_it {
-            known.insert(store, now);
+impl PeerStatus {
+    /// Records a status report from `store`.
+    pub(crate) fn record(&self, store: StoreId, is_affected: bool, now: Instant) {
+        let mut reports = self.0.lock();
+        if is_affected {
+            reports.insert(store, now);
         } else {
-            known.remove(&store);
+            reports.remove(&store);
         }
     }
 
-    /// Who has it now.
-    pub(crate) fn known(&self, now: Instant) -> BTreeSet<StoreId> {
-        let mut known = self.0.lock();
-        known.retain(|_, said| now.saturating_duration_since(*said) < BELIEVED);
-        known.keys().copied().collect()
+    /// Returns the stores that currently report the condition.
+    pub(crate) fn affected_stores(&self, now: Instant) -> BTreeSet<StoreId> {
+        let mut reports = self.0.lock();
+        reports.retain(|_, reported_at| now.saturating_duration_since(*reported_at) < STATUS_TTL);
+        reports.keys().copied().collect()
     }
 }
 
-/// Tells the stores that share ranges with this one whether it has the trouble that `method` is for. One that does not know the message goes on as before.
-pub(crate) fn tell(host: &Host, method: u16, has_it: bool, now: Instant) {
-    for peer in fellows(host) {
-        peer.call_with(method, proto::encode(&has_it), now + PATIENCE, drop);
+/// Sends this store's status for the condition identified by `method` to every store that shares a
+/// range with it. Stores that don't support the method are unaffected.
+pub(crate) fn broadcast(host: &Host, method: u16, is_affected: bool, now: Instant) {
+    for peer in peer_stores(host) {
+        peer.call_with(
+            method,
+            proto::encode(&is_affected),
+            now + BROADCAST_TIMEOUT,
+            drop,
+        );
     }
 }
 
-/// As [`tell`], and waits for them to have heard it, a heartbeat interval at most.
-pub(crate) async fn tell_and_wait(host: &Host, method: u16, has_it: bool) {
-    let (peers, deadline) = (fellows(host), clock::now() + host.site.dormitory.heartbeat);
+/// Like [`broadcast`], but waits up to one heartbeat interval for the responses.
+pub(crate) async fn broadcast_and_wait(host: &Host, method: u16, is_affected: bool) {
+    let (peers, deadline) = (
+        peer_stores(host),
+        clock::now() + host.ctx.hibernation.heartbeat_interval,
+    );
     let calls = peers
         .iter()
-        .map(|peer| peer.call(method, proto::encode(&has_it), deadline));
+        .map(|peer| peer.call(method, proto::encode(&is_affected), deadline));
     join_all(calls).await;
 }
 
-fn fellows(host: &Host) -> Vec<Peer> {
-    let (site, replicas) = (&host.site, host.replicas());
+fn peer_stores(host: &Host) -> Vec<Peer> {
+    let (ctx, replicas) = (&host.ctx, host.replicas());
     let stores: BTreeSet<_> = replicas
         .iter()
-        .flat_map(|replica| replica.fellow_stores())
+        .flat_map(|replica| replica.peer_stores())
         .collect();
-    let addresses = stores.into_iter().filter_map(|store| site.addresses.get(store));
+    let addresses = stores
+        .into_iter()
+        .filter_map(|store| ctx.addresses.get(store));
     addresses
-        .map(|address| site.client.peer(&address, Lane::Fast))
+        .map(|address| ctx.client.peer(&address, Lane::Fast))
         .collect()
 }
 
@@ -81,14 +93,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_is_believed_until_it_says_otherwise_or_nothing_for_long() {
-        let (complaints, begin) = (Complaints::default(), clock::now());
+    fn status_lasts_until_cleared_or_expired() {
+        let (peer_status, start) = (PeerStatus::default(), clock::now());
         let (one, other) = (StoreId(1), StoreId(2));
-        complaints.hear(one, true, begin);
-        complaints.hear(other, true, begin + PATIENCE);
-        assert_eq!(complaints.known(begin + PATIENCE), BTreeSet::from([one, other]));
-        assert_eq!(complaints.known(begin + BELIEVED), BTreeSet::from([other]));
-        complaints.hear(other, false, begin + BELIEVED);
-        assert_eq!(complaints.known(begin + BELIEVED), BTreeSet::new());
+        peer_status.record(one, true, start);
+        peer_status.record(other, true, start + BROADCAST_TIMEOUT);
+        assert_eq!(
+            peer_status.affected_stores(start + BROADCAST_TIMEOUT),
+            BTreeSet::from([one, other])
+        );
+        assert_eq!(
+            peer_status.affected_stores(start + STATUS_TTL),
+            BTreeSet::from([other])
+        );
+        peer_status.record(other, false, start + STATUS_TTL);
+        assert_eq!(
+            peer_status.affected_stores(start + STATUS_TTL),
+            BTreeSet::new()
+        );
     }
 }

@@ -1,9 +1,12 @@
-//! A store whose disk does not keep up gives the ranges that are written to away, and is given none.
+//! Slow disk detection: a store with a slow disk transfers leadership of its write-active ranges
+//! away and accepts no leadership transfers.
 //!
-//! The other two of a range commit without their leader's disk, so at first nobody feels that it is slow. But what the leader has yet to write piles up,
-//! and when there is no room for more, all that it leads waits. So a store whose log is behind [tells](crate::health::peer_status) the others, and a moment later hands
-//! over what a majority of others can take: those that have not said the same. Where all disks are slow, nothing moves
-//! ([ADR 18](../../docs/adr/0018-slow-disk-leader-eviction.md)).
+//! Two followers can commit without the leader's disk, so clients don't notice a slow leader at
+//! first. But its unwritten log entries accumulate, and once that buffer is full, every range it
+//! leads stalls. So a store whose Raft log falls behind [notifies](crate::health::peer_status) its
+//! peers. Shortly afterwards it transfers each range that has a quorum of other replicas on stores
+//! that did not report a slow disk. If all disks are slow, no leader moves ([ADR
+//! 18](../../docs/adr/0018-slow-disk-leader-eviction.md)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,127 +17,145 @@ use holdfast_common::proto::method;
 use holdfast_common::types::ids::StoreId;
 
 use super::peer_status;
-use super::peer_status::Complaints;
+use super::peer_status::PeerStatus;
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// A disk is slow when something has waited for the log so long,
-const SLOW: Duration = Duration::from_secs(1);
-/// and then for so many times as long as that went on, within these bounds. A stall is soon forgiven; but a disk that is too slow catches up whenever
-/// it is sent snapshots in the place of entries, and is no better for that.
-const REMEMBERED: (u32, [Duration; 2]) = (4, [Duration::from_secs(1), Duration::from_secs(60)]);
+/// A disk is slow once a log write has been pending for this long.
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
+/// `(factor, [min, max])`: the disk stays marked slow for `factor` times the duration of the slow
+/// period, within these bounds. A brief stall clears quickly. A persistently slow disk must stay
+/// marked, because it catches up whenever it receives snapshots instead of entries, without being
+/// any faster.
+const COOLDOWN: (u32, [Duration; 2]) = (4, [Duration::from_secs(1), Duration::from_secs(60)]);
 
-/// Leaderships leave while something has waited so long,
-const TOO_SLOW: Duration = Duration::from_secs(2);
-/// once the disk has been slow for so long: others that are as slow have said so by then.
-const NOTICE: Duration = Duration::from_secs(1);
+/// Leaders are evicted while a log write has been pending for this long.
+const EVICT_THRESHOLD: Duration = Duration::from_secs(2);
+/// Minimum time between detection and the first eviction, so that equally slow peers have reported
+/// by then.
+const EVICT_DELAY: Duration = Duration::from_secs(1);
 
-/// Time between two complaints.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+/// Interval between status broadcasts.
+const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Most leaderships that begin to leave at one look.
-const HAND_OVERS: usize = 16;
+/// Maximum number of leadership transfers started per tick.
+const MAX_TRANSFERS_PER_TICK: usize = 16;
 
-/// Whose disks are slow.
+/// Slow-disk status of this store and its peers.
 #[derive(Debug, Default)]
 pub(crate) struct SlowDisks {
-    here: AtomicBool,
-    /// What the other stores say.
-    pub elsewhere: Complaints,
+    local: AtomicBool,
+    /// Status reported by peer stores.
+    pub peers: PeerStatus,
 }
 
 impl SlowDisks {
-    /// Whether this store's is.
-    pub(crate) fn is_here(&self) -> bool {
-        self.here.load(Ordering::Relaxed)
+    /// Returns true if this store's disk is slow.
+    pub(crate) fn is_local_slow(&self) -> bool {
+        self.local.load(Ordering::Relaxed)
     }
 
-    /// Whether another store has said that its own is.
-    pub(crate) fn is_at(&self, store: StoreId, now: Instant) -> bool {
-        self.elsewhere.known(now).contains(&store)
+    /// Returns true if `store` reports a slow disk.
+    pub(crate) fn is_peer_slow(&self, store: StoreId, now: Instant) -> bool {
+        self.peers.affected_stores(now).contains(&store)
     }
 }
 
-/// What is to be done after a look at the log.
+/// Actions to take after one check of the log.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Verdict {
-    /// Whether the disk is slow, if the others are to hear of it now.
-    tell: Option<bool>,
-    hand_over: bool,
+struct SlowDiskAction {
+    /// Status to broadcast now, if any. True means slow.
+    broadcast: Option<bool>,
+    evict_leaders: bool,
 }
 
-/// Judges the disk here, from one look to the next.
+/// Tracks across ticks whether the local disk is slow.
 #[derive(Debug, Default)]
-pub(crate) struct Judge(Option<Spell>);
+pub(crate) struct SlowDiskDetector(Option<SlowPeriod>);
 
-/// A time in which the disk is slow.
+/// A period during which the disk is marked slow.
 #[derive(Debug)]
-struct Spell {
-    begun: Instant,
-    /// When the log was last behind.
-    seen: Instant,
-    told: Instant,
+struct SlowPeriod {
+    started: Instant,
+    /// Last time the log delay reached the threshold.
+    last_slow: Instant,
+    last_broadcast: Instant,
 }
 
-impl Judge {
-    /// `behind`: for how long the oldest write to the log has waited.
-    fn look(&mut self, behind: Duration, now: Instant) -> Verdict {
-        let Some(spell) = &mut self.0 else {
-            self.0 = (behind >= SLOW).then_some(Spell {
-                begun: now,
-                seen: now,
-                told: now,
+impl SlowDiskDetector {
+    /// Updates the state. `log_delay` is the age of the oldest pending log write.
+    fn tick(&mut self, log_delay: Duration, now: Instant) -> SlowDiskAction {
+        let Some(period) = &mut self.0 else {
+            self.0 = (log_delay >= SLOW_THRESHOLD).then_some(SlowPeriod {
+                started: now,
+                last_slow: now,
+                last_broadcast: now,
             });
-            return Verdict {
-                tell: self.0.is_some().then_some(true),
-                hand_over: false,
+            return SlowDiskAction {
+                broadcast: self.0.is_some().then_some(true),
+                evict_leaders: false,
             };
         };
-        if behind >= SLOW {
-            spell.seen = now;
+        if log_delay >= SLOW_THRESHOLD {
+            period.last_slow = now;
         }
-        let (times, [least, most]) = REMEMBERED;
-        let is_slow = now < spell.seen + (times * (spell.seen - spell.begun)).clamp(least, most);
-        let tell = (!is_slow || spell.told + TOLD_EVERY <= now).then_some(is_slow);
-        let hand_over = behind >= TOO_SLOW && spell.begun + NOTICE <= now;
-        if tell.is_some() {
-            spell.told = now;
+        let (factor, [min, max]) = COOLDOWN;
+        let is_slow =
+            now < period.last_slow + (factor * (period.last_slow - period.started)).clamp(min, max);
+        let broadcast =
+            (!is_slow || period.last_broadcast + BROADCAST_INTERVAL <= now).then_some(is_slow);
+        let evict_leaders = log_delay >= EVICT_THRESHOLD && period.started + EVICT_DELAY <= now;
+        if broadcast.is_some() {
+            period.last_broadcast = now;
         }
         if !is_slow {
             self.0 = None;
         }
-        Verdict { tell, hand_over }
+        SlowDiskAction {
+            broadcast,
+            evict_leaders,
+        }
     }
 }
 
-/// Looks at the log, and does what comes of it. To be called a few times a second; `stirring`: the replicas that something was asked of lately.
-pub(crate) fn look(host: &Host, judge: &mut Judge, stirring: &[Arc<Replica>], now: Instant) {
-    let behind = host.site.dormitory.log.behind_by(now);
-    let verdict = judge.look(behind, now);
-    if let Some(is_slow) = verdict.tell {
-        peer_status::tell(host, method::STORE_SLOW, is_slow, now);
+/// Checks the log delay, broadcasts the status and evicts leaders as needed. `active` lists the
+/// replicas with recent requests. Call a few times per second.
+pub(crate) fn tick(
+    host: &Host,
+    detector: &mut SlowDiskDetector,
+    active: &[Arc<Replica>],
+    now: Instant,
+) {
+    let log_delay = host.ctx.hibernation.log_progress.oldest_append_age(now);
+    let action = detector.tick(log_delay, now);
+    if let Some(is_slow) = action.broadcast {
+        peer_status::broadcast(host, method::STORE_DISK_SLOW, is_slow, now);
         match (
-            host.site.slow_disks.here.swap(is_slow, Ordering::Relaxed),
+            host.ctx.slow_disks.local.swap(is_slow, Ordering::Relaxed),
             is_slow,
         ) {
             (false, true) => tracing::warn!(
-                ?behind,
-                "the disk does not keep up with the log: other stores are to lead"
+                ?log_delay,
+                "slow disk: Raft log writes are falling behind, moving leaders to other stores"
             ),
-            (true, false) => tracing::info!("the disk keeps up with the log again"),
+            (true, false) => tracing::info!("slow disk recovered"),
             _ => {}
         }
     }
-    if verdict.hand_over {
-        let leaving = stirring
+    if action.evict_leaders {
+        let transfers = active
             .iter()
-            .filter_map(|replica| Some((replica.clone(), replica.faster_successor()?)));
-        for (replica, to) in leaving.take(HAND_OVERS) {
+            .filter_map(|replica| Some((replica.clone(), replica.slow_disk_successor()?)));
+        for (replica, to) in transfers.take(MAX_TRANSFERS_PER_TICK) {
             tokio::spawn(async move {
-                let Ok(_slot) = replica.begin_step() else { return };
-                // That it has left is mostly heard of too late: the next leader's term has to be written down first.
-                if let Err(error) = replica.hand_over(to).await {
-                    tracing::debug!(range = %replica.range, %error, "a leadership is not known to have left a slow disk");
+                let Ok(_slot) = replica.begin_step() else {
+                    return;
+                };
+                // A successful transfer usually times out here too, because this store must first
+                // persist the new leader's term.
+                if let Err(error) = replica.transfer_leader(to).await {
+                    tracing::debug!(range = %replica.range, %error, "leadership transfer away from \
+                        a slow disk was not confirmed");
                 }
             });
         }
@@ -147,19 +168,24 @@ mod tests {
 
     use super::*;
 
-    /// What is told, and whether leaderships leave, at looks so many milliseconds from the first, with the log behind by so many.
-    fn verdicts<const N: usize>(looks: [(u64, u64); N]) -> [(Option<bool>, bool); N] {
-        let (mut judge, begin, ms) = (Judge::default(), clock::now(), Duration::from_millis);
-        looks.map(|(at, behind)| {
-            let verdict = judge.look(ms(behind), begin + ms(at));
-            (verdict.tell, verdict.hand_over)
+    /// Runs ticks given as `(time, log delay)` in milliseconds and returns
+    /// `(broadcast, evict_leaders)` for each.
+    fn actions<const N: usize>(ticks: [(u64, u64); N]) -> [(Option<bool>, bool); N] {
+        let (mut detector, start, ms) = (
+            SlowDiskDetector::default(),
+            clock::now(),
+            Duration::from_millis,
+        );
+        ticks.map(|(at, log_delay)| {
+            let action = detector.tick(ms(log_delay), start + ms(at));
+            (action.broadcast, action.evict_leaders)
         })
     }
 
     #[test]
-    fn a_stall_of_a_moment_moves_nothing() {
+    fn brief_stall_evicts_no_leaders() {
         assert_eq!(
-            verdicts([(0, 999), (200, 1_199), (1_000, 1_999), (1_200, 0)]),
+            actions([(0, 999), (200, 1_199), (1_000, 1_999), (1_200, 0)]),
             [
                 (None, false),
                 (Some(true), false),
@@ -170,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn others_hear_of_it_before_anything_leaves_and_it_leaves_only_while_the_log_is_behind() {
+    fn eviction_follows_broadcast_and_stops_with_delay() {
         assert_eq!(
-            verdicts([
+            actions([
                 (0, 5_000),
                 (800, 5_800),
                 (1_000, 6_000),
@@ -190,18 +216,18 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_a_disk_was_slow_the_longer_it_has_to_keep_up() {
-        for (lasts, remembered) in [(0, 1_000), (3_000, 12_000), (600_000, 60_000)] {
-            let over = lasts + remembered;
-            let [.., before, then, later] = verdicts([
+    fn cooldown_grows_with_slow_period() {
+        for (slow_ms, cooldown_ms) in [(0, 1_000), (3_000, 12_000), (600_000, 60_000)] {
+            let end_ms = slow_ms + cooldown_ms;
+            let [.., before, then, later] = actions([
                 (0, 1_000),
-                (lasts, 1_000),
-                (over - 1, 0),
-                (over, 0),
-                (2 * over, 0),
+                (slow_ms, 1_000),
+                (end_ms - 1, 0),
+                (end_ms, 0),
+                (2 * end_ms, 0),
             ]);
-            assert_ne!(before.0, Some(false), "after {lasts} ms");
-            assert_eq!((then.0, later.0), (Some(false), None), "after {lasts} ms");
+            assert_ne!(before.0, Some(false), "after {slow_ms} ms");
+            assert_eq!((then.0, later.0), (Some(false), None), "after {slow_ms} ms");
         }
     }
 }

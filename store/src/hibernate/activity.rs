@@ -1,160 +1,177 @@
-//! What is asked of a replica whose timers may be stopped, and what comes of it: pure.
+//! Tracks the requests and progress of a replica whose timers may be stopped. Performs no I/O.
 //!
-//! Timers see to two things that a sleeper that is asked for something still needs now and then: that followers hear of the
-//! last commit though nothing follows it, and that a leader whom nobody answers goes about it in another way. Both are found
-//! by looking at what has changed between two looks.
+//! A hibernated leader that serves requests still needs two things that timers normally provide.
+//! Followers must learn the last commit index even if no entry follows, and a leader that gets no
+//! responses must wake up to recover. Both cases are detected by comparing consecutive samples.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
-/// How long nothing must have been written before a leader's followers are told what is committed: until then the next entry may tell them. And
-/// how long until they are told again, if one has not answered.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+/// Idle time after a write before the leader broadcasts its commit index. Until then, the next
+/// entry may carry it. Also the retry interval if a follower does not respond.
+const COMMIT_BROADCAST_DELAY: Duration = Duration::from_secs(1);
 
-/// How often they are told of one commit. Who hears none of that has to wait for the next entry.
-const MOST_TELLINGS: u32 = 5;
+/// Maximum number of broadcasts of one commit index. A follower that misses all of them has to wait
+/// for the next entry.
+const MAX_COMMIT_BROADCASTS: u32 = 5;
 
-/// For how long after anything was asked there may be something to look after.
-const STIRS_FOR: Duration = Duration::from_secs(5);
+/// Time after its last request during which a replica counts as recently active.
+const ACTIVE_WINDOW: Duration = Duration::from_secs(5);
 
-/// What changes when anything is asked of a replica, or comes of it.
+/// Counters that change whenever a replica receives a request or makes progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Trace {
-    /// Requests that read from it, ever.
+pub(crate) struct ActivitySample {
+    /// Total number of reads.
     pub reads: u64,
-    /// Requests that wrote to it, ever.
+    /// Total number of writes.
     pub writes: u64,
-    /// Index of its last entry.
+    /// Index of the last log entry.
     pub last_index: Option<u64>,
-    /// Index of the last entry that it applied.
+    /// Index of the last applied entry.
     pub applied: Option<u64>,
-    /// How long ago it sent what a majority acknowledged last.
-    pub acked: Option<Duration>,
-    /// Whether a write or a read waits, or is in flight.
-    pub waits: bool,
+    /// Time since the leader sent the latest message that a quorum acknowledged.
+    pub quorum_ack_age: Option<Duration>,
+    /// True if a read or write is queued or in flight.
+    pub has_pending: bool,
 }
 
-/// What a sleeping leader needs.
+/// Action that a hibernated leader must take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// Nothing.
-    Nothing,
-    /// A heartbeat, which says what is committed.
+pub(crate) enum LeaderAction {
+    /// No action.
+    None,
+    /// Send a heartbeat to broadcast the commit index.
     Heartbeat,
-    /// To wake: what waits does not get on.
-    Timers,
+    /// Wake up, because pending requests make no progress.
+    Wake,
 }
 
-/// What was seen of a replica so far.
+/// Activity history of one replica.
 #[derive(Debug)]
-pub(crate) struct Activity {
-    seen: Trace,
-    /// When that was.
-    noted: Instant,
-    /// When anything was last seen to have changed.
-    stirred: Instant,
-    /// When a read was last seen.
-    read: Option<Instant>,
-    /// Since when something waits and nothing gets on.
-    stuck: Option<Instant>,
-    /// The last commit, until all followers are known to have heard of it.
-    untold: Option<Untold>,
+pub(crate) struct ActivityTracker {
+    last_sample: ActivitySample,
+    /// Time of the last sample.
+    sampled_at: Instant,
+    /// Time of the last sample that showed activity.
+    last_active: Instant,
+    /// Time at which a read was last observed.
+    last_read: Option<Instant>,
+    /// Time since which requests have been pending without progress.
+    stuck_since: Option<Instant>,
+    /// The last commit, until all followers are known to have learned of it.
+    unannounced: Option<UnannouncedCommit>,
 }
 
-/// A commit that a follower may not know of.
+/// A commit that some follower may not know of.
 #[derive(Debug)]
-struct Untold {
-    /// When it was seen: whatever is sent later says so.
+struct UnannouncedCommit {
+    /// Time at which the commit was observed. Any message sent later carries it.
     since: Instant,
-    /// When the followers are told next.
+    /// Time of the next broadcast.
     due: Instant,
-    /// How often they were told.
-    tellings: u32,
+    /// Number of broadcasts so far.
+    broadcasts: u32,
 }
 
-impl Activity {
-    /// Of a replica that begins.
+impl ActivityTracker {
+    /// Creates a tracker for a replica that has just started.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            seen: Trace::default(),
-            noted: now,
-            stirred: now,
-            read: None,
-            stuck: None,
-            untold: None,
+            last_sample: ActivitySample::default(),
+            sampled_at: now,
+            last_active: now,
+            last_read: None,
+            stuck_since: None,
+            unannounced: None,
         }
     }
 
-    /// Notes what is seen now. To be called regularly.
-    pub(crate) fn note(&mut self, trace: Trace, now: Instant) {
-        let asked = |trace: &Trace| (trace.reads, trace.writes, trace.last_index, trace.applied);
-        if asked(&self.seen) != asked(&trace) || trace.waits {
-            self.stirred = now;
+    /// Records a sample. Call periodically.
+    pub(crate) fn record(&mut self, sample: ActivitySample, now: Instant) {
+        let counters = |sample: &ActivitySample| {
+            (
+                sample.reads,
+                sample.writes,
+                sample.last_index,
+                sample.applied,
+            )
+        };
+        if counters(&self.last_sample) != counters(&sample) || sample.has_pending {
+            self.last_active = now;
         }
-        if (self.seen.last_index, self.seen.applied) != (trace.last_index, trace.applied) {
-            self.untold = Some(Untold {
+        if (self.last_sample.last_index, self.last_sample.applied)
+            != (sample.last_index, sample.applied)
+        {
+            self.unannounced = Some(UnannouncedCommit {
                 since: now,
-                due: now + TELL_AFTER,
-                tellings: 0,
+                due: now + COMMIT_BROADCAST_DELAY,
+                broadcasts: 0,
             });
         }
-        if self.seen.reads != trace.reads {
-            self.read = Some(now);
+        if self.last_sample.reads != sample.reads {
+            self.last_read = Some(now);
         }
-        let since = now.saturating_duration_since(self.noted);
-        let gets_on = self.seen.applied != trace.applied || trace.acked.is_some_and(|acked| acked < since);
-        if gets_on || !trace.waits {
-            self.stuck = None;
+        let interval = now.saturating_duration_since(self.sampled_at);
+        let made_progress = self.last_sample.applied != sample.applied
+            || sample.quorum_ack_age.is_some_and(|age| age < interval);
+        if made_progress || !sample.has_pending {
+            self.stuck_since = None;
         } else {
-            self.stuck.get_or_insert(now);
+            self.stuck_since.get_or_insert(now);
         }
-        self.seen = trace;
-        self.noted = now;
+        self.last_sample = sample;
+        self.sampled_at = now;
     }
 
-    /// It is read from, which the next look might see too late.
-    pub(crate) fn note_read(&mut self, now: Instant) {
-        self.read = Some(now);
+    /// Records a read immediately, because the next sample might come too late.
+    pub(crate) fn record_read(&mut self, now: Instant) {
+        self.last_read = Some(now);
     }
 
-    /// Whether there may be anything to look after.
-    pub(crate) fn stirs(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.stirred) < STIRS_FOR
+    /// Returns true if the replica was active recently and may still need periodic work.
+    pub(crate) fn is_recently_active(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last_active) < ACTIVE_WINDOW
     }
 
-    /// Whether it was read from within `time`.
-    pub(crate) fn was_read_within(&self, time: Duration, now: Instant) -> bool {
-        self.read
-            .is_some_and(|read| now.saturating_duration_since(read) < time)
+    /// Returns true if the replica served a read within `window`.
+    pub(crate) fn was_read_within(&self, window: Duration, now: Instant) -> bool {
+        self.last_read
+            .is_some_and(|last_read| now.saturating_duration_since(last_read) < window)
     }
 
-    /// What it needs, sleeping as a leader. `patience`: for how long what waits may not get on. `all_heard`: whether each follower has
-    /// acknowledged something that was sent after a given moment.
+    /// Returns the action that this hibernated leader must take. `stuck_timeout` bounds how long
+    /// pending requests may make no progress. `all_acked_since` returns true if every follower has
+    /// acknowledged a message sent after the given time.
     ///
-    /// Only that shows that they know of a commit: the leader may have fallen asleep before its timers told them, and a heartbeat may be lost.
-    pub(crate) fn need(
+    /// Only such an acknowledgement proves that a follower knows of a commit: the leader may have
+    /// hibernated before its next periodic heartbeat, and heartbeats can be lost.
+    pub(crate) fn next_action(
         &mut self,
-        patience: Duration,
+        stuck_timeout: Duration,
         now: Instant,
-        all_heard: impl FnOnce(Instant) -> bool,
-    ) -> Need {
+        all_acked_since: impl FnOnce(Instant) -> bool,
+    ) -> LeaderAction {
         if self
-            .stuck
-            .is_some_and(|since| now.saturating_duration_since(since) >= patience)
+            .stuck_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= stuck_timeout)
         {
-            return Need::Timers;
+            return LeaderAction::Wake;
         }
-        let Some(untold) = self.untold.as_mut().filter(|untold| untold.due <= now) else {
-            return Need::Nothing;
+        let Some(unannounced) = self
+            .unannounced
+            .as_mut()
+            .filter(|unannounced| unannounced.due <= now)
+        else {
+            return LeaderAction::None;
         };
-        if untold.tellings == MOST_TELLINGS || all_heard(untold.since) {
-            self.untold = None;
-            return Need::Nothing;
+        if unannounced.broadcasts == MAX_COMMIT_BROADCASTS || all_acked_since(unannounced.since) {
+            self.unannounced = None;
+            return LeaderAction::None;
         }
-        untold.tellings += 1;
-        untold.due = now + TELL_AFTER;
-        Need::Heartbeat
+        unannounced.broadcasts += 1;
+        unannounced.due = now + COMMIT_BROADCAST_DELAY;
+        LeaderAction::Heartbeat
     }
 }
 
@@ -164,107 +181,144 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(450);
+    const STUCK_TIMEOUT: Duration = Duration::from_millis(450);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    fn written(index: u64) -> Trace {
-        Trace {
+    fn written(index: u64) -> ActivitySample {
+        ActivitySample {
             writes: index,
             last_index: Some(index),
             applied: Some(index),
-            ..Trace::default()
+            ..ActivitySample::default()
         }
     }
 
-    /// Followers that have all acknowledged what was sent at `sent`, and nothing later.
-    fn heard(sent: Instant) -> impl Fn(Instant) -> bool {
+    /// Simulates followers whose latest acknowledged message was sent at `sent`.
+    fn acked_at(sent: Instant) -> impl Fn(Instant) -> bool {
         move |since| since < sent
     }
 
     #[test]
-    fn followers_are_told_of_the_last_commit_once_no_write_follows_it() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(2), begin + ms(200));
-        activity.note(written(3), begin + ms(900));
-        let mut need = |at, sent| activity.need(PATIENCE, begin + ms(at), heard(begin + ms(sent)));
-        assert_eq!(need(1_800, 850), Need::Nothing, "an entry may follow yet");
-        assert_eq!(need(1_900, 850), Need::Heartbeat);
-        assert_eq!(need(2_100, 850), Need::Nothing, "it is under way");
-        assert_eq!(need(2_900, 1_900), Need::Nothing, "they have heard");
-    }
-
-    #[test]
-    fn they_are_told_again_until_they_have_heard_but_not_for_ever() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(1), begin);
-        let needs = (1..100).map(|second| activity.need(PATIENCE, begin + ms(second * 1_000), heard(begin)));
-        let heartbeats = needs.filter(|need| *need == Need::Heartbeat).count();
-        assert_eq!(heartbeats, MOST_TELLINGS as usize);
-    }
-
-    #[test]
-    fn reads_neither_put_a_heartbeat_off_nor_ask_for_one() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(1), begin);
-        let read = |reads| Trace { reads, ..written(1) };
-        activity.note(read(9), begin + ms(900));
-        assert!(activity.was_read_within(ms(300), begin + ms(1_100)));
-        assert!(!activity.was_read_within(ms(300), begin + ms(1_200)));
-        let need = activity.need(PATIENCE, begin + ms(1_000), heard(begin));
-        assert_eq!(need, Need::Heartbeat);
-        activity.note(read(10), begin + ms(2_000));
-        let need = activity.need(PATIENCE, begin + ms(9_000), heard(begin + ms(1_000)));
-        assert_eq!(need, Need::Nothing);
-    }
-
-    #[test]
-    fn what_waits_and_does_not_get_on_needs_timers() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(1), begin);
-        let waits = Trace {
-            last_index: Some(2),
-            waits: true,
-            ..written(1)
+    fn commit_is_broadcast_when_no_write_follows() {
+        let start = clock::now();
+        let mut activity = ActivityTracker::new(start);
+        activity.record(written(2), start + ms(200));
+        activity.record(written(3), start + ms(900));
+        let mut action = |at, sent| {
+            activity.next_action(STUCK_TIMEOUT, start + ms(at), acked_at(start + ms(sent)))
         };
-        activity.note(waits, begin + ms(200));
-        activity.note(waits, begin + ms(400));
-        assert_eq!(activity.need(PATIENCE, begin + ms(649), |_| true), Need::Nothing);
-        assert_eq!(activity.need(PATIENCE, begin + ms(650), |_| true), Need::Timers);
-        // A majority answers: the disk may be slow, but heartbeats would not help.
-        let acked = |age| Trace {
-            acked: Some(ms(age)),
-            ..waits
-        };
-        activity.note(acked(100), begin + ms(650));
-        assert_eq!(activity.need(PATIENCE, begin + ms(700), |_| true), Need::Nothing);
-        activity.note(acked(250), begin + ms(800));
-        assert_eq!(activity.need(PATIENCE, begin + ms(1_250), |_| true), Need::Timers);
-        activity.note(written(2), begin + ms(1_300));
         assert_eq!(
-            activity.need(PATIENCE, begin + ms(1_300), |_| true),
-            Need::Nothing
+            action(1_800, 850),
+            LeaderAction::None,
+            "another entry may still follow"
+        );
+        assert_eq!(action(1_900, 850), LeaderAction::Heartbeat);
+        assert_eq!(
+            action(2_100, 850),
+            LeaderAction::None,
+            "the heartbeat is in flight"
+        );
+        assert_eq!(
+            action(2_900, 1_900),
+            LeaderAction::None,
+            "all followers acknowledged"
         );
     }
 
     #[test]
-    fn a_replica_stirs_for_some_time_after_it_was_asked_for_something_and_while_that_waits() {
-        let begin = clock::now();
-        let mut activity = Activity::new(begin);
-        activity.note(written(1), begin + ms(1_000));
-        assert!(activity.stirs(begin + ms(5_999)));
-        assert!(!activity.stirs(begin + ms(6_000)));
-        let waits = Trace {
-            waits: true,
+    fn commit_broadcast_retries_are_bounded() {
+        let start = clock::now();
+        let mut activity = ActivityTracker::new(start);
+        activity.record(written(1), start);
+        let actions = (1..100).map(|second| {
+            activity.next_action(STUCK_TIMEOUT, start + ms(second * 1_000), acked_at(start))
+        });
+        let heartbeats = actions
+            .filter(|action| *action == LeaderAction::Heartbeat)
+            .count();
+        assert_eq!(heartbeats, MAX_COMMIT_BROADCASTS as usize);
+    }
+
+    #[test]
+    fn reads_neither_delay_nor_trigger_broadcast() {
+        let start = clock::now();
+        let mut activity = ActivityTracker::new(start);
+        activity.record(written(1), start);
+        let read = |reads| ActivitySample {
+            reads,
             ..written(1)
         };
-        activity.note(waits, begin + ms(6_000));
-        assert!(activity.stirs(begin + ms(6_001)));
+        activity.record(read(9), start + ms(900));
+        assert!(activity.was_read_within(ms(300), start + ms(1_100)));
+        assert!(!activity.was_read_within(ms(300), start + ms(1_200)));
+        let action = activity.next_action(STUCK_TIMEOUT, start + ms(1_000), acked_at(start));
+        assert_eq!(action, LeaderAction::Heartbeat);
+        activity.record(read(10), start + ms(2_000));
+        let action = activity.next_action(
+            STUCK_TIMEOUT,
+            start + ms(9_000),
+            acked_at(start + ms(1_000)),
+        );
+        assert_eq!(action, LeaderAction::None);
+    }
+
+    #[test]
+    fn stuck_requests_wake_leader() {
+        let start = clock::now();
+        let mut activity = ActivityTracker::new(start);
+        activity.record(written(1), start);
+        let pending = ActivitySample {
+            last_index: Some(2),
+            has_pending: true,
+            ..written(1)
+        };
+        activity.record(pending, start + ms(200));
+        activity.record(pending, start + ms(400));
+        assert_eq!(
+            activity.next_action(STUCK_TIMEOUT, start + ms(649), |_| true),
+            LeaderAction::None
+        );
+        assert_eq!(
+            activity.next_action(STUCK_TIMEOUT, start + ms(650), |_| true),
+            LeaderAction::Wake
+        );
+        // A quorum responds. The disk may be slow, but heartbeats would not help.
+        let acked = |age| ActivitySample {
+            quorum_ack_age: Some(ms(age)),
+            ..pending
+        };
+        activity.record(acked(100), start + ms(650));
+        assert_eq!(
+            activity.next_action(STUCK_TIMEOUT, start + ms(700), |_| true),
+            LeaderAction::None
+        );
+        activity.record(acked(250), start + ms(800));
+        assert_eq!(
+            activity.next_action(STUCK_TIMEOUT, start + ms(1_250), |_| true),
+            LeaderAction::Wake
+        );
+        activity.record(written(2), start + ms(1_300));
+        assert_eq!(
+            activity.next_action(STUCK_TIMEOUT, start + ms(1_300), |_| true),
+            LeaderAction::None
+        );
+    }
+
+    #[test]
+    fn replica_is_active_after_request_and_while_pending() {
+        let start = clock::now();
+        let mut activity = ActivityTracker::new(start);
+        activity.record(written(1), start + ms(1_000));
+        assert!(activity.is_recently_active(start + ms(5_999)));
+        assert!(!activity.is_recently_active(start + ms(6_000)));
+        let pending = ActivitySample {
+            has_pending: true,
+            ..written(1)
+        };
+        activity.record(pending, start + ms(6_000));
+        assert!(activity.is_recently_active(start + ms(6_001)));
     }
 }

@@ -1,8 +1,10 @@
-//! Watches the stores that replicas here rely on: wakes the sleepers that have to, and has the heirs of lost leaders stand.
+//! Failure detector: pings the stores that local replicas depend on, wakes hibernated replicas and
+//! triggers fast failover.
 //!
-//! One question a heartbeat interval to each such store stands for the heartbeats of all the ranges shared with it. Who has
-//! to act is looked at again and again, from what replicas rely on and what is known of the stores now: so neither a
-//! message that came late nor one that was lost leaves a replica asleep under a leader that is gone ([`wake_queue`]).
+//! One ping per heartbeat interval to each such store replaces the heartbeats of all ranges shared
+//! with it. Detection is level-triggered: every pass compares the replicas' dependencies with
+//! current liveness ([wake queue](wake_queue)). So a late or lost message cannot leave a replica
+//! hibernated under a failed leader.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -12,151 +14,169 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::AreYouThere;
+use holdfast_common::proto::hibernation::PingRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::rpc;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
-use super::liveness::Contact;
-use super::stall_guard::Excuses;
+use super::liveness::LivenessStatus;
+use super::stall_guard::StallGuard;
 use super::{store_support, wake_queue};
 use crate::host::Host;
 
-/// Time between two looks at all replicas while nothing happens.
-const CALM: Duration = Duration::from_secs(1);
+/// Interval between passes over all replicas while nothing changes.
+const IDLE_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long after a change they are looked at with every question.
-const ALERT: Duration = Duration::from_secs(5);
+/// Time after a change during which a pass runs on every tick.
+const ALERT_PERIOD: Duration = Duration::from_secs(5);
 
-/// What was known of the watched stores at a look: whether they lived, and in which incarnation.
-type Known = HashMap<StoreId, (Discriminant<Contact>, Option<u64>)>;
+/// Status and incarnation of each watched store at one tick.
+type LivenessSnapshot = HashMap<StoreId, (Discriminant<LivenessStatus>, Option<u64>)>;
 
-/// Watches for as long as it is polled.
+/// Runs the failure detector until the future is dropped.
 pub(super) async fn run(host: &Arc<Host>) {
-    let dormitory = &host.site.dormitory;
-    let mut ticks = clock::every(dormitory.heartbeat);
-    let (mut known, begun) = (Known::new(), clock::now());
-    let mut excuses = Excuses::begin(begun, dormitory.heartbeat);
-    let mut rounds = Rounds::begin(begun);
+    let hibernation = &host.ctx.hibernation;
+    let mut ticks = clock::every(hibernation.heartbeat_interval);
+    let (mut previous, started) = (LivenessSnapshot::new(), clock::now());
+    let mut stall_guard = StallGuard::new(started, hibernation.heartbeat_interval);
+    let mut passes = PassSchedule::new(started);
     loop {
         ticks.tick().await;
         let now = clock::now();
-        dormitory.pulse.beat(now);
-        let is_held_up = dormitory.log.held_up_for(now) > host.site.terms.lease;
-        excuses.count(&dormitory.liveness, now, is_held_up, || sync(host.log.clone()));
-        mind_the_disk(host, now);
-        let watched = dormitory.liveness.watched(now);
+        hibernation.pause_detector.tick(now);
+        let is_log_stalled =
+            hibernation.log_progress.batch_duration(now) > host.ctx.lease_config.duration;
+        stall_guard.tick(&hibernation.liveness, now, is_log_stalled, || {
+            probe_log(host.log.clone())
+        });
+        check_log_stall(host, now);
+        let watched = hibernation.liveness.watched(now);
         for store in &watched {
-            ask(host, *store, now);
+            ping(host, *store, now);
         }
         store_support::renew(host, now);
-        let state = |store| match dormitory.liveness.contact(store, now) {
-            Contact::Lives(incarnation) => (discriminant(&Contact::Lives(0)), Some(incarnation)),
+        let state = |store| match hibernation.liveness.status(store, now) {
+            LivenessStatus::Alive(incarnation) => {
+                (discriminant(&LivenessStatus::Alive(0)), Some(incarnation))
+            }
             other => (discriminant(&other), None),
         };
-        let present: Known = watched.iter().map(|store| (*store, state(*store))).collect();
-        if present != known {
-            send_at_once(host, &known, &present);
-            known = present;
-            // What sleepers report of their followers has changed with it.
-            host.site.news.of_all();
-            rounds.alert(now);
+        let current: LivenessSnapshot = watched
+            .iter()
+            .map(|store| (*store, state(*store)))
+            .collect();
+        if current != previous {
+            resume_replication(host, &previous, &current);
+            previous = current;
+            // Hibernated leaders report their followers' liveness from this state.
+            host.ctx.dirty_ranges.mark_all();
+            passes.alert(now);
         }
-        dormitory.crowd.look(now);
-        if dormitory.crowd.is_there() {
-            rounds.alert(now);
+        hibernation.active_replicas.tick(now);
+        if hibernation.active_replicas.is_overloaded() {
+            passes.alert(now);
         }
-        if rounds.are_due(now) && wake_queue::in_turn(host, now) > 0 {
-            rounds.alert(now);
+        if passes.is_due(now) && wake_queue::run_pass(host, now) > 0 {
+            passes.alert(now);
         }
     }
 }
 
-/// Returns once the log takes something. That it has failed ends the process elsewhere.
-async fn sync(log: LogEngine) {
+/// Returns once the log has completed a sync. A log failure stops the process elsewhere.
+async fn probe_log(log: LogEngine) {
     let _ = log.sync().await;
 }
 
-/// Notes whether the disk under the log hangs. When that changes, leaders fall silent or speak at once: those that sleep are seldom
-/// looked at.
-fn mind_the_disk(host: &Host, now: Instant) {
-    let dormitory = &host.site.dormitory;
-    let hangs = dormitory.hangs(now);
-    if dormitory.hung.swap(hangs, Ordering::Relaxed) == hangs {
+/// Updates the cached log stall flag. On a change, updates every leader's heartbeat gate
+/// immediately, because hibernated replicas are rarely ticked.
+fn check_log_stall(host: &Host, now: Instant) {
+    let hibernation = &host.ctx.hibernation;
+    let is_stalled = hibernation.is_log_stalled(now);
+    if hibernation.log_stalled.swap(is_stalled, Ordering::Relaxed) == is_stalled {
         return;
     }
-    if hangs {
-        tracing::warn!("the disk under the log hangs: other stores take over what is led here");
+    if is_stalled {
+        tracing::warn!(
+            "Raft log disk is stalled; other stores will take over this store's leaders"
+        );
     } else {
-        tracing::info!("the disk under the log goes on");
+        tracing::info!("Raft log disk recovered from a stall");
     }
     host.replicas()
         .iter()
-        .for_each(|replica| replica.mind_silence(now));
+        .for_each(|replica| replica.update_heartbeat_gate(now));
 }
 
-/// When all replicas are looked at.
-struct Rounds {
-    last: Instant,
+/// Schedule for passes over all replicas.
+struct PassSchedule {
+    last_pass: Instant,
     alert_until: Instant,
 }
 
-impl Rounds {
-    /// Alert from the beginning: which stores are asked whether they live is found out in a look, and one that is lost before it was
-    /// ever asked counts as there.
-    fn begin(now: Instant) -> Self {
+impl PassSchedule {
+    /// Starts in the alert period. Passes determine which stores to ping, and a store that fails
+    /// before it is watched is not suspected.
+    fn new(now: Instant) -> Self {
         Self {
-            last: now,
-            alert_until: now + ALERT,
+            last_pass: now,
+            alert_until: now + ALERT_PERIOD,
         }
     }
 
-    /// Something has changed.
+    /// Starts an alert period after a change.
     fn alert(&mut self, now: Instant) {
-        self.alert_until = now + ALERT;
+        self.alert_until = now + ALERT_PERIOD;
     }
 
-    /// Whether it is time for a look, which is noted to have been taken.
-    fn are_due(&mut self, now: Instant) -> bool {
-        let are_due = now < self.alert_until || now - self.last >= CALM;
-        if are_due {
-            self.last = now;
+    /// Returns true if a pass is due, and records it as done.
+    fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = now < self.alert_until || now - self.last_pass >= IDLE_PASS_INTERVAL;
+        if is_due {
+            self.last_pass = now;
         }
-        are_due
+        is_due
     }
 }
 
-/// Has leaders send what stores lack that are back.
-fn send_at_once(host: &Host, before: &Known, present: &Known) {
+/// Makes local leaders replicate immediately to stores that have returned.
+fn resume_replication(host: &Host, before: &LivenessSnapshot, current: &LivenessSnapshot) {
     let is_back = |store: &StoreId| {
-        let incarnation = |known: &Known| known.get(store).and_then(|(_, incarnation)| *incarnation);
-        incarnation(present).is_some() && incarnation(present) != incarnation(before)
+        let incarnation = |snapshot: &LivenessSnapshot| {
+            snapshot
+                .get(store)
+                .and_then(|(_, incarnation)| *incarnation)
+        };
+        incarnation(current).is_some() && incarnation(current) != incarnation(before)
     };
-    for store in present.keys().filter(|store| is_back(store)) {
+    for store in current.keys().filter(|store| is_back(store)) {
         host.replicas()
             .iter()
-            .for_each(|replica| replica.send_at_once(*store));
+            .for_each(|replica| replica.resume_replication_to(*store));
     }
 }
 
-/// Asks a store whether it lives. An answer counts from when it was asked for.
-fn ask(host: &Arc<Host>, store: StoreId, now: Instant) {
-    let Some(address) = host.site.addresses.get(store) else {
+/// Pings a store. A response proves liveness as of the time the ping was sent.
+fn ping(host: &Arc<Host>, store: StoreId, now: Instant) {
+    let Some(address) = host.ctx.addresses.get(store) else {
         return;
     };
     let host = host.clone();
-    let peer = host.site.client.peer(&address, Lane::Fast);
-    // A late answer is one all the same: several may be under way, but none for longer than a suspicion takes.
-    let deadline = now + host.site.terms.lease;
-    let body = proto::encode(&AreYouThere {});
-    peer.call_with(method::STORE_ALIVE, body, deadline, move |answer| {
-        if matches!(answer, Ok(_) | Err(rpc::Error::Remote { .. })) {
-            host.site.dormitory.liveness.reached(store, now);
+    let peer = host.ctx.client.peer(&address, Lane::Fast);
+    // Late responses count too, so several pings may be in flight, each for at most the suspicion
+    // timeout.
+    let deadline = now + host.ctx.lease_config.duration;
+    let body = proto::encode(&PingRequest {});
+    peer.call_with(method::STORE_PING, body, deadline, move |response| {
+        if matches!(response, Ok(_) | Err(rpc::Error::Remote { .. })) {
+            host.ctx.hibernation.liveness.record_reachable(store, now);
         }
-        if let Some(incarnation) = super::incarnation(store, answer) {
-            host.site.dormitory.liveness.heard(store, incarnation, now);
+        if let Some(incarnation) = super::decode_incarnation(store, response) {
+            host.ctx
+                .hibernation
+                .liveness
+                .record_alive(store, incarnation, now);
         }
     });
 }
@@ -166,16 +186,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_are_looked_at_often_after_a_start_and_a_change_and_now_and_then_otherwise() {
-        let (begin, ms) = (clock::now(), Duration::from_millis);
-        let mut rounds = Rounds::begin(begin);
-        assert!(rounds.are_due(begin + ms(1)) && rounds.are_due(begin + ms(2)));
+    fn passes_are_frequent_only_after_start_or_change() {
+        let (start, ms) = (clock::now(), Duration::from_millis);
+        let mut passes = PassSchedule::new(start);
+        assert!(passes.is_due(start + ms(1)) && passes.is_due(start + ms(2)));
 
-        let calm = begin + ALERT + CALM;
-        assert!(rounds.are_due(calm) && !rounds.are_due(calm + ms(1)));
-        assert!(rounds.are_due(calm + CALM));
+        let idle = start + ALERT_PERIOD + IDLE_PASS_INTERVAL;
+        assert!(passes.is_due(idle) && !passes.is_due(idle + ms(1)));
+        assert!(passes.is_due(idle + IDLE_PASS_INTERVAL));
 
-        rounds.alert(calm + CALM);
-        assert!(rounds.are_due(calm + CALM + ms(1)));
+        passes.alert(idle + IDLE_PASS_INTERVAL);
+        assert!(passes.is_due(idle + IDLE_PASS_INTERVAL + ms(1)));
     }
 }

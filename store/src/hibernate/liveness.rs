@@ -1,8 +1,9 @@
-//! Which of the other stores live, as far as replicas here rely on them. Pure but for a lock.
+//! Store liveness: tracks which of the stores that local replicas depend on are alive. Performs no
+//! I/O.
 //!
-//! A store is watched from when somebody first wants to know until nobody does any more. It is *suspected* when it has not
-//! answered for as long as a follower would wait for its leader. An answer carries the incarnation of the process: a store
-//! that was started again remembers neither who slept nor who led.
+//! A store is watched for as long as some replica needs its status. It is *suspected* once it has
+//! not responded for as long as a follower would wait for its leader. Responses carry the process
+//! incarnation, because a restarted store has lost both its hibernation state and its leaderships.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,151 +12,164 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::StoreId;
 use parking_lot::Mutex;
 
-/// How long a store is watched for nobody.
-const UNWANTED: Duration = Duration::from_secs(10);
+/// Time for which a store stays watched after its status was last needed.
+const WATCH_TTL: Duration = Duration::from_secs(10);
 
-/// What is known of a store.
+/// Liveness of one store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Contact {
-    /// It is not watched, or has not been for long enough.
+pub(crate) enum LivenessStatus {
+    /// The store is not watched, or has not been watched for long enough.
     Unknown,
-    /// It answers, in this incarnation.
-    Lives(u64),
-    /// It should have answered this long ago.
+    /// The store responds, with this incarnation.
+    Alive(u64),
+    /// The store's response is overdue by this long.
     Suspected(Duration),
 }
 
-/// The stores that are watched.
+/// Liveness table of the watched stores.
 #[derive(Debug)]
-pub(crate) struct Liveness {
-    /// How long a store may be silent.
-    patience: Duration,
-    peers: Mutex<HashMap<StoreId, Peer>>,
+pub(crate) struct StoreLiveness {
+    /// Time without a response after which a store is suspected.
+    timeout: Duration,
+    peers: Mutex<HashMap<StoreId, WatchedStore>>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct WatchedStore {
     incarnation: Option<u64>,
-    /// When it first answered in this incarnation after it had answered in another.
-    reborn: Option<Instant>,
-    /// When it was last known to live; at first, when the watch began.
-    heard: Instant,
-    /// When anything was last sent to it that it answered, if only to say that it can't reach this one.
-    reached: Instant,
-    /// When somebody last wanted to know.
-    wanted: Instant,
-    /// Whether it had fallen silent at the last [look](Liveness::falls_silent).
+    /// Time of its first response with a changed incarnation.
+    restarted_at: Option<Instant>,
+    /// Last time it was known to be alive. Initially the time at which watching began.
+    last_alive: Instant,
+    /// Send time of the last request that it responded to, even if only to report that it cannot
+    /// reach this store.
+    last_reached: Instant,
+    /// Last time its status was needed.
+    last_watched: Instant,
+    /// True if it was silent at the last call to [`StoreLiveness::take_newly_silent`].
     was_silent: bool,
 }
 
-impl Liveness {
-    /// Nobody is watched yet.
-    pub(crate) fn new(patience: Duration) -> Self {
+impl StoreLiveness {
+    /// Creates a table with no watched stores.
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
-            patience,
+            timeout,
             peers: Mutex::default(),
         }
     }
 
-    /// Somebody relies on `store`.
-    pub(crate) fn want(&self, store: StoreId, now: Instant) {
+    /// Starts or keeps watching `store`.
+    pub(crate) fn watch(&self, store: StoreId, now: Instant) {
         let mut peers = self.peers.lock();
-        let peer = peers.entry(store).or_insert(Peer {
+        let peer = peers.entry(store).or_insert(WatchedStore {
             incarnation: None,
-            reborn: None,
-            heard: now,
-            reached: now,
-            wanted: now,
+            restarted_at: None,
+            last_alive: now,
+            last_reached: now,
+            last_watched: now,
             was_silent: false,
         });
-        peer.wanted = now;
+        peer.last_watched = now;
     }
 
-    /// `store` lived at `at`. Of answers that overtook each other, the latest counts.
-    pub(crate) fn heard(&self, store: StoreId, incarnation: u64, at: Instant) {
+    /// Records that `store` was alive at `at`. If responses are reordered, the one with the latest
+    /// time wins.
+    pub(crate) fn record_alive(&self, store: StoreId, incarnation: u64, at: Instant) {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers.get_mut(&store)
-            && (peer.incarnation.is_none() || at >= peer.heard)
+            && (peer.incarnation.is_none() || at >= peer.last_alive)
         {
             if peer.incarnation.is_some_and(|before| before != incarnation) {
-                peer.reborn = Some(at);
+                peer.restarted_at = Some(at);
             }
             peer.incarnation = Some(incarnation);
-            peer.heard = peer.heard.max(at);
+            peer.last_alive = peer.last_alive.max(at);
         }
     }
 
-    /// `store` has answered, or refused to, what was asked at `at`.
-    pub(crate) fn reached(&self, store: StoreId, at: Instant) {
+    /// Records that `store` responded to a request sent at `at`, possibly with an error.
+    pub(crate) fn record_reachable(&self, store: StoreId, at: Instant) {
         if let Some(peer) = self.peers.lock().get_mut(&store) {
-            peer.reached = peer.reached.max(at);
+            peer.last_reached = peer.last_reached.max(at);
         }
     }
 
-    /// Whether what this store sends to `store` gets there, as far as is known.
-    pub(crate) fn reaches(&self, store: StoreId, now: Instant) -> bool {
+    /// Returns true unless requests from this store to `store` are known to get no response.
+    pub(crate) fn is_reachable(&self, store: StoreId, now: Instant) -> bool {
         let peers = self.peers.lock();
-        let silent = |peer: &Peer| now.saturating_duration_since(peer.reached) > self.patience;
-        !peers.get(&store).is_some_and(silent)
+        let is_silent =
+            |peer: &WatchedStore| now.saturating_duration_since(peer.last_reached) > self.timeout;
+        !peers.get(&store).is_some_and(is_silent)
     }
 
-    /// What is known of `store`.
-    pub(crate) fn contact(&self, store: StoreId, now: Instant) -> Contact {
+    /// Returns the liveness of `store`.
+    pub(crate) fn status(&self, store: StoreId, now: Instant) -> LivenessStatus {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(&store) else {
-            return Contact::Unknown;
+            return LivenessStatus::Unknown;
         };
-        let silent = now.saturating_duration_since(peer.heard);
+        let silence = now.saturating_duration_since(peer.last_alive);
         match peer.incarnation {
-            _ if silent > self.patience => Contact::Suspected(silent - self.patience),
-            Some(incarnation) => Contact::Lives(incarnation),
-            None => Contact::Unknown,
+            _ if silence > self.timeout => LivenessStatus::Suspected(silence - self.timeout),
+            Some(incarnation) => LivenessStatus::Alive(incarnation),
+            None => LivenessStatus::Unknown,
         }
     }
 
-    /// Whether a store has fallen silent since this was last asked: for half of the time after which it is suspected.
-    pub(crate) fn falls_silent(&self, now: Instant) -> bool {
-        let mut some = false;
+    /// Returns true if any store has gone silent since the last call, meaning no response for half
+    /// the timeout.
+    pub(crate) fn take_newly_silent(&self, now: Instant) -> bool {
+        let mut any = false;
         for peer in self.peers.lock().values_mut() {
-            let is_silent = now.saturating_duration_since(peer.heard) > self.patience / 2;
-            some |= is_silent && !peer.was_silent;
+            let is_silent = now.saturating_duration_since(peer.last_alive) > self.timeout / 2;
+            any |= is_silent && !peer.was_silent;
             peer.was_silent = is_silent;
         }
-        some
+        any
     }
 
-    /// How long ago the lease of a leader ran out that has been followed on `store` since `led`: it is silent, or was started
-    /// again after that.
-    pub(crate) fn bereft(&self, store: StoreId, led: Instant, now: Instant) -> Option<Duration> {
-        match self.contact(store, now) {
-            Contact::Suspected(since) => Some(since),
-            Contact::Lives(_) | Contact::Unknown => {
-                let reborn = self.peers.lock().get(&store)?.reborn;
-                let reborn = reborn.filter(|reborn| led < *reborn)?;
-                now.saturating_duration_since(reborn).checked_sub(self.patience)
+    /// Returns the time since the lease expired of a leader on `store` that has been followed since
+    /// `leader_since`. Returns `None` unless the store is suspected or restarted after
+    /// `leader_since`.
+    pub(crate) fn leader_lost_for(
+        &self,
+        store: StoreId,
+        leader_since: Instant,
+        now: Instant,
+    ) -> Option<Duration> {
+        match self.status(store, now) {
+            LivenessStatus::Suspected(since) => Some(since),
+            LivenessStatus::Alive(_) | LivenessStatus::Unknown => {
+                let restarted_at = self.peers.lock().get(&store)?.restarted_at;
+                let restarted_at =
+                    restarted_at.filter(|restarted_at| leader_since < *restarted_at)?;
+                now.saturating_duration_since(restarted_at)
+                    .checked_sub(self.timeout)
             }
         }
     }
 
-    /// Whether `store` was seen to be started again within `time`.
-    pub(crate) fn was_reborn_within(&self, store: StoreId, time: Duration, now: Instant) -> bool {
+    /// Returns true if a restart of `store` was observed within `window`.
+    pub(crate) fn restarted_within(&self, store: StoreId, window: Duration, now: Instant) -> bool {
         let peers = self.peers.lock();
-        let reborn = peers.get(&store).and_then(|peer| peer.reborn);
-        reborn.is_some_and(|reborn| now.saturating_duration_since(reborn) < time)
+        let restarted_at = peers.get(&store).and_then(|peer| peer.restarted_at);
+        restarted_at
+            .is_some_and(|restarted_at| now.saturating_duration_since(restarted_at) < window)
     }
 
-    /// The stores to ask; those that nobody wants to know about any more are forgotten.
+    /// Returns the stores to ping, and drops those whose status is no longer needed.
     pub(crate) fn watched(&self, now: Instant) -> Vec<StoreId> {
         let mut peers = self.peers.lock();
-        peers.retain(|_, peer| now.saturating_duration_since(peer.wanted) < UNWANTED);
+        peers.retain(|_, peer| now.saturating_duration_since(peer.last_watched) < WATCH_TTL);
         peers.keys().copied().collect()
     }
 
-    /// This process did nothing for `gap`, so that nobody could be heard in it.
-    pub(crate) fn excuse(&self, gap: Duration) {
+    /// Discounts a local stall of length `gap`, during which no response could have been received.
+    pub(crate) fn discount_stall(&self, gap: Duration) {
         for peer in self.peers.lock().values_mut() {
-            peer.heard += gap;
-            peer.reached += gap;
+            peer.last_alive += gap;
+            peer.last_reached += gap;
         }
     }
 }
@@ -166,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(750);
+    const TIMEOUT: Duration = Duration::from_millis(750);
     const STORE: StoreId = StoreId(2);
 
     fn ms(ms: u64) -> Duration {
@@ -174,102 +188,126 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_silent_for_too_long_is_suspected_until_it_answers() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        assert_eq!(liveness.contact(STORE, begin), Contact::Unknown);
-        liveness.want(STORE, begin);
-        assert_eq!(liveness.contact(STORE, begin + ms(750)), Contact::Unknown);
+    fn silent_store_is_suspected_until_it_responds() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        assert_eq!(liveness.status(STORE, start), LivenessStatus::Unknown);
+        liveness.watch(STORE, start);
         assert_eq!(
-            liveness.contact(STORE, begin + ms(751)),
-            Contact::Suspected(ms(1))
+            liveness.status(STORE, start + ms(750)),
+            LivenessStatus::Unknown
         );
-        liveness.heard(STORE, 7, begin + ms(900));
-        assert_eq!(liveness.contact(STORE, begin + ms(1_000)), Contact::Lives(7));
         assert_eq!(
-            liveness.contact(STORE, begin + ms(1_751)),
-            Contact::Suspected(ms(101))
+            liveness.status(STORE, start + ms(751)),
+            LivenessStatus::Suspected(ms(1))
         );
-    }
-
-    #[test]
-    fn a_store_that_refuses_to_answer_is_reached_and_does_not_count_as_there() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        assert!(liveness.reaches(STORE, begin), "nobody has tried");
-        liveness.want(STORE, begin);
-        liveness.heard(STORE, 7, begin);
-        assert!(!liveness.reaches(STORE, begin + ms(751)));
-        liveness.reached(STORE, begin + ms(700));
-        assert!(liveness.reaches(STORE, begin + ms(751)));
+        liveness.record_alive(STORE, 7, start + ms(900));
         assert_eq!(
-            liveness.contact(STORE, begin + ms(751)),
-            Contact::Suspected(ms(1))
+            liveness.status(STORE, start + ms(1_000)),
+            LivenessStatus::Alive(7)
+        );
+        assert_eq!(
+            liveness.status(STORE, start + ms(1_751)),
+            LivenessStatus::Suspected(ms(101))
         );
     }
 
     #[test]
-    fn of_answers_that_overtook_each_other_the_latest_counts() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        liveness.want(STORE, begin);
-        liveness.heard(STORE, 8, begin + ms(200));
-        liveness.heard(STORE, 7, begin + ms(100));
-        assert_eq!(liveness.contact(STORE, begin + ms(300)), Contact::Lives(8));
+    fn error_response_means_reachable_but_not_alive() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        assert!(liveness.is_reachable(STORE, start), "no ping was sent yet");
+        liveness.watch(STORE, start);
+        liveness.record_alive(STORE, 7, start);
+        assert!(!liveness.is_reachable(STORE, start + ms(751)));
+        liveness.record_reachable(STORE, start + ms(700));
+        assert!(liveness.is_reachable(STORE, start + ms(751)));
+        assert_eq!(
+            liveness.status(STORE, start + ms(751)),
+            LivenessStatus::Suspected(ms(1))
+        );
     }
 
     #[test]
-    fn leaders_are_lost_with_a_store_that_is_silent_or_was_started_again() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        assert_eq!(liveness.bereft(STORE, begin, begin), None);
-        liveness.want(STORE, begin);
-        liveness.heard(STORE, 7, begin);
-        assert_eq!(liveness.bereft(STORE, begin, begin + ms(750)), None);
-        assert_eq!(liveness.bereft(STORE, begin, begin + ms(850)), Some(ms(100)));
-
-        liveness.heard(STORE, 8, begin + ms(1_000));
+    fn latest_of_reordered_responses_wins() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        liveness.watch(STORE, start);
+        liveness.record_alive(STORE, 8, start + ms(200));
+        liveness.record_alive(STORE, 7, start + ms(100));
         assert_eq!(
-            liveness.bereft(STORE, begin, begin + ms(1_100)),
+            liveness.status(STORE, start + ms(300)),
+            LivenessStatus::Alive(8)
+        );
+    }
+
+    #[test]
+    fn leaders_are_lost_when_store_is_silent_or_restarts() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        assert_eq!(liveness.leader_lost_for(STORE, start, start), None);
+        liveness.watch(STORE, start);
+        liveness.record_alive(STORE, 7, start);
+        assert_eq!(
+            liveness.leader_lost_for(STORE, start, start + ms(750)),
+            None
+        );
+        assert_eq!(
+            liveness.leader_lost_for(STORE, start, start + ms(850)),
+            Some(ms(100))
+        );
+
+        liveness.record_alive(STORE, 8, start + ms(1_000));
+        assert_eq!(
+            liveness.leader_lost_for(STORE, start, start + ms(1_100)),
             None,
-            "its leases may last"
+            "its leases may still be valid"
         );
-        assert!(liveness.was_reborn_within(STORE, ms(200), begin + ms(1_100)));
-        assert!(!liveness.was_reborn_within(STORE, ms(100), begin + ms(1_100)));
-        liveness.heard(STORE, 8, begin + ms(1_700));
-        assert_eq!(liveness.bereft(STORE, begin, begin + ms(1_800)), Some(ms(50)));
+        assert!(liveness.restarted_within(STORE, ms(200), start + ms(1_100)));
+        assert!(!liveness.restarted_within(STORE, ms(100), start + ms(1_100)));
+        liveness.record_alive(STORE, 8, start + ms(1_700));
         assert_eq!(
-            liveness.bereft(STORE, begin + ms(1_500), begin + ms(1_800)),
+            liveness.leader_lost_for(STORE, start, start + ms(1_800)),
+            Some(ms(50))
+        );
+        assert_eq!(
+            liveness.leader_lost_for(STORE, start + ms(1_500), start + ms(1_800)),
             None,
-            "it has come to lead since"
+            "the leader was elected after the restart"
         );
     }
 
     #[test]
-    fn who_is_not_wanted_any_more_is_forgotten() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        liveness.want(STORE, begin);
-        liveness.want(StoreId(3), begin + ms(5_000));
-        assert_eq!(liveness.watched(begin + UNWANTED), [StoreId(3)]);
-        assert_eq!(liveness.contact(STORE, begin + UNWANTED), Contact::Unknown);
-        liveness.heard(STORE, 7, begin + UNWANTED);
-        assert_eq!(liveness.watched(begin + UNWANTED), [StoreId(3)]);
+    fn unneeded_store_is_no_longer_watched() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        liveness.watch(STORE, start);
+        liveness.watch(StoreId(3), start + ms(5_000));
+        assert_eq!(liveness.watched(start + WATCH_TTL), [StoreId(3)]);
+        assert_eq!(
+            liveness.status(STORE, start + WATCH_TTL),
+            LivenessStatus::Unknown
+        );
+        liveness.record_alive(STORE, 7, start + WATCH_TTL);
+        assert_eq!(liveness.watched(start + WATCH_TTL), [StoreId(3)]);
     }
 
     #[test]
-    fn a_store_falls_silent_once_until_it_answers() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        liveness.want(STORE, begin);
-        assert!(!liveness.falls_silent(begin + ms(375)));
-        assert!(liveness.falls_silent(begin + ms(376)));
-        assert!(!liveness.falls_silent(begin + ms(5_000)));
-        liveness.heard(STORE, 7, begin + ms(5_000));
-        assert!(!liveness.falls_silent(begin + ms(5_100)));
-        assert!(liveness.falls_silent(begin + ms(5_400)));
+    fn silence_is_reported_once_until_next_response() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        liveness.watch(STORE, start);
+        assert!(!liveness.take_newly_silent(start + ms(375)));
+        assert!(liveness.take_newly_silent(start + ms(376)));
+        assert!(!liveness.take_newly_silent(start + ms(5_000)));
+        liveness.record_alive(STORE, 7, start + ms(5_000));
+        assert!(!liveness.take_newly_silent(start + ms(5_100)));
+        assert!(liveness.take_newly_silent(start + ms(5_400)));
     }
 
     #[test]
-    fn nobody_is_suspected_for_a_pause_of_this_process() {
-        let (liveness, begin) = (Liveness::new(PATIENCE), clock::now());
-        liveness.want(STORE, begin);
-        liveness.heard(STORE, 7, begin);
-        liveness.excuse(ms(10_000));
-        assert_eq!(liveness.contact(STORE, begin + ms(10_100)), Contact::Lives(7));
+    fn local_pause_does_not_cause_suspicion() {
+        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        liveness.watch(STORE, start);
+        liveness.record_alive(STORE, 7, start);
+        liveness.discount_stall(ms(10_000));
+        assert_eq!(
+            liveness.status(STORE, start + ms(10_100)),
+            LivenessStatus::Alive(7)
+        );
     }
 }

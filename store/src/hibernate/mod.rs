@@ -1,22 +1,29 @@
-//! Hibernation: the replicas of a range stop their timers, all of them together, and work in their sleep.
+//! Hibernation (quiescence): all replicas of a range stop their Raft timers together and keep
+//! serving requests.
 //!
-//! A Raft group ticks, and its leader sends heartbeats, for the sake of two things: a lease for the next read, and the news
-//! that the leader is gone. A majority confirms a lease when it is wanted; and that a leader is gone is known when its
-//! *store* is, which one exchange between two stores says for all the ranges that they share. `docs/internals/hibernation.md` tells the
-//! protocol and what could go wrong with it. In short:
+//! A Raft group ticks and sends heartbeats for two reasons: to renew the leader's read lease and to
+//! detect leader failure. A quorum can confirm leadership on demand instead. Leader failure can be
+//! detected per *store*, with one ping for all the ranges that two stores share.
+//! `docs/internals/hibernation.md` describes the protocol and its failure modes. In short:
 //!
-//! - a leader that has led undisturbed for some time asks the others to stop their timers ([`quiesce`]), and stops its own when
-//!   all have agreed; those on a store that does not answer are left behind;
-//! - reads, writes and what their leader sends find sleepers at work; whatever else is asked of a replica, and every other
-//!   Raft message to it, wakes it (`replica::rest`), and so does work that does not get on ([`activity`]);
-//! - leaders that are read from in their sleep do so on the word of their followers' stores ([`store_support`]);
-//! - a store watches the stores that its sleepers rely on, and wakes those whose leader's store is gone or was started
-//!   again ([`failure_detector`], [`liveness`], [`wake_queue`]), unless it may be this store that is out of order ([`stall_guard`]). The same watch tells
-//!   replicas that are awake, too, that their leader's store is lost (`replica::succession`);
-//! - while too many are awake, all of this is done so that they get fewer ([`overload`]).
+//! - A leader that has been stable for a while asks its followers to stop their timers
+//!   ([quiesce](quiesce)) and stops its own once all agree. Replicas on unreachable stores are
+//!   skipped.
+//! - Hibernated replicas handle reads, writes and their own leader's messages without waking. Any
+//!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no
+//!   progress ([`activity`]).
+//! - Hibernated leaders serve lease reads based on support from their followers' stores
+//!   ([fortification](store_support)).
+//! - Each store pings the stores that its hibernated replicas depend on, and wakes those whose
+//!   leader's store failed or restarted ([failure detector](failure_detector), [`liveness`], [wake
+//!   queue](wake_queue)), unless this store itself may be stalled ([stall guard](stall_guard)). The
+//!   same detector triggers fast failover for active replicas.
+//! - With too many active replicas, these rules change to reduce their number
+//!   ([overload](overload)).
 //!
-//! What is decided, is decided by pure functions ([`policy`]). Safety rests on none of this but on [`store_support`]: terms, logs and
-//! leases are what they are, and a lease runs out by the clock whether anybody sleeps or not.
+//! The decisions are pure functions ([policy](policy)). Only [fortification](store_support) affects
+//! safety: hibernation changes no term, log or lease, and leases expire by the clock whether or not
+//! a replica hibernates.
 
 pub(crate) mod activity;
 mod failure_detector;
@@ -36,109 +43,118 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::{HereIAm, MAX_REPLICAS, Sleep, SleepAnswer, Wake};
-use holdfast_common::raft::log::Progress;
+use holdfast_common::proto::hibernation::{
+    HibernateRequest, HibernateResponse, MAX_REPLICAS, PingResponse, WakeRequest,
+};
+use holdfast_common::raft::log::DiskStallMonitor;
 use holdfast_common::rpc::{PeerInfo, Role};
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::{proto, rpc};
 use tokio_util::sync::CancellationToken;
 
-use self::liveness::Liveness;
-use self::overload::Crowd;
-use self::pause_detector::Pulse;
-use self::store_support::Supports;
+use self::liveness::StoreLiveness;
+use self::overload::ActiveReplicas;
+use self::pause_detector::PauseDetector;
+use self::store_support::StoreSupport;
 use crate::host::Host;
-use crate::metrics::Cause;
+use crate::metrics::WakeCause;
 
-/// For how long the disk may hold the log up before this store counts as lost. Disks that take some seconds now and then are not rare:
-/// what is led here is better off with that than with thousands of elections. What is written to [leaves sooner](crate::health::slow_disk).
-const MAX_HOLD_UP: Duration = Duration::from_secs(10);
+/// Maximum time the Raft log may stall before this store counts as failed. Stalls of a few seconds
+/// are common, and cost less than thousands of elections. Ranges with writes [move away
+/// sooner](crate::health::slow_disk).
+const MAX_LOG_STALL: Duration = Duration::from_secs(10);
 
-/// What all replicas of a store share of it.
-pub(crate) struct Dormitory {
-    /// Drawn at each start of the process.
+/// Store-wide hibernation and failure detection state.
+pub(crate) struct HibernateContext {
+    /// Random ID chosen at each process start.
     pub incarnation: u64,
-    /// How long a leader must have led undisturbed; none for never.
-    pub after: Option<Duration>,
-    /// Time between two heartbeats, and between two questions whether a store lives.
-    pub heartbeat: Duration,
-    /// The shortest election timeout.
+    /// Time a leader must be stable before it hibernates. `None` disables hibernation.
+    pub hibernate_after: Option<Duration>,
+    /// Interval between Raft heartbeats, and between pings to a store.
+    pub heartbeat_interval: Duration,
+    /// Minimum election timeout.
     pub election_min: Duration,
-    /// Who is awake here.
-    pub crowd: Crowd,
-    /// Which of the other stores live.
-    pub liveness: Liveness,
-    /// Whether this one can tell news from what is old.
-    pub pulse: Pulse,
-    /// What they and this one have promised each other.
-    pub supports: Supports,
-    /// Whether the log here gets on.
-    pub log: Progress,
-    /// Whether it [hung](Self::hangs) at the last look, a heartbeat interval ago at most: for those who ask too often to look themselves.
-    pub hung: AtomicBool,
+    /// Count of replicas that are not hibernated.
+    pub active_replicas: ActiveReplicas,
+    /// Liveness of the other stores.
+    pub liveness: StoreLiveness,
+    /// Detects pauses of this process, after which received messages may be old.
+    pub pause_detector: PauseDetector,
+    /// Lease support given to and received from other stores.
+    pub support: StoreSupport,
+    /// Write progress of the local Raft log.
+    pub log_progress: DiskStallMonitor,
+    /// Result of [`is_log_stalled`](Self::is_log_stalled) at most one heartbeat interval ago,
+    /// cached for hot paths.
+    pub log_stalled: AtomicBool,
 }
 
-impl Dormitory {
-    /// Whether the disk under the log hangs, as far as can be told. Nobody should rely on what is led here then, though the process
-    /// lives.
-    pub(crate) fn hangs(&self, now: Instant) -> bool {
-        self.hangs_for(now).is_some()
+impl HibernateContext {
+    /// Returns true if the Raft log's disk appears stalled. Other stores should then not rely on
+    /// this store's leaders, even though the process is alive.
+    pub(crate) fn is_log_stalled(&self, now: Instant) -> bool {
+        self.log_stalled_for(now).is_some()
     }
 
-    /// For how long it has, if it does.
-    pub(crate) fn hangs_for(&self, now: Instant) -> Option<Duration> {
-        Some(self.log.held_up_for(now)).filter(|held_up| *held_up >= MAX_HOLD_UP)
+    /// Returns the duration of the stall, if the log is stalled.
+    pub(crate) fn log_stalled_for(&self, now: Instant) -> Option<Duration> {
+        Some(self.log_progress.batch_duration(now)).filter(|stall| *stall >= MAX_LOG_STALL)
     }
 }
 
-/// Looks after who sleeps here, and who follows a leader elsewhere, until `shutdown`.
+/// Runs the quiesce loop and the failure detector until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
-    let settle = async {
-        if let Some(after) = host.site.dormitory.after {
-            quiesce::run(&host, after).await;
+    let quiesce = async {
+        if let Some(hibernate_after) = host.ctx.hibernation.hibernate_after {
+            quiesce::run(&host, hibernate_after).await;
         }
     };
-    let both = async { tokio::join!(settle, failure_detector::run(&host)) };
+    let both = async { tokio::join!(quiesce, failure_detector::run(&host)) };
     shutdown.run_until_cancelled(both).await;
 }
 
-/// The incarnation in which `store` answered, if it did and is the one that was asked.
-pub(crate) fn incarnation(store: StoreId, answer: Result<Bytes, rpc::Error>) -> Option<u64> {
-    let here = proto::decode::<HereIAm>(&answer.ok()?).ok()?;
-    (here.store == store).then_some(here.incarnation)
+/// Returns the incarnation in a ping response, if the ping succeeded and `store` is the responder.
+pub(crate) fn decode_incarnation(
+    store: StoreId,
+    response: Result<Bytes, rpc::Error>,
+) -> Option<u64> {
+    let pong = proto::decode::<PingResponse>(&response.ok()?).ok()?;
+    (pong.store == store).then_some(pong.incarnation)
 }
 
 impl Host {
-    /// Puts to sleep what may sleep of the replicas that a leader's store names.
-    pub(crate) fn sleep(&self, request: &Sleep) -> SleepAnswer {
-        let asleep = request.replicas.iter().take(MAX_REPLICAS).map(|bedtime| {
-            let replica = self.replica(bedtime.route.range);
-            let replica = replica.filter(|replica| replica.id == bedtime.route.to);
-            replica.is_some_and(|replica| replica.tuck_in(bedtime, request.incarnation))
+    /// Handles a hibernate request from a leader's store: hibernates the listed followers that
+    /// agree.
+    pub(crate) fn handle_hibernate(&self, request: &HibernateRequest) -> HibernateResponse {
+        let hibernated = request.replicas.iter().take(MAX_REPLICAS).map(|expected| {
+            let replica = self.replica(expected.route.range);
+            let replica = replica.filter(|replica| replica.id == expected.route.to);
+            replica.is_some_and(|replica| replica.hibernate_follower(expected, request.incarnation))
         });
-        SleepAnswer {
-            incarnation: self.site.dormitory.incarnation,
-            asleep: asleep.collect(),
+        HibernateResponse {
+            incarnation: self.ctx.hibernation.incarnation,
+            hibernated: hibernated.collect(),
         }
     }
 
-    /// Wakes a replica, for somebody asks something of another one of its group.
-    pub(crate) fn wake(&self, request: Wake) {
+    /// Wakes a replica at the request of another replica in its group.
+    pub(crate) fn handle_wake(&self, request: WakeRequest) {
         let replica = self.replica(request.route.range);
         if let Some(replica) = replica.filter(|replica| replica.id == request.route.to) {
-            replica.wake(Cause::Asked);
+            replica.wake(WakeCause::PeerRequest);
         }
     }
 
-    /// Says to `asker` that this store lives; nothing if what is sent there gets no answer, or if the log here hangs. Its replicas would
-    /// follow leaders that they can't hear, or that may commit nothing.
-    pub(crate) fn here_i_am(&self, asker: &PeerInfo) -> Option<HereIAm> {
-        let (dormitory, now) = (&self.site.dormitory, clock::now());
-        let reaches = |store| dormitory.liveness.reaches(store, now);
-        let is_mute = asker.role == Role::Store && !reaches(StoreId(asker.node_id));
-        (!is_mute && !dormitory.hangs(now)).then_some(HereIAm {
-            store: self.site.store,
-            incarnation: dormitory.incarnation,
+    /// Handles a ping. Returns `None` if this store cannot reach `sender` or its log is stalled.
+    /// Otherwise the sender's replicas would keep following leaders that cannot reach them or
+    /// cannot commit.
+    pub(crate) fn handle_ping(&self, sender: &PeerInfo) -> Option<PingResponse> {
+        let (hibernation, now) = (&self.ctx.hibernation, clock::now());
+        let is_reachable = |store| hibernation.liveness.is_reachable(store, now);
+        let is_unreachable = sender.role == Role::Store && !is_reachable(StoreId(sender.node_id));
+        (!is_unreachable && !hibernation.is_log_stalled(now)).then_some(PingResponse {
+            store: self.ctx.store,
+            incarnation: hibernation.incarnation,
         })
     }
 }

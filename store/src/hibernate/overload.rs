@@ -1,12 +1,16 @@
-//! What changes while too many replicas of a store are awake ([ADR 20](../../../docs/adr/0020-active-replica-limit.md)).
+//! Overload mode: prevents election storms while a store has too many active replicas ([ADR
+//! 20](../../../docs/adr/0020-active-replica-limit.md)).
 //!
-//! Timers cost processor time for each replica. With thousands running, heartbeats are late, followers campaign, every new leader stays awake
-//! for its seconds and is replaced before they are over: nobody ever sleeps again, though what woke them is long past. So in a *crowd*
+//! Every active replica's timers cost CPU. With thousands running, heartbeats arrive late,
+//! followers campaign, and each new leader is replaced before it has been stable long enough to
+//! hibernate. No range hibernates again, even after the original trigger is gone. So under
+//! overload:
 //!
-//! - leaders sleep as soon as they may, and do not wait for followers to catch up;
-//! - leaders that have to wake for a store that is back do so as others fall asleep;
-//! - nobody campaigns by his timer: who has no leader, as after a start, stands [in turn](super::wake_queue);
-//! - followers are patient with a leader that is silent while its store lives ([`bears`]).
+//! - Leaders hibernate as soon as they can, without waiting for followers to catch up.
+//! - Leaders that must wake for a returning store do so only as others hibernate.
+//! - Election timers are disabled. Leaderless replicas, such as after a restart, campaign through
+//!   the [wake queue](super::wake_queue).
+//! - Followers tolerate a silent leader while its store is alive ([`tolerates_silence`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,83 +19,89 @@ use std::time::Duration;
 use holdfast_common::env::clock::Instant;
 use parking_lot::Mutex;
 
-/// For how long a follower in a crowd bears the silence of a leader. It may lead no more, and nobody else know.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time a follower tolerates a silent leader under overload. The leader may have stepped
+/// down without any other replica knowing.
+const MAX_LEADER_SILENCE: Duration = Duration::from_secs(10);
 
-/// For how long there is a crowd after too many were last seen awake: until the rest sleep, too. Else just not too many would stay up for their seconds.
-const LINGERS: Duration = Duration::from_secs(2);
+/// Time that overload mode lasts after the count was last over the limit, so that the remaining
+/// replicas hibernate too. Otherwise a number just under the limit would stay active for the full
+/// hibernation delay.
+const OVERLOAD_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// So many leaders wake in each look however many are awake: those may never sleep.
-const TRICKLE: usize = 16;
+/// Number of leaders that may wake per pass however many are active, since the active ones might
+/// never hibernate.
+const MIN_WAKES_PER_PASS: usize = 16;
 
-/// The replicas of a store that are awake.
+/// Counts a store's active (not hibernated) replicas and detects overload.
 #[derive(Debug)]
-pub(crate) struct Crowd {
-    /// So many are none yet.
+pub(crate) struct ActiveReplicas {
+    /// Maximum number of active replicas without overload.
     limit: usize,
-    awake: Arc<AtomicUsize>,
-    /// The last look that found too many.
-    seen: Mutex<Option<Instant>>,
-    /// Whether that was lately, as of the last look.
-    lingers: AtomicBool,
+    count: Arc<AtomicUsize>,
+    /// Last tick at which the count was over the limit.
+    last_over_limit: Mutex<Option<Instant>>,
+    /// True if the cooldown was still running at the last tick.
+    in_cooldown: AtomicBool,
 }
 
-/// A replica counts as awake for as long as it has this.
+/// Guard that counts a replica as active until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Awake(Arc<AtomicUsize>);
+pub(crate) struct ActiveGuard(Arc<AtomicUsize>);
 
-impl Crowd {
-    /// Nobody yet. More than `limit` are a crowd.
-    pub(crate) fn of_more_than(limit: usize) -> Self {
+impl ActiveReplicas {
+    /// Creates an empty counter. More than `limit` active replicas are an overload.
+    pub(crate) fn with_limit(limit: usize) -> Self {
         Self {
             limit,
-            awake: Arc::default(),
-            seen: Mutex::default(),
-            lingers: AtomicBool::new(false),
+            count: Arc::default(),
+            last_over_limit: Mutex::default(),
+            in_cooldown: AtomicBool::new(false),
         }
     }
 
-    /// Counts one more.
-    pub(crate) fn join(&self) -> Awake {
-        self.awake.fetch_add(1, Ordering::Relaxed);
-        Awake(self.awake.clone())
+    /// Counts one more active replica.
+    pub(crate) fn register(&self) -> ActiveGuard {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        ActiveGuard(self.count.clone())
     }
 
-    /// Whether too many are awake, or were lately.
-    pub(crate) fn is_there(&self) -> bool {
-        self.lingers.load(Ordering::Relaxed) || self.are_too_many()
+    /// Returns true if too many replicas are active, or recently were.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.in_cooldown.load(Ordering::Relaxed) || self.is_over_limit()
     }
 
-    /// Notes how it is. To be called regularly.
-    pub(crate) fn look(&self, now: Instant) {
-        let mut seen = self.seen.lock();
-        if self.are_too_many() {
-            *seen = Some(now);
+    /// Updates the cooldown. Call periodically.
+    pub(crate) fn tick(&self, now: Instant) {
+        let mut last_over_limit = self.last_over_limit.lock();
+        if self.is_over_limit() {
+            *last_over_limit = Some(now);
         }
-        let lingers = seen.is_some_and(|seen| now < seen + LINGERS);
-        self.lingers.store(lingers, Ordering::Relaxed);
+        let in_cooldown = last_over_limit
+            .is_some_and(|last_over_limit| now < last_over_limit + OVERLOAD_COOLDOWN);
+        self.in_cooldown.store(in_cooldown, Ordering::Relaxed);
     }
 
-    fn are_too_many(&self) -> bool {
-        self.awake.load(Ordering::Relaxed) > self.limit
+    fn is_over_limit(&self) -> bool {
+        self.count.load(Ordering::Relaxed) > self.limit
     }
 
-    /// How many more leaders may wake now that could as well wait, while `leaders` are awake.
-    pub(crate) fn room(&self, leaders: usize) -> usize {
-        self.limit.saturating_sub(leaders).max(TRICKLE)
+    /// Returns how many non-urgent leaders may wake now, given the number of active `leaders`.
+    pub(crate) fn wake_budget(&self, leaders: usize) -> usize {
+        self.limit.saturating_sub(leaders).max(MIN_WAKES_PER_PASS)
     }
 }
 
-impl Drop for Awake {
+impl Drop for ActiveGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Whether a follower in a crowd stays by a leader that has been `silent` for so long. That one is late, most likely; and if its store is lost,
-/// the heirs don't wait for this.
-pub(crate) fn bears(silent: Duration) -> bool {
-    silent < PATIENCE
+/// Returns true if, under overload, a follower keeps following a leader that has been silent for
+/// `silence`. The leader is most likely just late. If its store has failed, fast failover does not
+/// wait for this timeout.
+pub(crate) fn tolerates_silence(silence: Duration) -> bool {
+    silence < MAX_LEADER_SILENCE
 }
 
 #[cfg(test)]
@@ -99,38 +109,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_a_crowd_while_more_than_so_many_are_awake() {
-        let crowd = Crowd::of_more_than(2);
-        let mut awake = vec![crowd.join(), crowd.join()];
-        assert!(!crowd.is_there());
-        awake.push(crowd.join());
-        assert!(crowd.is_there());
-        awake.swap_remove(0);
-        assert!(!crowd.is_there());
+    fn overloaded_while_over_limit() {
+        let active = ActiveReplicas::with_limit(2);
+        let mut guards = vec![active.register(), active.register()];
+        assert!(!active.is_overloaded());
+        guards.push(active.register());
+        assert!(active.is_overloaded());
+        guards.swap_remove(0);
+        assert!(!active.is_overloaded());
     }
 
     #[test]
-    fn a_crowd_that_was_seen_lingers_until_the_rest_have_had_time_to_fall_asleep() {
-        let (crowd, begin) = (Crowd::of_more_than(0), holdfast_common::env::clock::now());
-        let awake = crowd.join();
-        crowd.look(begin);
-        drop(awake);
-        crowd.look(begin + LINGERS / 2);
-        assert!(crowd.is_there());
-        crowd.look(begin + LINGERS);
-        assert!(!crowd.is_there());
+    fn overload_lasts_through_cooldown() {
+        let (active, start) = (
+            ActiveReplicas::with_limit(0),
+            holdfast_common::env::clock::now(),
+        );
+        let guard = active.register();
+        active.tick(start);
+        drop(guard);
+        active.tick(start + OVERLOAD_COOLDOWN / 2);
+        assert!(active.is_overloaded());
+        active.tick(start + OVERLOAD_COOLDOWN);
+        assert!(!active.is_overloaded());
     }
 
     #[test]
-    fn a_follower_bears_silence_for_a_while() {
-        assert!(bears(PATIENCE / 2));
-        assert!(!bears(PATIENCE));
+    fn leader_silence_is_tolerated_for_a_while() {
+        assert!(tolerates_silence(MAX_LEADER_SILENCE / 2));
+        assert!(!tolerates_silence(MAX_LEADER_SILENCE));
     }
 
     #[test]
-    fn leaders_wake_as_others_fall_asleep_and_a_few_in_any_case() {
-        let crowd = Crowd::of_more_than(256);
-        let room = [0, 200, 256, 3_000].map(|leaders| crowd.room(leaders));
-        assert_eq!(room, [256, 56, TRICKLE, TRICKLE]);
+    fn wake_budget_shrinks_to_minimum() {
+        let active = ActiveReplicas::with_limit(256);
+        let wake_budget = [0, 200, 256, 3_000].map(|leaders| active.wake_budget(leaders));
+        assert_eq!(
+            wake_budget,
+            [256, 56, MIN_WAKES_PER_PASS, MIN_WAKES_PER_PASS]
+        );
     }
 }

@@ -1,58 +1,59 @@
-//! Whether what this store hears was said just now.
+//! Detects pauses of this process or VM.
 //!
-//! While its process or its machine stands still, what others send waits in buffers, and is taken for news when it goes on. A message does not
-//! say how old it is. So what was heard before a heartbeat interval has passed since then says nothing of the present.
+//! Messages buffered during a pause look fresh on resume, and they carry no timestamp. So messages
+//! received within one heartbeat interval after a pause don't count as evidence of the sender's
+//! current state.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 use parking_lot::Mutex;
 
-/// See the module. Pure but for a lock.
+/// Infers process pauses from missed ticks. Performs no I/O.
 #[derive(Debug)]
-pub(crate) struct Pulse {
-    heartbeat: Duration,
-    beats: Mutex<Beats>,
+pub(crate) struct PauseDetector {
+    heartbeat_interval: Duration,
+    state: Mutex<PauseState>,
 }
 
 #[derive(Debug)]
-struct Beats {
-    last: Instant,
-    /// What was heard earlier may be of any age.
-    since: Instant,
+struct PauseState {
+    last_tick: Instant,
+    /// Messages received before this time may be arbitrarily old.
+    fresh_from: Instant,
 }
 
-impl Pulse {
-    /// Of a process that begins: one beat a `heartbeat` interval.
-    pub(crate) fn begin(now: Instant, heartbeat: Duration) -> Self {
-        let beats = Beats {
-            last: now,
-            since: now,
+impl PauseDetector {
+    /// Creates a detector that expects one tick per `heartbeat_interval`.
+    pub(crate) fn new(now: Instant, heartbeat_interval: Duration) -> Self {
+        let state = PauseState {
+            last_tick: now,
+            fresh_from: now,
         };
         Self {
-            heartbeat,
-            beats: Mutex::new(beats),
+            heartbeat_interval,
+            state: Mutex::new(state),
         }
     }
 
-    /// The process goes on.
-    pub(crate) fn beat(&self, now: Instant) {
-        let mut beats = self.beats.lock();
-        let last = std::mem::replace(&mut beats.last, now);
-        if self.has_missed(last, now) {
-            beats.since = now + self.heartbeat;
+    /// Records that the process is running.
+    pub(crate) fn tick(&self, now: Instant) {
+        let mut state = self.state.lock();
+        let last_tick = std::mem::replace(&mut state.last_tick, now);
+        if self.missed_tick(last_tick, now) {
+            state.fresh_from = now + self.heartbeat_interval;
         }
     }
 
-    /// Whether what was heard at `at` had just been sent, as far as can be told.
-    pub(crate) fn vouches_for(&self, at: Instant) -> bool {
-        let beats = self.beats.lock();
-        // The process may have gone on this very moment, and not have beaten yet.
-        at >= beats.since && !self.has_missed(beats.last, at)
+    /// Returns true if a message received at `at` cannot have been delayed by a detected pause.
+    pub(crate) fn is_fresh(&self, at: Instant) -> bool {
+        let state = self.state.lock();
+        // The process may have just resumed and not ticked yet.
+        at >= state.fresh_from && !self.missed_tick(state.last_tick, at)
     }
 
-    fn has_missed(&self, last: Instant, now: Instant) -> bool {
-        now.saturating_duration_since(last) > 2 * self.heartbeat
+    fn missed_tick(&self, last_tick: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(last_tick) > 2 * self.heartbeat_interval
     }
 }
 
@@ -63,17 +64,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_heard_right_after_a_standstill_may_be_old() {
-        let (begin, ms) = (clock::now(), Duration::from_millis);
-        let pulse = Pulse::begin(begin, ms(100));
-        pulse.beat(begin + ms(110));
-        assert!(pulse.vouches_for(begin + ms(150)));
+    fn messages_right_after_pause_are_not_fresh() {
+        let (start, ms) = (clock::now(), Duration::from_millis);
+        let detector = PauseDetector::new(start, ms(100));
+        detector.tick(start + ms(110));
+        assert!(detector.is_fresh(start + ms(150)));
 
-        let on = begin + ms(60_000);
-        assert!(!pulse.vouches_for(on), "nobody has noticed yet");
-        pulse.beat(on + ms(10));
-        assert!(!pulse.vouches_for(on) && !pulse.vouches_for(on + ms(100)));
-        pulse.beat(on + ms(110));
-        assert!(pulse.vouches_for(on + ms(120)));
+        let resumed = start + ms(60_000);
+        assert!(!detector.is_fresh(resumed), "no tick since the pause");
+        detector.tick(resumed + ms(10));
+        assert!(!detector.is_fresh(resumed) && !detector.is_fresh(resumed + ms(100)));
+        detector.tick(resumed + ms(110));
+        assert!(detector.is_fresh(resumed + ms(120)));
     }
 }

@@ -1,222 +1,279 @@
-//! Who may sleep, who agrees to it, who has to wake, and who follows a leader that is lost: pure.
+//! Hibernation and fast failover policy: when replicas hibernate, wake and campaign. Performs no
+//! I/O.
 
 use std::hash::BuildHasher;
 use std::time::Duration;
 
-use holdfast_common::proto::hibernation::Bedtime;
+use holdfast_common::proto::hibernation::ExpectedLeader;
 use holdfast_common::proto::raft::{LogId, Vote};
 use holdfast_common::types::ids::{IdHash, RangeId, ReplicaId, StoreId};
 
-use super::liveness::Contact;
-use crate::metrics::Cause;
+use super::liveness::LivenessStatus;
+use crate::metrics::WakeCause;
 
-/// For how long after the leases of a store its former ranges may want another leader: by then openraft's own timers have run out.
-const MOURNING: Duration = Duration::from_secs(2);
+/// Time after a failed store's leases expire during which its former ranges use fast failover. By
+/// then openraft's own election timers have fired.
+const FAST_FAILOVER_WINDOW: Duration = Duration::from_secs(2);
 
-/// Another replica of a group, as the leader sees it.
+/// The leader's view of another replica in its group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Member {
+pub(crate) struct MemberView {
     pub id: ReplicaId,
     pub store: StoreId,
-    pub votes: bool,
-    /// The end of what it is known to have of the leader's log.
+    pub is_voter: bool,
+    /// Last log entry known to be replicated to it.
     pub matched: Option<LogId>,
-    /// Whether it has answered this leader in this term.
-    pub has_answered: bool,
-    /// Whether its store does not answer.
+    /// True if it has responded to this leader in this term.
+    pub has_responded: bool,
+    /// True if its store does not respond to pings.
     pub is_suspected: bool,
-    /// Whether it is sent no entries until its store has room.
-    pub is_left_alone: bool,
+    /// True if replication to it is paused because its disk is almost full.
+    pub is_paused: bool,
 }
 
-/// A leader that would like to sleep.
+/// State of a leader that is a candidate for hibernation.
 #[derive(Clone, Debug)]
-pub(crate) struct Leading {
-    pub leads: bool,
+pub(crate) struct LeaderView {
+    pub is_leader: bool,
     pub term: u64,
     pub applied: Option<LogId>,
-    /// Whether it votes in the one configuration that there is.
-    pub is_settled: bool,
-    /// Whether anything is being changed.
+    /// True if the configuration is not joint and the leader is a voter in it.
+    pub has_stable_config: bool,
+    /// True if an operator step or a merge is in progress.
     pub is_busy: bool,
-    /// Whether [too many](super::overload) are awake on its store.
-    pub is_in_crowd: bool,
-    pub others: Vec<Member>,
+    /// True if its store is [overloaded](super::overload).
+    pub is_overloaded: bool,
+    pub others: Vec<MemberView>,
 }
 
-/// How a leader goes to sleep.
+/// The replicas that a leader involves in order to hibernate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Plan {
-    /// The term that it leads.
+pub(crate) struct HibernatePlan {
+    /// The leader's term.
     pub term: u64,
-    /// Who has to agree, and on which store.
-    pub ask: Vec<(ReplicaId, StoreId)>,
-    /// Stores that do not answer. Should one come back, its replica may campaign.
-    pub leave: Vec<StoreId>,
+    /// Replicas that must agree, with their stores.
+    pub followers: Vec<(ReplicaId, StoreId)>,
+    /// Stores that don't respond. If one returns, its replica may campaign.
+    pub unreachable: Vec<StoreId>,
 }
 
-/// Why a leader stays awake.
+/// Reason why a leader cannot hibernate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unfit {
-    /// It does not lead.
+pub(crate) enum HibernateBlocker {
+    /// The replica is not the leader.
     NotLeader,
-    /// Something is being changed.
+    /// An operator step or a merge is in progress.
     Busy,
-    /// It has applied no entry of its term.
-    Unapplied,
-    /// Its membership is changing, or does not include it.
-    Unsettled,
-    /// A replica that can be reached, and is sent entries, is not known to have one of its term; in a crowd, has not even answered.
-    Behind,
-    /// Those that can be reached are no majority.
-    NoMajority,
+    /// The leader has not applied an entry of its own term.
+    NoEntryInTerm,
+    /// The membership is changing or does not include the leader.
+    ConfigChanging,
+    /// A reachable, unpaused replica is not known to have an entry of this term. Under overload: it
+    /// has not even responded.
+    FollowerLagging,
+    /// The reachable voters are not a quorum.
+    NoQuorum,
 }
 
-/// Whether a leader may sleep, and with whom.
-pub(crate) fn may_sleep(leader: &Leading) -> Result<Plan, Unfit> {
-    if !leader.leads {
-        return Err(Unfit::NotLeader);
+/// Checks that a leader can hibernate and returns the replicas that must agree.
+pub(crate) fn plan_hibernation(leader: &LeaderView) -> Result<HibernatePlan, HibernateBlocker> {
+    if !leader.is_leader {
+        return Err(HibernateBlocker::NotLeader);
     }
     if leader.is_busy {
-        return Err(Unfit::Busy);
+        return Err(HibernateBlocker::Busy);
     }
-    let is_present = |last: Option<LogId>| last.is_some_and(|last| last.term == leader.term);
-    if !is_present(leader.applied) {
-        return Err(Unfit::Unapplied);
+    let is_current_term = |last: Option<LogId>| last.is_some_and(|last| last.term == leader.term);
+    if !is_current_term(leader.applied) {
+        return Err(HibernateBlocker::NoEntryInTerm);
     }
-    if !leader.is_settled {
-        return Err(Unfit::Unsettled);
+    if !leader.has_stable_config {
+        return Err(HibernateBlocker::ConfigChanging);
     }
-    let (left, reached): (Vec<&Member>, Vec<&Member>) =
+    let (unreachable, reachable): (Vec<&MemberView>, Vec<&MemberView>) =
         leader.others.iter().partition(|other| other.is_suspected);
-    // Who is left alone is sent what it lacks once there is room, whether its leader sleeps or not.
-    // So is one that catches up, and would do so sooner without a crowd's timers.
-    let is_ready = |other: &&Member| {
-        other.is_left_alone || is_present(other.matched) || (leader.is_in_crowd && other.has_answered)
+    // A paused follower catches up once it has disk space, whether or not its leader hibernates. So
+    // does a lagging follower, and under overload it does so faster without the timers.
+    let is_ready = |other: &&MemberView| {
+        other.is_paused
+            || is_current_term(other.matched)
+            || (leader.is_overloaded && other.has_responded)
     };
-    if !reached.iter().all(is_ready) {
-        return Err(Unfit::Behind);
+    if !reachable.iter().all(is_ready) {
+        return Err(HibernateBlocker::FollowerLagging);
     }
-    let votes = |members: &[&Member]| members.iter().filter(|member| member.votes).count();
-    // The leader itself votes, too.
-    if votes(&reached) < votes(&left) {
-        return Err(Unfit::NoMajority);
+    let count_voters =
+        |members: &[&MemberView]| members.iter().filter(|member| member.is_voter).count();
+    // The leader is a voter too, so a tie is a quorum.
+    if count_voters(&reachable) < count_voters(&unreachable) {
+        return Err(HibernateBlocker::NoQuorum);
     }
-    Ok(Plan {
+    Ok(HibernatePlan {
         term: leader.term,
-        ask: reached.iter().map(|other| (other.id, other.store)).collect(),
-        leave: left.iter().map(|other| other.store).collect(),
+        followers: reachable
+            .iter()
+            .map(|other| (other.id, other.store))
+            .collect(),
+        unreachable: unreachable.iter().map(|other| other.store).collect(),
     })
 }
 
-/// A replica that is asked to sleep.
+/// State of a replica that is asked to hibernate.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Following {
+pub(crate) struct FollowerView {
     pub vote: Vote,
-    /// Whether it leads or campaigns.
+    /// True if it is a leader or a candidate.
     pub is_candidate: bool,
-    /// Whether anything is being changed, or was read here lately.
+    /// True if an operator step or a merge is in progress.
     pub is_busy: bool,
-    /// What is known of the store of the leader.
-    pub leader: Contact,
+    /// Liveness of the leader's store.
+    pub leader_store: LivenessStatus,
 }
 
-/// Whether a replica follows the leader that asks it to sleep, and that one's store is known to live as it was when it asked.
-pub(crate) fn agrees(follower: &Following, bedtime: &Bedtime, incarnation: u64) -> bool {
+/// Returns true if the replica is not busy, follows the `expected` leader, and knows that leader's
+/// store to be alive in the `incarnation` that sent the request.
+pub(crate) fn can_follower_hibernate(
+    follower: &FollowerView,
+    expected: &ExpectedLeader,
+    incarnation: u64,
+) -> bool {
     let leader = Vote {
-        term: bedtime.term,
-        replica: bedtime.route.from,
+        term: expected.term,
+        replica: expected.route.from,
         committed: true,
     };
     !follower.is_busy
         && !follower.is_candidate
         && follower.vote == leader
-        && follower.leader == Contact::Lives(incarnation)
+        && follower.leader_store == LivenessStatus::Alive(incarnation)
 }
 
-/// What a replica went to sleep on.
+/// The assumptions under which a replica hibernated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bed {
-    /// Whether it leads.
-    pub leads: bool,
-    /// The term that it sleeps in.
+pub(crate) struct HibernateState {
+    /// True if the replica is the leader.
+    pub is_leader: bool,
+    /// Term in which it hibernated.
     pub term: u64,
-    /// Who leads in it.
+    /// Leader of that term.
     pub leader: ReplicaId,
-    /// Stores that it relies on, in these incarnations: of the leader that of each sleeping follower, of a follower that of
-    /// the leader.
-    pub relies_on: Vec<(StoreId, u64)>,
-    /// Stores that do not answer, as far as the leader knows: when it went to sleep, or since.
-    pub left: Vec<StoreId>,
-    /// How many campaign before it when the leader is gone.
+    /// Stores it depends on, with their incarnations. For a leader, those of all hibernated
+    /// followers. For a follower, the leader's store.
+    pub depends_on: Vec<(StoreId, u64)>,
+    /// Stores that the leader found unreachable, when it hibernated or since.
+    pub unreachable: Vec<StoreId>,
+    /// Number of replicas that campaign before this one if the leader fails.
     pub rank: u32,
 }
 
-/// Why a sleeper has to wake now, if it has to. `stagger`: how much later each rank wakes, so that one of a group has been
-/// elected, as a rule, before the next campaigns.
-pub(crate) fn wakes(bed: &Bed, contact: impl Fn(StoreId) -> Contact, stagger: Duration) -> Option<Cause> {
-    let other = |(store, incarnation): &(StoreId, u64)| match contact(*store) {
-        Contact::Lives(now) if now != *incarnation => Some(Cause::StoreBack),
-        Contact::Suspected(since) if !bed.leads && since >= stagger * bed.rank => Some(Cause::LeaderLost),
+/// Returns the reason why a hibernated replica must wake now, if any. Each rank wakes `stagger`
+/// later than the previous one, so that a replica is usually elected before the next one campaigns.
+pub(crate) fn wake_cause(
+    state: &HibernateState,
+    liveness: impl Fn(StoreId) -> LivenessStatus,
+    stagger: Duration,
+) -> Option<WakeCause> {
+    let check_dependency = |(store, incarnation): &(StoreId, u64)| match liveness(*store) {
+        LivenessStatus::Alive(current) if current != *incarnation => Some(WakeCause::StoreBack),
+        LivenessStatus::Suspected(since) if !state.is_leader && since >= stagger * state.rank => {
+            Some(WakeCause::LeaderLost)
+        }
         _ => None,
     };
-    let returned = |store: &StoreId| matches!(contact(*store), Contact::Lives(_)).then_some(Cause::StoreBack);
-    let relied = bed.relies_on.iter().find_map(other);
-    relied.or_else(|| bed.left.iter().find_map(returned))
+    let returned = |store: &StoreId| {
+        matches!(liveness(*store), LivenessStatus::Alive(_)).then_some(WakeCause::StoreBack)
+    };
+    let cause = state.depends_on.iter().find_map(check_dependency);
+    cause.or_else(|| state.unreachable.iter().find_map(returned))
 }
 
-/// A sleeping leader's bed without the stores that no longer answer: their replicas may campaign when they are back, and
-/// it wakes for them. Nothing if there is none that it had not left behind.
-pub(crate) fn without_lost(bed: &Bed, contact: impl Fn(StoreId) -> Contact) -> Option<Bed> {
-    let is_lost = |(store, _): &(StoreId, u64)| matches!(contact(*store), Contact::Suspected(_));
-    let (lost, relies_on): (Vec<_>, Vec<_>) = bed.relies_on.iter().copied().partition(is_lost);
-    if !bed.leads || lost.is_empty() {
+/// Returns a hibernated leader's state with newly suspected stores marked unreachable, or `None` if
+/// there are none. Their replicas may campaign when they return, so the leader wakes then.
+pub(crate) fn without_suspected(
+    state: &HibernateState,
+    liveness: impl Fn(StoreId) -> LivenessStatus,
+) -> Option<HibernateState> {
+    let is_suspected =
+        |(store, _): &(StoreId, u64)| matches!(liveness(*store), LivenessStatus::Suspected(_));
+    let (suspected, depends_on): (Vec<_>, Vec<_>) =
+        state.depends_on.iter().copied().partition(is_suspected);
+    if !state.is_leader || suspected.is_empty() {
         return None;
     }
-    let mut left = bed.left.clone();
-    left.extend(lost.into_iter().map(|(store, _)| store));
-    Some(Bed {
-        relies_on,
-        left,
-        ..bed.clone()
+    let mut unreachable = state.unreachable.clone();
+    unreachable.extend(suspected.into_iter().map(|(store, _)| store));
+    Some(HibernateState {
+        depends_on,
+        unreachable,
+        ..state.clone()
     })
 }
 
-/// Whether a follower that is awake is still seen to, whose leader's store has been lost for so long beyond the lease. In a crowd nobody else does:
-/// its timer is [held back](super::overload).
-pub(crate) fn mourns(bereft: Duration, is_in_crowd: bool) -> bool {
-    bereft < MOURNING || is_in_crowd
+/// Returns true if fast failover still applies to an active follower. `leader_lost_for` is the time
+/// since the failed leader's lease expired. It always applies under overload, where election timers
+/// are [disabled](super::overload).
+pub(crate) fn in_fast_failover_window(leader_lost_for: Duration, is_overloaded: bool) -> bool {
+    leader_lost_for < FAST_FAILOVER_WINDOW || is_overloaded
 }
 
-/// Whether a follower that is awake stands for election now, whose leader's store has been lost for so long beyond the lease.
-pub(crate) fn stands(bereft: Option<Duration>, rank: u32, stagger: Duration) -> bool {
-    bereft.is_some_and(|bereft| bereft >= stagger * rank)
+/// Returns true if an active follower of this `rank` should campaign now. `leader_lost_for` is the
+/// time since the failed leader's lease expired.
+pub(crate) fn should_campaign(
+    leader_lost_for: Option<Duration>,
+    rank: u32,
+    stagger: Duration,
+) -> bool {
+    leader_lost_for.is_some_and(|leader_lost_for| leader_lost_for >= stagger * rank)
 }
 
-/// Whether a voter stands for election now that has known of no leader for so long. Only in a crowd, where its timer is
-/// [held back](super::overload); and an election that is under way has the length of a `lease` to end.
-pub(crate) fn seeks_leader(leaderless: Duration, lease: Duration, is_in_crowd: bool) -> bool {
-    is_in_crowd && leaderless >= lease
+/// Returns true if a voter with no known leader should campaign now. This applies only under
+/// overload, where its election timer is [disabled](super::overload). An election in progress gets
+/// one `lease` to finish.
+pub(crate) fn should_campaign_leaderless(
+    leaderless_for: Duration,
+    lease: Duration,
+    is_overloaded: bool,
+) -> bool {
+    is_overloaded && leaderless_for >= lease
 }
 
-/// Whether one that has `stood` so often, the last time so long `ago`, may do so again. The first tries often fail for a lease that is about to end, and
-/// follow at once; later ones leave more and more time, up to ten heartbeat intervals, for answers that a new try would make void.
-pub(crate) fn stands_again(stood: u32, ago: Duration, heartbeat: Duration) -> bool {
-    const PROMPT_RETRIES: u32 = 4;
-    const MOST_INTERVALS: u32 = 10;
-    ago >= heartbeat * stood.saturating_sub(PROMPT_RETRIES).min(MOST_INTERVALS)
+/// Returns true if a replica that has campaigned `attempts` times may do so again. Early attempts
+/// often fail on a lease that is about to expire, so they are retried immediately. Later ones back
+/// off by up to ten heartbeat intervals, because a new attempt voids the responses to the previous
+/// one.
+pub(crate) fn can_campaign_again(
+    attempts: u32,
+    since_last: Duration,
+    heartbeat_interval: Duration,
+) -> bool {
+    const IMMEDIATE_RETRIES: u32 = 4;
+    const MAX_INTERVALS: u32 = 10;
+    since_last
+        >= heartbeat_interval
+            * attempts
+                .saturating_sub(IMMEDIATE_RETRIES)
+                .min(MAX_INTERVALS)
 }
 
-/// The place of voter `me` among those that may follow `leader`, ranges taking turns. Who does not vote comes last.
-pub(crate) fn rank(range: RangeId, me: ReplicaId, leader: ReplicaId, voters: &[ReplicaId]) -> u32 {
-    let mut heirs: Vec<_> = voters.iter().filter(|voter| **voter != leader).collect();
-    heirs.sort_unstable();
-    let count = heirs.len();
-    let place = heirs.iter().position(|heir| **heir == me);
-    // Not the id itself: splits mint those of ranges and of replicas in turn, and all their ranges would have the same first heir.
-    let turn = IdHash.hash_one(range) % count.max(1) as u64;
-    let place = place.map_or(count, |place| (place + turn as usize) % count);
-    u32::try_from(place).unwrap_or(u32::MAX)
+/// Returns the position of `own_id` in the order of preferred successors to `leader`. The order
+/// rotates across ranges. Non-voters come last.
+pub(crate) fn failover_rank(
+    range: RangeId,
+    own_id: ReplicaId,
+    leader: ReplicaId,
+    voters: &[ReplicaId],
+) -> u32 {
+    let mut successors: Vec<_> = voters.iter().filter(|voter| **voter != leader).collect();
+    successors.sort_unstable();
+    let count = successors.len();
+    let position = successors
+        .iter()
+        .position(|successor| **successor == own_id);
+    // Hash the ID. Splits allocate range and replica IDs in a fixed pattern, so with the raw ID all
+    // their ranges would have the same first successor.
+    let rotation = IdHash.hash_one(range) % count.max(1) as u64;
+    let position = position.map_or(count, |position| (position + rotation as usize) % count);
+    u32::try_from(position).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -228,32 +285,32 @@ mod tests {
     const LAST: LogId = LogId { term: 4, index: 9 };
     const STAGGER: Duration = Duration::from_millis(450);
 
-    fn member(id: u64) -> Member {
-        Member {
+    fn member(id: u64) -> MemberView {
+        MemberView {
             id: ReplicaId(id),
             store: StoreId(id),
-            votes: true,
+            is_voter: true,
             matched: Some(LAST),
-            has_answered: true,
+            has_responded: true,
             is_suspected: false,
-            is_left_alone: false,
+            is_paused: false,
         }
     }
 
-    fn leading(others: Vec<Member>) -> Leading {
-        Leading {
-            leads: true,
+    fn leader_view(others: Vec<MemberView>) -> LeaderView {
+        LeaderView {
+            is_leader: true,
             term: 4,
             applied: Some(LAST),
-            is_settled: true,
+            has_stable_config: true,
             is_busy: false,
-            is_in_crowd: false,
+            is_overloaded: false,
             others,
         }
     }
 
-    fn bedtime() -> Bedtime {
-        Bedtime {
+    fn expected_leader() -> ExpectedLeader {
+        ExpectedLeader {
             route: Route {
                 range: RangeId(1),
                 from: ReplicaId(1),
@@ -263,8 +320,8 @@ mod tests {
         }
     }
 
-    fn following() -> Following {
-        Following {
+    fn follower_view() -> FollowerView {
+        FollowerView {
             vote: Vote {
                 term: 4,
                 replica: ReplicaId(1),
@@ -272,221 +329,295 @@ mod tests {
             },
             is_candidate: false,
             is_busy: false,
-            leader: Contact::Lives(7),
+            leader_store: LivenessStatus::Alive(7),
         }
     }
 
     #[test]
-    fn a_group_sleeps_when_all_its_replicas_agree() {
-        let plan = may_sleep(&leading(vec![member(2), member(3)])).unwrap();
+    fn plan_includes_all_reachable_replicas() {
+        let plan = plan_hibernation(&leader_view(vec![member(2), member(3)])).unwrap();
         assert_eq!(plan.term, 4);
-        assert_eq!(plan.ask, [(ReplicaId(2), StoreId(2)), (ReplicaId(3), StoreId(3))]);
-        assert_eq!(plan.leave, []);
-        let alone = may_sleep(&leading(Vec::new())).unwrap();
-        assert_eq!((alone.ask.len(), alone.leave.len()), (0, 0));
+        assert_eq!(
+            plan.followers,
+            [(ReplicaId(2), StoreId(2)), (ReplicaId(3), StoreId(3))]
+        );
+        assert_eq!(plan.unreachable, []);
+        let alone = plan_hibernation(&leader_view(Vec::new())).unwrap();
+        assert_eq!((alone.followers.len(), alone.unreachable.len()), (0, 0));
     }
 
     #[test]
-    fn in_a_crowd_it_is_enough_that_who_is_behind_has_answered() {
-        let mut leader = leading(vec![member(2), member(3)]);
-        leader.is_in_crowd = true;
+    fn overload_allows_lagging_follower_that_responded() {
+        let mut leader = leader_view(vec![member(2), member(3)]);
+        leader.is_overloaded = true;
         leader.others[1].matched = None;
-        assert_eq!(may_sleep(&leader).map(|plan| plan.ask.len()), Ok(2));
-        leader.others[1].has_answered = false;
-        assert_eq!(may_sleep(&leader), Err(Unfit::Behind));
+        assert_eq!(
+            plan_hibernation(&leader).map(|plan| plan.followers.len()),
+            Ok(2)
+        );
+        leader.others[1].has_responded = false;
+        assert_eq!(
+            plan_hibernation(&leader),
+            Err(HibernateBlocker::FollowerLagging)
+        );
     }
 
     #[test]
-    fn a_leader_stays_awake_while_anything_is_open() {
-        let at_rest = leading(vec![member(2), member(3)]);
-        type Change = fn(&mut Leading);
-        let cases: [(Unfit, Change); 7] = [
-            (Unfit::NotLeader, |leader| leader.leads = false),
-            (Unfit::Busy, |leader| leader.is_busy = true),
-            (Unfit::Unapplied, |leader| leader.applied = None),
-            // It has committed nothing in its term yet, so it does not know what is committed.
-            (Unfit::Unapplied, |leader| leader.term = 5),
-            (Unfit::Unsettled, |leader| leader.is_settled = false),
-            (Unfit::Behind, |leader| leader.others[1].matched = None),
-            (Unfit::Behind, |leader| {
-                // A learner follows, too.
-                leader.others[1].votes = false;
+    fn leader_stays_active_while_blocked() {
+        let idle = leader_view(vec![member(2), member(3)]);
+        type Change = fn(&mut LeaderView);
+        let cases: [(HibernateBlocker, Change); 7] = [
+            (HibernateBlocker::NotLeader, |leader| {
+                leader.is_leader = false
+            }),
+            (HibernateBlocker::Busy, |leader| leader.is_busy = true),
+            (HibernateBlocker::NoEntryInTerm, |leader| {
+                leader.applied = None
+            }),
+            // Without a commit in its own term, the leader does not know the commit index.
+            (HibernateBlocker::NoEntryInTerm, |leader| leader.term = 5),
+            (HibernateBlocker::ConfigChanging, |leader| {
+                leader.has_stable_config = false
+            }),
+            (HibernateBlocker::FollowerLagging, |leader| {
+                leader.others[1].matched = None
+            }),
+            (HibernateBlocker::FollowerLagging, |leader| {
+                // Learners must be caught up too.
+                leader.others[1].is_voter = false;
                 leader.others[1].matched = Some(LogId { term: 3, index: 8 });
             }),
         ];
-        for (unfit, change) in cases {
-            let mut leader = at_rest.clone();
+        for (blocker, change) in cases {
+            let mut leader = idle.clone();
             change(&mut leader);
-            assert_eq!(may_sleep(&leader), Err(unfit));
+            assert_eq!(plan_hibernation(&leader), Err(blocker));
         }
     }
 
     #[test]
-    fn who_can_not_be_reached_is_left_behind_by_a_majority() {
-        let gone = Member {
+    fn quorum_hibernates_without_unreachable_replicas() {
+        let suspected = MemberView {
             is_suspected: true,
             matched: None,
             ..member(3)
         };
-        let plan = may_sleep(&leading(vec![member(2), gone])).unwrap();
-        assert_eq!(plan.ask, [(ReplicaId(2), StoreId(2))]);
-        assert_eq!(plan.leave, [StoreId(3)]);
-        let also_gone = Member {
+        let plan = plan_hibernation(&leader_view(vec![member(2), suspected])).unwrap();
+        assert_eq!(plan.followers, [(ReplicaId(2), StoreId(2))]);
+        assert_eq!(plan.unreachable, [StoreId(3)]);
+        let also_suspected = MemberView {
             is_suspected: true,
             ..member(2)
         };
-        assert_eq!(may_sleep(&leading(vec![also_gone, gone])), Err(Unfit::NoMajority));
-        // One of two voters is none.
-        assert_eq!(may_sleep(&leading(vec![gone])), Err(Unfit::NoMajority));
-        // Learners make no majority, and are not needed for one.
-        let learner = Member { votes: false, ..gone };
         assert_eq!(
-            may_sleep(&leading(vec![member(2), learner])).unwrap().leave,
+            plan_hibernation(&leader_view(vec![also_suspected, suspected])),
+            Err(HibernateBlocker::NoQuorum)
+        );
+        // One of two voters is not a quorum.
+        assert_eq!(
+            plan_hibernation(&leader_view(vec![suspected])),
+            Err(HibernateBlocker::NoQuorum)
+        );
+        // Learners neither count toward a quorum nor are needed for one.
+        let learner = MemberView {
+            is_voter: false,
+            ..suspected
+        };
+        assert_eq!(
+            plan_hibernation(&leader_view(vec![member(2), learner]))
+                .unwrap()
+                .unreachable,
             [StoreId(3)]
         );
     }
 
     #[test]
-    fn who_is_sent_nothing_sleeps_with_what_it_has() {
-        let alone = Member {
-            is_left_alone: true,
+    fn paused_follower_hibernates_while_lagging() {
+        let paused = MemberView {
+            is_paused: true,
             matched: None,
             ..member(3)
         };
-        let plan = may_sleep(&leading(vec![member(2), alone])).unwrap();
-        assert_eq!(plan.ask, [(ReplicaId(2), StoreId(2)), (ReplicaId(3), StoreId(3))]);
-        assert_eq!(plan.leave, []);
+        let plan = plan_hibernation(&leader_view(vec![member(2), paused])).unwrap();
+        assert_eq!(
+            plan.followers,
+            [(ReplicaId(2), StoreId(2)), (ReplicaId(3), StoreId(3))]
+        );
+        assert_eq!(plan.unreachable, []);
     }
 
     #[test]
-    fn a_follower_agrees_only_to_what_it_is() {
-        assert!(agrees(&following(), &bedtime(), 7));
-        type Change = fn(&mut Following);
+    fn follower_agrees_only_if_state_matches_request() {
+        assert!(can_follower_hibernate(
+            &follower_view(),
+            &expected_leader(),
+            7
+        ));
+        type Change = fn(&mut FollowerView);
         let cases: [Change; 7] = [
             |follower| follower.vote.term = 5,
             |follower| follower.vote.replica = ReplicaId(3),
             |follower| follower.vote.committed = false,
             |follower| follower.is_candidate = true,
             |follower| follower.is_busy = true,
-            |follower| follower.leader = Contact::Suspected(Duration::ZERO),
-            |follower| follower.leader = Contact::Lives(8),
+            |follower| follower.leader_store = LivenessStatus::Suspected(Duration::ZERO),
+            |follower| follower.leader_store = LivenessStatus::Alive(8),
         ];
         for (number, change) in cases.into_iter().enumerate() {
-            let mut follower = following();
+            let mut follower = follower_view();
             change(&mut follower);
-            assert!(!agrees(&follower, &bedtime(), 7), "case {number}");
+            assert!(
+                !can_follower_hibernate(&follower, &expected_leader(), 7),
+                "case {number}"
+            );
         }
-        assert!(!agrees(&following(), &bedtime(), 8), "from before a restart");
+        assert!(
+            !can_follower_hibernate(&follower_view(), &expected_leader(), 8),
+            "incarnation does not match"
+        );
     }
 
-    fn bed(leads: bool, rank: u32) -> Bed {
-        Bed {
-            leads,
+    fn state(is_leader: bool, rank: u32) -> HibernateState {
+        HibernateState {
+            is_leader,
             term: 4,
             leader: ReplicaId(1),
-            relies_on: vec![(StoreId(1), 7)],
-            left: Vec::new(),
+            depends_on: vec![(StoreId(1), 7)],
+            unreachable: Vec::new(),
             rank,
         }
     }
 
     #[test]
-    fn followers_wake_one_after_the_other_when_their_leader_is_lost() {
+    fn followers_wake_in_rank_order_on_leader_loss() {
         let ms = Duration::from_millis;
-        let woken = |rank, since| wakes(&bed(false, rank), |_| Contact::Suspected(since), STAGGER);
-        assert_eq!(woken(0, ms(0)), Some(Cause::LeaderLost));
+        let woken = |rank, since| {
+            wake_cause(
+                &state(false, rank),
+                |_| LivenessStatus::Suspected(since),
+                STAGGER,
+            )
+        };
+        assert_eq!(woken(0, ms(0)), Some(WakeCause::LeaderLost));
         assert_eq!(woken(1, ms(449)), None);
-        assert_eq!(woken(1, ms(450)), Some(Cause::LeaderLost));
-        for contact in [Contact::Lives(7), Contact::Unknown] {
-            assert_eq!(wakes(&bed(false, 0), |_| contact, STAGGER), None);
+        assert_eq!(woken(1, ms(450)), Some(WakeCause::LeaderLost));
+        for contact in [LivenessStatus::Alive(7), LivenessStatus::Unknown] {
+            assert_eq!(wake_cause(&state(false, 0), |_| contact, STAGGER), None);
         }
     }
 
     #[test]
-    fn a_leader_sleeps_on_while_a_follower_is_lost_and_wakes_when_it_is_back() {
-        let lost = Contact::Suspected(Duration::from_secs(60));
-        assert_eq!(wakes(&bed(true, 0), |_| lost, STAGGER), None);
-        let asleep = bed(true, 0);
-        assert_eq!(wakes(&asleep, |_| Contact::Lives(7), STAGGER), None);
-        let started_again = wakes(&asleep, |_| Contact::Lives(8), STAGGER);
-        assert_eq!(started_again, Some(Cause::StoreBack));
-        let left = Bed {
-            relies_on: Vec::new(),
-            left: vec![StoreId(3)],
-            ..asleep
-        };
-        assert_eq!(wakes(&left, |_| lost, STAGGER), None);
+    fn leader_wakes_only_when_lost_follower_returns() {
+        let lost = LivenessStatus::Suspected(Duration::from_secs(60));
+        assert_eq!(wake_cause(&state(true, 0), |_| lost, STAGGER), None);
+        let hibernated = state(true, 0);
         assert_eq!(
-            wakes(&left, |_| Contact::Lives(1), STAGGER),
-            Some(Cause::StoreBack)
+            wake_cause(&hibernated, |_| LivenessStatus::Alive(7), STAGGER),
+            None
+        );
+        let restarted = wake_cause(&hibernated, |_| LivenessStatus::Alive(8), STAGGER);
+        assert_eq!(restarted, Some(WakeCause::StoreBack));
+        let with_unreachable = HibernateState {
+            depends_on: Vec::new(),
+            unreachable: vec![StoreId(3)],
+            ..hibernated
+        };
+        assert_eq!(wake_cause(&with_unreachable, |_| lost, STAGGER), None);
+        assert_eq!(
+            wake_cause(&with_unreachable, |_| LivenessStatus::Alive(1), STAGGER),
+            Some(WakeCause::StoreBack)
         );
     }
 
     #[test]
-    fn a_sleeping_leader_leaves_behind_whom_it_loses_and_wakes_for_them() {
+    fn leader_marks_lost_store_unreachable_and_wakes_on_return() {
         let lost = |store| match store {
-            StoreId(1) => Contact::Suspected(Duration::ZERO),
-            _ => Contact::Lives(8),
+            StoreId(1) => LivenessStatus::Suspected(Duration::ZERO),
+            _ => LivenessStatus::Alive(8),
         };
-        let mut asleep = bed(true, 0);
-        asleep.relies_on.push((StoreId(2), 8));
-        let smaller = without_lost(&asleep, lost).unwrap();
-        assert_eq!(smaller.relies_on, [(StoreId(2), 8)]);
-        assert_eq!(smaller.left, [StoreId(1)]);
-        assert_eq!(without_lost(&smaller, lost), None, "nobody else is lost");
-        assert_eq!(wakes(&smaller, lost, STAGGER), None);
-        // It was not started again: its replica may have woken meanwhile, and campaign.
-        let back = |store: StoreId| Contact::Lives(if store == StoreId(1) { 7 } else { 8 });
-        assert_eq!(wakes(&smaller, back, STAGGER), Some(Cause::StoreBack));
-        assert_eq!(without_lost(&bed(false, 0), lost), None, "a follower wakes");
-    }
-
-    #[test]
-    fn a_follower_wakes_when_its_leaders_store_was_started_again() {
-        let woken = wakes(&bed(false, 1), |_| Contact::Lives(8), STAGGER);
-        assert_eq!(woken, Some(Cause::StoreBack));
-    }
-
-    #[test]
-    fn heirs_that_are_awake_stand_one_after_the_other() {
-        let ms = Duration::from_millis;
-        assert!(!stands(None, 0, STAGGER));
-        assert!(stands(Some(ms(0)), 0, STAGGER));
-        assert!(!stands(Some(ms(449)), 1, STAGGER));
-        assert!(stands(Some(ms(450)), 1, STAGGER));
-    }
-
-    #[test]
-    fn a_leader_that_was_lost_long_ago_is_left_to_the_timers_but_in_a_crowd() {
-        let ms = Duration::from_millis;
-        assert!(mourns(ms(1_999), false));
-        assert!(!mourns(ms(2_000), false), "openraft sees to the rest");
-        assert!(mourns(ms(60_000), true));
-    }
-
-    #[test]
-    fn who_knows_of_no_leader_is_roused_in_a_crowd_once_an_election_has_had_its_time() {
-        let ms = Duration::from_millis;
-        assert!(seeks_leader(ms(750), ms(750), true));
-        assert!(!seeks_leader(ms(749), ms(750), true));
-        assert!(!seeks_leader(ms(60_000), ms(750), false), "its timer runs");
-    }
-
-    #[test]
-    fn who_stands_in_vain_leaves_more_and_more_time_for_answers_but_never_gives_up() {
-        let ms = Duration::from_millis;
-        let pause = |stood| (0..10_000).find(|ago| stands_again(stood, ms(*ago), ms(150)));
+        let mut hibernated = state(true, 0);
+        hibernated.depends_on.push((StoreId(2), 8));
+        let updated = without_suspected(&hibernated, lost).unwrap();
+        assert_eq!(updated.depends_on, [(StoreId(2), 8)]);
+        assert_eq!(updated.unreachable, [StoreId(1)]);
         assert_eq!(
-            [1, 4, 5, 8, u32::MAX].map(pause),
+            without_suspected(&updated, lost),
+            None,
+            "no other store is suspected"
+        );
+        assert_eq!(wake_cause(&updated, lost, STAGGER), None);
+        // The store did not restart, but its replica may have woken in the meantime and may
+        // campaign.
+        let back = |store: StoreId| LivenessStatus::Alive(if store == StoreId(1) { 7 } else { 8 });
+        assert_eq!(
+            wake_cause(&updated, back, STAGGER),
+            Some(WakeCause::StoreBack)
+        );
+        assert_eq!(
+            without_suspected(&state(false, 0), lost),
+            None,
+            "a follower wakes instead"
+        );
+    }
+
+    #[test]
+    fn follower_wakes_when_leader_store_restarts() {
+        let woken = wake_cause(&state(false, 1), |_| LivenessStatus::Alive(8), STAGGER);
+        assert_eq!(woken, Some(WakeCause::StoreBack));
+    }
+
+    #[test]
+    fn active_followers_campaign_in_rank_order() {
+        let ms = Duration::from_millis;
+        assert!(!should_campaign(None, 0, STAGGER));
+        assert!(should_campaign(Some(ms(0)), 0, STAGGER));
+        assert!(!should_campaign(Some(ms(449)), 1, STAGGER));
+        assert!(should_campaign(Some(ms(450)), 1, STAGGER));
+    }
+
+    #[test]
+    fn fast_failover_window_ends_unless_overloaded() {
+        let ms = Duration::from_millis;
+        assert!(in_fast_failover_window(ms(1_999), false));
+        assert!(
+            !in_fast_failover_window(ms(2_000), false),
+            "openraft's timers take over"
+        );
+        assert!(in_fast_failover_window(ms(60_000), true));
+    }
+
+    #[test]
+    fn leaderless_voter_campaigns_after_lease_under_overload() {
+        let ms = Duration::from_millis;
+        assert!(should_campaign_leaderless(ms(750), ms(750), true));
+        assert!(!should_campaign_leaderless(ms(749), ms(750), true));
+        assert!(
+            !should_campaign_leaderless(ms(60_000), ms(750), false),
+            "the election timer is running"
+        );
+    }
+
+    #[test]
+    fn campaign_backoff_grows_and_is_capped() {
+        let ms = Duration::from_millis;
+        let backoff = |attempts| {
+            (0..10_000).find(|since_last| can_campaign_again(attempts, ms(*since_last), ms(150)))
+        };
+        assert_eq!(
+            [1, 4, 5, 8, u32::MAX].map(backoff),
             [0, 0, 150, 600, 1_500].map(Some)
         );
     }
 
     #[test]
-    fn heirs_have_different_ranks_and_take_turns() {
+    fn ranks_are_distinct_and_rotate_across_ranges() {
         let voters = [ReplicaId(11), ReplicaId(12), ReplicaId(13)];
-        let ranks = |range| [11, 13].map(|me| rank(RangeId(range), ReplicaId(me), ReplicaId(12), &voters));
-        // However ids are minted: a split takes one for the range and one for each replica.
+        let ranks = |range| {
+            [11, 13].map(|own_id| {
+                failover_rank(RangeId(range), ReplicaId(own_id), ReplicaId(12), &voters)
+            })
+        };
+        // Holds for any ID stride. A split allocates one ID for the range and one per replica.
         for stride in 1..=6 {
             let firsts = (0..1_000).filter(|split| match ranks(7 + stride * split) {
                 [0, 1] => true,
@@ -494,12 +625,15 @@ mod tests {
                 other => panic!("{other:?}"),
             });
             let firsts = firsts.count();
-            assert!((400..=600).contains(&firsts), "{firsts} of 1,000, {stride} apart");
+            assert!(
+                (400..=600).contains(&firsts),
+                "{firsts} of 1,000 with stride {stride}"
+            );
         }
-        let learner = rank(RangeId(4), ReplicaId(99), ReplicaId(12), &voters);
+        let learner = failover_rank(RangeId(4), ReplicaId(99), ReplicaId(12), &voters);
         assert_eq!(learner, 2);
         assert_eq!(
-            rank(RangeId(4), ReplicaId(99), ReplicaId(12), &[ReplicaId(12)]),
+            failover_rank(RangeId(4), ReplicaId(99), ReplicaId(12), &[ReplicaId(12)]),
             0
         );
     }

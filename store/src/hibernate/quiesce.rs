@@ -1,7 +1,9 @@
-//! Puts ranges that are led here to sleep: a round at a time, in batches, one message for each peer store.
+//! Quiesce loop: hibernates the ranges that this store leads, in batches with one message per peer
+//! store.
 //!
-//! Followers are asked first; those that agree sleep from then on, whatever becomes of it: they hear of it when the store of
-//! their leader is lost, whether that one sleeps or not. The leader sleeps once all have agreed.
+//! Followers are asked first. A follower that agrees stays hibernated whatever the outcome, because
+//! it detects a failure of the leader's store whether or not the leader hibernates. The leader
+//! hibernates once all followers have agreed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,72 +11,78 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
-use holdfast_common::proto::hibernation::{Bedtime, MAX_REPLICAS, Sleep, SleepAnswer};
+use holdfast_common::proto::hibernation::{
+    ExpectedLeader, HibernateRequest, HibernateResponse, MAX_REPLICAS,
+};
 use holdfast_common::proto::raft::Route;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
-use super::policy::{Bed, Plan};
+use super::policy::{HibernatePlan, HibernateState};
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Time between two rounds; at most, when ranges are to sleep after less. In a crowd it is a heartbeat interval.
+/// Interval between rounds. Capped by the hibernation delay, and one heartbeat interval under
+/// overload.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Most ranges in one round.
-const BATCH: usize = 512;
+/// Maximum number of ranges per round.
+const MAX_BATCH: usize = 512;
 
-const _: () = assert!(BATCH <= MAX_REPLICAS, "a round fits in a message");
+const _: () = assert!(MAX_BATCH <= MAX_REPLICAS, "a batch must fit in one message");
 
-/// A leader that would sleep if the others do.
-struct Tired {
+/// A leader that will hibernate if its followers agree.
+struct HibernateCandidate {
     replica: Arc<Replica>,
-    plan: Plan,
+    plan: HibernatePlan,
 }
 
-/// What the stores have answered: who sleeps there, and in which incarnation.
-type Answers = HashMap<ReplicaId, (StoreId, u64)>;
+/// Followers that agreed to hibernate, with their store and its incarnation.
+type HibernatedFollowers = HashMap<ReplicaId, (StoreId, u64)>;
 
-/// Runs rounds for as long as it is polled.
-pub(super) async fn run(host: &Arc<Host>, after: Duration) {
-    let dormitory = &host.site.dormitory;
-    let interval = INTERVAL.min(after);
-    let (mut ticks, mut due) = (clock::every(dormitory.heartbeat.min(interval)), clock::now());
+/// Runs rounds until the future is dropped.
+pub(super) async fn run(host: &Arc<Host>, hibernate_after: Duration) {
+    let hibernation = &host.ctx.hibernation;
+    let interval = INTERVAL.min(hibernate_after);
+    let (mut ticks, mut next_round) = (
+        clock::every(hibernation.heartbeat_interval.min(interval)),
+        clock::now(),
+    );
     loop {
         ticks.tick().await;
         let now = clock::now();
-        if now < due && !dormitory.crowd.is_there() {
+        if now < next_round && !hibernation.active_replicas.is_overloaded() {
             continue;
         }
-        due = now + interval;
-        let tired = tired(host, after);
-        if !tired.is_empty() {
-            settle(host, tired).await;
+        next_round = now + interval;
+        let candidates = find_candidates(host, hibernate_after);
+        if !candidates.is_empty() {
+            hibernate_batch(host, candidates).await;
         }
     }
 }
 
-/// The leaders that may sleep.
-fn tired(host: &Host, after: Duration) -> Vec<Tired> {
+/// Returns the leaders that can hibernate.
+fn find_candidates(host: &Host, hibernate_after: Duration) -> Vec<HibernateCandidate> {
     let now = clock::now();
     let replicas = host.replicas();
     let leaders = replicas
         .iter()
-        .filter(|replica| replica.is_tired(after, now))
+        .filter(|replica| replica.is_hibernate_candidate(hibernate_after, now))
         .cloned();
-    let tired = leaders.filter_map(|replica| {
-        let plan = replica.plan_sleep()?;
-        Some(Tired { replica, plan })
+    let candidates = leaders.filter_map(|replica| {
+        let plan = replica.plan_hibernation()?;
+        Some(HibernateCandidate { replica, plan })
     });
-    tired.take(BATCH).collect()
+    candidates.take(MAX_BATCH).collect()
 }
 
-async fn settle(host: &Host, tired: Vec<Tired>) {
-    let mut questions: HashMap<StoreId, Vec<Bedtime>> = HashMap::new();
-    for Tired { replica, plan } in &tired {
-        for (to, store) in &plan.ask {
-            questions.entry(*store).or_default().push(Bedtime {
+async fn hibernate_batch(host: &Host, candidates: Vec<HibernateCandidate>) {
+    let mut requests: HashMap<StoreId, Vec<ExpectedLeader>> = HashMap::new();
+    for HibernateCandidate { replica, plan } in &candidates {
+        for (to, store) in &plan.followers {
+            requests.entry(*store).or_default().push(ExpectedLeader {
                 route: Route {
                     range: replica.range,
                     from: replica.id,
@@ -84,58 +92,77 @@ async fn settle(host: &Host, tired: Vec<Tired>) {
             });
         }
     }
-    let asked = questions
+    let calls = requests
         .into_iter()
-        .map(|(store, replicas)| ask(host, store, replicas));
-    let asleep: Answers = join_all(asked).await.into_iter().flatten().collect();
-    for Tired { replica, plan } in tired {
-        match bed(&replica, &plan, &asleep) {
-            Some(bed) => replica.lie_down(&plan, bed),
-            None => replica.put_off_sleep(),
+        .map(|(store, replicas)| send_request(host, store, replicas));
+    let hibernated: HibernatedFollowers = join_all(calls).await.into_iter().flatten().collect();
+    for HibernateCandidate { replica, plan } in candidates {
+        match leader_state(&replica, &plan, &hibernated) {
+            Some(hibernate_state) => replica.hibernate_leader(&plan, hibernate_state),
+            None => replica.postpone_hibernation(),
         }
     }
 }
 
-/// Asks a store; who sleeps there then.
-async fn ask(host: &Host, store: StoreId, replicas: Vec<Bedtime>) -> Vec<(ReplicaId, (StoreId, u64))> {
-    let site = &host.site;
-    let Some(address) = site.addresses.get(store) else {
+/// Sends a hibernate request to `store` and returns the replicas that agreed.
+async fn send_request(
+    host: &Host,
+    store: StoreId,
+    replicas: Vec<ExpectedLeader>,
+) -> Vec<(ReplicaId, (StoreId, u64))> {
+    let ctx = &host.ctx;
+    let Some(address) = ctx.addresses.get(store) else {
         return Vec::new();
     };
-    let question = Sleep {
-        incarnation: site.dormitory.incarnation,
+    let request = HibernateRequest {
+        incarnation: ctx.hibernation.incarnation,
         replicas,
     };
-    let asked_at = clock::now();
-    let deadline = asked_at + site.dormitory.election_min;
-    let body = proto::encode(&question);
-    let answer = site
-        .client
-        .call(&address, Lane::Fast, method::STORE_SLEEP, body, deadline);
-    let answer = answer
+    let sent_at = clock::now();
+    let deadline = sent_at + ctx.hibernation.election_min;
+    let body = proto::encode(&request);
+    let response = ctx.client.call(
+        &address,
+        Lane::Fast,
+        method::STORE_HIBERNATE,
+        body,
+        deadline,
+    );
+    let response = response
         .await
         .ok()
-        .and_then(|body| proto::decode::<SleepAnswer>(&body).ok());
-    let Some(answer) = answer.filter(|answer| answer.asleep.len() == question.replicas.len()) else {
+        .and_then(|body| proto::decode::<HibernateResponse>(&body).ok());
+    let Some(response) =
+        response.filter(|response| response.hibernated.len() == request.replicas.len())
+    else {
         return Vec::new();
     };
-    site.dormitory.liveness.heard(store, answer.incarnation, asked_at);
-    let pairs = question.replicas.iter().zip(answer.asleep);
-    let asleep = pairs.filter(|(_, asleep)| *asleep);
-    asleep
-        .map(|(bedtime, _)| (bedtime.route.to, (store, answer.incarnation)))
+    ctx.hibernation
+        .liveness
+        .record_alive(store, response.incarnation, sent_at);
+    let pairs = request.replicas.iter().zip(response.hibernated);
+    let hibernated = pairs.filter(|(_, hibernated)| *hibernated);
+    hibernated
+        .map(|(expected, _)| (expected.route.to, (store, response.incarnation)))
         .collect()
 }
 
-/// Where the leader may lie down, when all have agreed.
-fn bed(replica: &Replica, plan: &Plan, asleep: &Answers) -> Option<Bed> {
-    let agreed = plan.ask.iter().map(|(id, _)| asleep.get(id).copied());
-    Some(Bed {
-        leads: true,
+/// Returns the leader's hibernate state if all followers in `plan` agreed.
+fn leader_state(
+    replica: &Replica,
+    plan: &HibernatePlan,
+    hibernated: &HibernatedFollowers,
+) -> Option<HibernateState> {
+    let agreed = plan
+        .followers
+        .iter()
+        .map(|(id, _)| hibernated.get(id).copied());
+    Some(HibernateState {
+        is_leader: true,
         term: plan.term,
         leader: replica.id,
-        relies_on: agreed.collect::<Option<_>>()?,
-        left: plan.leave.clone(),
+        depends_on: agreed.collect::<Option<_>>()?,
+        unreachable: plan.unreachable.clone(),
         rank: 0,
     })
 }

@@ -1,12 +1,14 @@
-//! Whose silence counts: only that of stores which this one could have heard, and whose ranges it could take over.
+//! Local stall guard: suspends failure detection while this store could not have received responses
+//! or could not take over ranges.
 //!
-//! **This process stood still.** It has heard nobody meanwhile.
+//! **The process was paused.** It received nothing during the pause.
 //!
-//! **Its log stands still.** It can save no vote for another leader then. And stores that share a disk that hangs would all take each
-//! other for lost, and hold thousands of elections once it goes on.
+//! **The Raft log is stalled.** This store cannot persist a vote for a new leader. Also, stores
+//! that share a stalled disk would all suspect each other and hold thousands of elections when it
+//! recovers.
 //!
-//! **Its log may stand still, and nobody knows**, for there was nothing to write. So when another store falls silent, and before it
-//! counts as lost, the log here has to take something.
+//! **The Raft log may be stalled unnoticed**, because it had nothing to write. So when a peer goes
+//! silent, a probe write to the local log must complete before that peer is suspected.
 
 use std::time::Duration;
 
@@ -14,66 +16,67 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock::Instant;
 
-use super::liveness::Liveness;
+use super::liveness::StoreLiveness;
 
-/// See the module.
-pub(super) struct Excuses {
-    heartbeat: Duration,
-    /// When silence was last counted.
-    last: Instant,
-    /// What the log here was given to take, until it has.
-    trial: Option<BoxFuture<'static, ()>>,
+/// Discounts local stalls from the time that peer stores have been silent.
+pub(super) struct StallGuard {
+    heartbeat_interval: Duration,
+    /// Time of the last tick.
+    last_tick: Instant,
+    /// Probe write to the local log, while it is pending.
+    probe: Option<BoxFuture<'static, ()>>,
 }
 
-impl Excuses {
-    /// Silence is counted from `now` on, once a `heartbeat` interval.
-    pub(super) fn begin(now: Instant, heartbeat: Duration) -> Self {
+impl StallGuard {
+    /// Creates a guard that is ticked once per `heartbeat_interval`, starting at `now`.
+    pub(super) fn new(now: Instant, heartbeat_interval: Duration) -> Self {
         Self {
-            heartbeat,
-            last: now,
-            trial: None,
+            heartbeat_interval,
+            last_tick: now,
+            probe: None,
         }
     }
 
-    /// Has the silence since the last time count, as far as it does. `is_held_up` says that the log here has stood still for long; `trial`
-    /// gives it something to take, which happens once for a store that falls silent.
-    pub(super) fn count<F>(
+    /// Discounts any local stall since the last tick. `is_log_stalled` is true if the log is known
+    /// to be stalled. `probe` starts a log write, and is called once when a store goes silent.
+    pub(super) fn tick<F>(
         &mut self,
-        liveness: &Liveness,
+        liveness: &StoreLiveness,
         now: Instant,
-        is_held_up: bool,
-        trial: impl FnOnce() -> F,
+        is_log_stalled: bool,
+        probe: impl FnOnce() -> F,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let gap = now - std::mem::replace(&mut self.last, now);
-        let is_held_up = self.is_on_trial() || is_held_up;
-        liveness.excuse(excused(gap, self.heartbeat, is_held_up));
-        // One that is under way for another store will tell as much.
-        if liveness.falls_silent(now) && self.trial.is_none() {
-            self.trial = Some(trial().boxed());
-            self.is_on_trial();
+        let gap = now - std::mem::replace(&mut self.last_tick, now);
+        let is_log_stalled = self.poll_probe() || is_log_stalled;
+        liveness.discount_stall(stall_time(gap, self.heartbeat_interval, is_log_stalled));
+        // A probe already in flight for another store serves just as well.
+        if liveness.take_newly_silent(now) && self.probe.is_none() {
+            self.probe = Some(probe().boxed());
+            self.poll_probe();
         }
     }
 
-    /// Whether the log has yet to take what it was given: the first look gives it. Nobody is woken, for there will be another look.
-    fn is_on_trial(&mut self) -> bool {
-        let trial = self.trial.as_mut();
-        let is_open = trial.is_some_and(|trial| trial.now_or_never().is_none());
-        if !is_open {
-            self.trial = None;
+    /// Polls the probe and returns true if it is still pending. The first poll starts the write. No
+    /// waker is needed, because the next tick polls again.
+    fn poll_probe(&mut self) -> bool {
+        let probe = self.probe.as_mut();
+        let is_pending = probe.is_some_and(|probe| probe.now_or_never().is_none());
+        if !is_pending {
+            self.probe = None;
         }
-        is_open
+        is_pending
     }
 }
 
-/// How much of the time since the last look counts against nobody who was silent in it: what is beyond an interval, if this process
-/// stood still, and all of it while its log does.
-fn excused(gap: Duration, heartbeat: Duration, is_held_up: bool) -> Duration {
-    if is_held_up {
+/// Returns the part of `gap`, the time since the last tick, that does not count as peer silence:
+/// all of it if the log is stalled, or the excess over one interval if the process was paused.
+fn stall_time(gap: Duration, heartbeat_interval: Duration, is_log_stalled: bool) -> Duration {
+    if is_log_stalled {
         gap
-    } else if gap > 2 * heartbeat {
-        gap - heartbeat
+    } else if gap > 2 * heartbeat_interval {
+        gap - heartbeat_interval
     } else {
         Duration::ZERO
     }
@@ -85,40 +88,40 @@ mod tests {
     use holdfast_common::types::ids::StoreId;
     use tokio::sync::oneshot;
 
-    use super::super::liveness::Contact;
+    use super::super::liveness::LivenessStatus;
     use super::*;
 
     #[test]
-    fn silence_counts_against_nobody_while_this_process_or_its_log_stands_still() {
+    fn process_and_log_stalls_are_discounted() {
         let ms = Duration::from_millis;
-        assert_eq!(excused(ms(110), ms(100), false), Duration::ZERO);
-        assert_eq!(excused(ms(900), ms(100), false), ms(800));
-        assert_eq!(excused(ms(110), ms(100), true), ms(110));
+        assert_eq!(stall_time(ms(110), ms(100), false), Duration::ZERO);
+        assert_eq!(stall_time(ms(900), ms(100), false), ms(800));
+        assert_eq!(stall_time(ms(110), ms(100), true), ms(110));
     }
 
     #[test]
-    fn nobody_is_lost_before_the_log_here_has_taken_something() {
+    fn peer_is_not_suspected_until_probe_completes() {
         const STORE: StoreId = StoreId(2);
-        let heartbeat = Duration::from_millis(100);
-        let (liveness, mut now) = (Liveness::new(Duration::from_millis(750)), clock::now());
-        let mut excuses = Excuses::begin(now, heartbeat);
-        liveness.want(STORE, now);
-        liveness.heard(STORE, 7, now);
+        let heartbeat_interval = Duration::from_millis(100);
+        let (liveness, mut now) = (StoreLiveness::new(Duration::from_millis(750)), clock::now());
+        let mut guard = StallGuard::new(now, heartbeat_interval);
+        liveness.watch(STORE, now);
+        liveness.record_alive(STORE, 7, now);
 
-        let (take, taken) = oneshot::channel::<()>();
-        let mut trials = vec![taken];
+        let (complete, completed) = oneshot::channel::<()>();
+        let mut probes = vec![completed];
         let mut after = |intervals: u32| {
             for _ in 0..intervals {
-                now += heartbeat;
-                excuses.count(&liveness, now, false, || {
-                    let taken = trials.pop().expect("one trial is enough");
-                    async move { taken.await.expect("it is taken") }
+                now += heartbeat_interval;
+                guard.tick(&liveness, now, false, || {
+                    let completed = probes.pop().expect("only one probe is started");
+                    async move { completed.await.expect("the probe completes") }
                 });
             }
-            liveness.contact(STORE, now)
+            liveness.status(STORE, now)
         };
-        assert_eq!(after(1_000), Contact::Lives(7));
-        take.send(()).expect("the log is on trial");
-        assert!(matches!(after(10), Contact::Suspected(_)));
+        assert_eq!(after(1_000), LivenessStatus::Alive(7));
+        complete.send(()).expect("the probe is pending");
+        assert!(matches!(after(10), LivenessStatus::Suspected(_)));
     }
 }

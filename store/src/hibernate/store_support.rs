@@ -1,15 +1,19 @@
-//! The word of other stores, on which leaders that sleep here serve reads: see [`pledge`](holdfast_common::raft::fortification).
+//! Store-level support for the leases of hibernated leaders. See [leader
+//! fortification](holdfast_common::raft::fortification) for the safety argument.
 //!
-//! A sleeping leader sends no heartbeats, so its lease runs out. The first read after that has a majority confirm that it leads, and says
-//! that this range is read. From the next heartbeat interval on, the stores of its followers stand by it, for as long as
-//! anything is read by their word: one message an interval to each store, however many ranges there are.
+//! A hibernated leader sends no heartbeats, so its lease expires. The next read uses ReadIndex and
+//! marks the range as being read. From the next heartbeat interval on, the followers' stores
+//! support the leader for as long as any read relies on that support. This takes one message per
+//! interval and store, regardless of the number of ranges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::{AskSupport, Bedtime, MAX_REPLICAS, Supported};
+use holdfast_common::proto::hibernation::{
+    ExpectedLeader, MAX_REPLICAS, SupportRequest, SupportResponse,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::fortification::Support;
 use holdfast_common::rpc::Lane;
@@ -18,72 +22,85 @@ use parking_lot::Mutex;
 
 use crate::host::Host;
 
-/// How long a store is asked for its word after somebody last relied on it.
-const UNUSED: Duration = Duration::from_secs(10);
+/// Time for which a store's support is still renewed after a read last relied on it.
+const SUPPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most ranges in one interval whose followers are asked to stand by their leaders. The others wait for the next.
-const BATCH: usize = 512;
+/// Maximum number of ranges that request fortification per interval. The rest wait for the next
+/// one.
+const MAX_BATCH: usize = 512;
 
-const _: () = assert!(BATCH <= MAX_REPLICAS, "they fit in a message");
+const _: () = assert!(MAX_BATCH <= MAX_REPLICAS, "a batch must fit in one message");
 
-/// What stores have promised each other.
+/// Lease support between this store and its peers.
 #[derive(Debug, Default)]
-pub(crate) struct Supports {
-    /// By this store, to others.
+pub(crate) struct StoreSupport {
+    /// Support that this store gives to others.
     given: Mutex<HashMap<StoreId, Arc<Support>>>,
-    /// By others, to this store.
-    had: Mutex<HashMap<StoreId, Word>>,
-    /// Ranges whose leaders here would have others stand by them.
-    wanting: Mutex<Vec<RangeId>>,
+    /// Support that this store receives from others.
+    received: Mutex<HashMap<StoreId, SupportState>>,
+    /// Ranges whose local leaders are waiting to request fortification.
+    pending: Mutex<Vec<RangeId>>,
 }
 
-/// What another store said last.
+/// Latest support response from a peer store.
 #[derive(Debug)]
-struct Word {
+struct SupportState {
     epoch: u64,
-    /// When it was asked.
-    asked: Instant,
-    /// When somebody last relied on it.
-    used: Instant,
+    /// Send time of the request.
+    requested_at: Instant,
+    /// Last time a read relied on this support.
+    last_used: Instant,
 }
 
-impl Supports {
-    /// Since when `store` has kept its word to those who stand by a leader here in `epoch`, if it has. It is asked for more of it.
-    pub(crate) fn since(&self, store: StoreId, epoch: u64, now: Instant) -> Option<Instant> {
-        let mut had = self.had.lock();
-        let word = had.get_mut(&store).filter(|word| word.epoch == epoch)?;
-        word.used = now;
-        Some(word.asked)
+impl StoreSupport {
+    /// Returns the time from which the latest support of `store` runs, if it is in `epoch`. Marks
+    /// the support as in use, so that it is renewed.
+    pub(crate) fn supported_since(
+        &self,
+        store: StoreId,
+        epoch: u64,
+        now: Instant,
+    ) -> Option<Instant> {
+        let mut received = self.received.lock();
+        let state = received
+            .get_mut(&store)
+            .filter(|state| state.epoch == epoch)?;
+        state.last_used = now;
+        Some(state.requested_at)
     }
 
-    /// The leader of `range` sleeps here, is read from, and has nobody's word. To be said once until it is [asked](Self::take_wanting) for.
-    pub(crate) fn want(&self, range: RangeId) {
-        self.wanting.lock().push(range);
+    /// Queues a fortification request for the hibernated leader of `range`, which serves reads but
+    /// has no support. Call only once until the request is [taken](Self::take_pending).
+    pub(crate) fn request_fortification(&self, range: RangeId) {
+        self.pending.lock().push(range);
     }
 
-    fn take_wanting(&self) -> Vec<RangeId> {
-        let mut wanting = self.wanting.lock();
-        let count = wanting.len().min(BATCH);
-        wanting.drain(..count).collect()
+    fn take_pending(&self) -> Vec<RangeId> {
+        let mut pending = self.pending.lock();
+        let count = pending.len().min(MAX_BATCH);
+        pending.drain(..count).collect()
     }
 
-    /// The stores whose word is relied on.
+    /// Returns the stores whose support is in use, and drops the others.
     fn in_use(&self, now: Instant) -> Vec<StoreId> {
-        let mut had = self.had.lock();
-        had.retain(|_, word| now.saturating_duration_since(word.used) < UNUSED);
-        had.keys().copied().collect()
+        let mut received = self.received.lock();
+        received.retain(|_, state| {
+            now.saturating_duration_since(state.last_used) < SUPPORT_IDLE_TIMEOUT
+        });
+        received.keys().copied().collect()
     }
 
-    /// `store` answered a question that was sent at `asked`. Of answers that overtook each other, the latest counts.
-    fn heard(&self, store: StoreId, epoch: u64, asked: Instant) {
-        let mut had = self.had.lock();
-        let word = had.entry(store).or_insert(Word {
+    /// Records the response of `store` to a request sent at `requested_at`. If responses are
+    /// reordered, the latest request wins.
+    fn record_response(&self, store: StoreId, epoch: u64, requested_at: Instant) {
+        let mut received = self.received.lock();
+        let state = received.entry(store).or_insert(SupportState {
             epoch,
-            asked,
-            used: asked,
+            requested_at,
+            last_used: requested_at,
         });
-        if asked >= word.asked {
-            (word.epoch, word.asked) = (epoch, asked);
+        if requested_at >= state.requested_at {
+            (state.epoch, state.requested_at) = (epoch, requested_at);
         }
     }
 
@@ -97,69 +114,80 @@ impl Supports {
 }
 
 impl Host {
-    /// Gives another store this one's word. Nothing if that store is not known.
-    pub(crate) fn support(&self, request: &AskSupport, now: Instant) -> Option<Supported> {
-        self.site.addresses.get(request.store)?;
-        let supports = &self.site.dormitory.supports;
-        let support = supports.given_to(request.store, self.site.terms.lease);
-        // Before anybody pledges itself: who takes that back at once begins another epoch, and is not in this one's later answers.
+    /// Renews this store's support for the sender and fortifies the listed leaders. Returns `None`
+    /// if the sender is unknown.
+    pub(crate) fn handle_support(
+        &self,
+        request: &SupportRequest,
+        now: Instant,
+    ) -> Option<SupportResponse> {
+        self.ctx.addresses.get(request.store)?;
+        let supports = &self.ctx.hibernation.support;
+        let support = supports.given_to(request.store, self.ctx.lease_config.duration);
+        // Renew before any follower fortifies. A follower that withdraws right away then starts a
+        // new epoch, so later responses don't cover it.
         let epoch = support.renew(now);
-        let replicas = request.replicas.iter().take(MAX_REPLICAS).map(|bedtime| {
-            let replica = self.replica(bedtime.route.range);
-            let replica = replica.filter(|replica| replica.id == bedtime.route.to);
-            replica.is_some_and(|replica| replica.stand_by(bedtime, request.store, &support))
+        let replicas = request.replicas.iter().take(MAX_REPLICAS).map(|expected| {
+            let replica = self.replica(expected.route.range);
+            let replica = replica.filter(|replica| replica.id == expected.route.to);
+            replica.is_some_and(|replica| replica.fortify_leader(expected, request.store, &support))
         });
-        Some(Supported {
-            store: self.site.store,
+        Some(SupportResponse {
+            store: self.ctx.store,
             epoch,
-            replicas: replicas.collect(),
+            fortified: replicas.collect(),
         })
     }
 }
 
-/// Asks for what is relied on, and for whom it is new.
+/// Renews the support that is in use and sends the pending fortification requests.
 pub(super) fn renew(host: &Arc<Host>, now: Instant) {
-    let supports = &host.site.dormitory.supports;
+    let supports = &host.ctx.hibernation.support;
     let in_use = supports.in_use(now).into_iter();
-    let mut questions: HashMap<StoreId, Vec<Bedtime>> = in_use.map(|store| (store, Vec::new())).collect();
-    let wanting = supports.take_wanting().into_iter();
-    for replica in wanting.filter_map(|range| host.replica(range)) {
-        for (store, bedtime) in replica.seek_support() {
-            questions.entry(store).or_default().push(bedtime);
+    let mut requests: HashMap<StoreId, Vec<ExpectedLeader>> =
+        in_use.map(|store| (store, Vec::new())).collect();
+    let pending = supports.take_pending().into_iter();
+    for replica in pending.filter_map(|range| host.replica(range)) {
+        for (store, expected) in replica.fortification_requests() {
+            requests.entry(store).or_default().push(expected);
         }
     }
-    for (store, replicas) in questions {
-        ask(host, store, replicas, now);
+    for (store, replicas) in requests {
+        send_request(host, store, replicas, now);
     }
 }
 
-/// Asks a store to support this store's sleeping leaders.
-fn ask(host: &Arc<Host>, store: StoreId, replicas: Vec<Bedtime>, now: Instant) {
-    let Some(address) = host.site.addresses.get(store) else {
+/// Asks a store to support this store's hibernated leaders.
+fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>, now: Instant) {
+    let Some(address) = host.ctx.addresses.get(store) else {
         return;
     };
-    let question = AskSupport {
-        store: host.site.store,
+    let request = SupportRequest {
+        store: host.ctx.store,
         replicas,
     };
-    let body = proto::encode(&question);
-    let (host, peer) = (host.clone(), host.site.client.peer(&address, Lane::Fast));
-    let deadline = now + host.site.terms.lease;
-    peer.call_with(method::STORE_SUPPORT, body, deadline, move |answer| {
-        let answer = answer
+    let body = proto::encode(&request);
+    let (host, peer) = (host.clone(), host.ctx.client.peer(&address, Lane::Fast));
+    let deadline = now + host.ctx.lease_config.duration;
+    peer.call_with(method::STORE_SUPPORT, body, deadline, move |response| {
+        let response = response
             .ok()
-            .and_then(|body| proto::decode::<Supported>(&body).ok());
-        let is_whole =
-            |answer: &Supported| answer.store == store && answer.replicas.len() == question.replicas.len();
-        let Some(answer) = answer.filter(is_whole) else {
+            .and_then(|body| proto::decode::<SupportResponse>(&body).ok());
+        let is_valid = |response: &SupportResponse| {
+            response.store == store && response.fortified.len() == request.replicas.len()
+        };
+        let Some(response) = response.filter(is_valid) else {
             return;
         };
-        host.site.dormitory.supports.heard(store, answer.epoch, now);
-        let pairs = question.replicas.iter().zip(answer.replicas);
-        for (bedtime, _) in pairs.filter(|(_, stands_by)| *stands_by) {
-            let leader = host.replica(bedtime.route.range);
-            if let Some(leader) = leader.filter(|leader| leader.id == bedtime.route.from) {
-                leader.note_supporter(bedtime, answer.epoch);
+        host.ctx
+            .hibernation
+            .support
+            .record_response(store, response.epoch, now);
+        let pairs = request.replicas.iter().zip(response.fortified);
+        for (expected, _) in pairs.filter(|(_, is_fortified)| *is_fortified) {
+            let leader = host.replica(expected.route.range);
+            if let Some(leader) = leader.filter(|leader| leader.id == expected.route.from) {
+                leader.record_fortifier(expected, response.epoch);
             }
         }
     });
@@ -174,37 +202,40 @@ mod tests {
     const STORE: StoreId = StoreId(2);
 
     #[test]
-    fn a_word_counts_for_its_epoch_since_it_was_asked_for() {
-        let (supports, begin) = (Supports::default(), clock::now());
-        let ms = |ms| begin + Duration::from_millis(ms);
-        assert_eq!(supports.since(STORE, 7, begin), None);
-        supports.heard(STORE, 7, ms(300));
-        supports.heard(STORE, 6, ms(150));
-        assert_eq!(supports.since(STORE, 7, ms(400)), Some(ms(300)));
-        supports.heard(STORE, 8, ms(450));
-        assert_eq!(supports.since(STORE, 7, ms(500)), None);
+    fn support_is_per_epoch_and_runs_from_request_time() {
+        let (supports, start) = (StoreSupport::default(), clock::now());
+        let ms = |ms| start + Duration::from_millis(ms);
+        assert_eq!(supports.supported_since(STORE, 7, start), None);
+        supports.record_response(STORE, 7, ms(300));
+        supports.record_response(STORE, 6, ms(150));
+        assert_eq!(supports.supported_since(STORE, 7, ms(400)), Some(ms(300)));
+        supports.record_response(STORE, 8, ms(450));
+        assert_eq!(supports.supported_since(STORE, 7, ms(500)), None);
     }
 
     #[test]
-    fn nobody_is_asked_for_a_word_that_is_not_relied_on() {
-        let (supports, begin) = (Supports::default(), clock::now());
-        supports.heard(STORE, 7, begin);
-        supports.since(STORE, 7, begin + Duration::from_secs(5));
-        assert_eq!(supports.in_use(begin + UNUSED), [STORE]);
+    fn unused_support_is_not_renewed() {
+        let (supports, start) = (StoreSupport::default(), clock::now());
+        supports.record_response(STORE, 7, start);
+        supports.supported_since(STORE, 7, start + Duration::from_secs(5));
+        assert_eq!(supports.in_use(start + SUPPORT_IDLE_TIMEOUT), [STORE]);
         assert!(
             supports
-                .in_use(begin + Duration::from_secs(5) + UNUSED)
+                .in_use(start + Duration::from_secs(5) + SUPPORT_IDLE_TIMEOUT)
                 .is_empty()
         );
-        assert_eq!(supports.since(STORE, 7, begin + UNUSED), None);
+        assert_eq!(
+            supports.supported_since(STORE, 7, start + SUPPORT_IDLE_TIMEOUT),
+            None
+        );
     }
 
     #[test]
-    fn ranges_that_want_support_take_turns() {
-        let supports = Supports::default();
-        (0..=BATCH as u64).for_each(|range| supports.want(RangeId(range)));
-        assert_eq!(supports.take_wanting().len(), BATCH);
-        assert_eq!(supports.take_wanting(), [RangeId(BATCH as u64)]);
-        assert!(supports.take_wanting().is_empty());
+    fn fortification_requests_are_batched_in_order() {
+        let supports = StoreSupport::default();
+        (0..=MAX_BATCH as u64).for_each(|range| supports.request_fortification(RangeId(range)));
+        assert_eq!(supports.take_pending().len(), MAX_BATCH);
+        assert_eq!(supports.take_pending(), [RangeId(MAX_BATCH as u64)]);
+        assert!(supports.take_pending().is_empty());
     }
 }

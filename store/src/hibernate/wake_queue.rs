@@ -1,7 +1,10 @@
-//! Who has to wake, or to stand for election, by what is known of the stores now; and in which order.
+//! Wake queue: selects the replicas that must wake or campaign, given current store liveness, and
+//! orders them by priority.
 //!
-//! A store that is lost may have led thousands of ranges, and to elect them all takes seconds; the same after all stores were started. So the [watch](super::failure_detector) rouses a number at a
-//! time, and a range that a client [asks for](for_a_client) does not wait for its turn.
+//! A failed store may have led thousands of ranges, and electing new leaders for all of them takes
+//! seconds. The same holds after a full cluster restart. So the [failure
+//! detector](super::failure_detector) processes a limited number per pass, and a range that a
+//! client is waiting for [skips the queue](expedite).
 
 use std::sync::Arc;
 
@@ -11,142 +14,170 @@ use holdfast_common::types::ids::RangeId;
 
 use super::policy;
 use crate::host::Host;
-use crate::metrics::Cause;
+use crate::metrics::WakeCause;
 use crate::replica::Replica;
 
-/// Most replicas roused in one look.
-const MAX_ROUSED: usize = 128;
+/// Maximum number of replicas processed per pass.
+const MAX_WAKES_PER_PASS: usize = 128;
 
-/// Most of those that have no leader. The elections that clients wait for come on top, and need time, too.
-const MAX_HEIRS: usize = 64;
+/// Maximum number of those that have no leader. Elections expedited for clients are additional and
+/// need time too.
+const MAX_CAMPAIGNS_PER_PASS: usize = 64;
 
-/// Why a replica has to be roused.
+/// A pending wake-up or campaign of one replica.
 #[derive(Clone, Copy)]
-struct Due {
+struct WakeTask {
     rank: u32,
-    /// Why a sleeper wakes; nothing for one that is awake, and shall stand for election.
-    cause: Option<Cause>,
-    plight: Plight,
+    /// Reason to wake a hibernated replica. `None` for an active replica that should campaign.
+    cause: Option<WakeCause>,
+    priority: WakePriority,
 }
 
-/// How its range does meanwhile, the worst first.
+/// State of the range while the task waits, most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Plight {
-    /// Its leader is gone.
-    Bereft,
-    /// It knows of no leader. Others of the range may.
+enum WakePriority {
+    /// The leader's store has failed.
+    LeaderLost,
+    /// This replica knows of no leader, though others may.
     Leaderless,
-    /// Its leader has long been silent, on a store that lives. It may lead no more, and wait for its own turn.
-    Forsaken,
-    /// It serves: this one leads, and a store is back.
-    Serves,
+    /// The leader has long been silent, but its store is alive. It may have stepped down and be
+    /// waiting in its own store's queue.
+    LeaderSilent,
+    /// The range is serving. This replica is its leader, and a follower's store has returned.
+    Serving,
 }
 
-impl Due {
+impl WakeTask {
     fn can_wait(self) -> bool {
-        self.plight == Plight::Serves
+        self.priority == WakePriority::Serving
     }
 
-    /// Its place in the line. Who has `stood` in vain, for want of a majority perhaps, keeps nobody from a first try. Second heirs begin at the
-    /// other end of the ranges than the first do on their store, or the two would stand for the same ones at the same time.
-    fn place(self, range: RangeId, stood: u32) -> impl Ord + use<> {
-        let from_its_end = if self.rank.is_multiple_of(2) {
+    /// Returns the queue order. Replicas with failed `attempts`, perhaps for lack of a quorum,
+    /// never delay a first attempt. Even and odd ranks go through the ranges in opposite
+    /// directions, so that two stores don't campaign for the same ranges at the same time.
+    fn sort_key(self, range: RangeId, attempts: u32) -> impl Ord + use<> {
+        let range_order = if self.rank.is_multiple_of(2) {
             range.0
         } else {
             !range.0
         };
-        (self.can_wait(), stood, self.plight, self.rank, from_its_end)
+        (
+            self.can_wait(),
+            attempts,
+            self.priority,
+            self.rank,
+            range_order,
+        )
     }
 }
 
-/// Rouses who has to be; how many.
-pub(super) fn in_turn(host: &Host, now: Instant) -> usize {
+/// Wakes or starts campaigns on the most urgent replicas and returns their number.
+pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
     let replicas = host.replicas();
-    let mut due: Vec<_> = replicas
+    let mut tasks: Vec<_> = replicas
         .iter()
-        .inspect(|replica| replica.mind_restraint(now))
-        .filter_map(|replica| Some((replica, due(replica, now)?)))
+        .inspect(|replica| replica.update_campaign_gate(now))
+        .filter_map(|replica| Some((replica, wake_task(replica, now)?)))
         .collect();
-    let is_awake_leader = |replica: &&Arc<Replica>| !replica.is_still() && replica.leads();
-    let leaders = replicas.iter().filter(is_awake_leader).count();
-    let mut room = 0..host.site.dormitory.crowd.room(leaders);
-    let mut heirs = 0..MAX_HEIRS;
-    due.sort_by_cached_key(|(replica, due)| due.place(replica.range, replica.times_stood()));
-    due.retain(|(_, due)| match due.can_wait() {
-        true => room.next().is_some(),
-        false => heirs.next().is_some(),
+    let is_active_leader =
+        |replica: &&Arc<Replica>| !replica.is_hibernated() && replica.is_leader();
+    let leaders = replicas.iter().filter(is_active_leader).count();
+    let mut wake_budget = 0..host.ctx.hibernation.active_replicas.wake_budget(leaders);
+    let mut campaign_budget = 0..MAX_CAMPAIGNS_PER_PASS;
+    tasks.sort_by_cached_key(|(replica, tasks)| {
+        tasks.sort_key(replica.range, replica.campaign_attempts())
     });
-    due.truncate(MAX_ROUSED);
-    due.iter().for_each(|(replica, due)| rouse(replica, *due, now));
-    due.len()
+    tasks.retain(|(_, tasks)| match tasks.can_wait() {
+        true => wake_budget.next().is_some(),
+        false => campaign_budget.next().is_some(),
+    });
+    tasks.truncate(MAX_WAKES_PER_PASS);
+    tasks
+        .iter()
+        .for_each(|(replica, tasks)| execute(replica, *tasks, now));
+    tasks.len()
 }
 
-/// A client wants the leader, and `replica` is not that. If it has none, it is roused ahead of its turn.
-pub(crate) fn for_a_client(replica: &Replica) {
+/// Called when a client needs the leader and reached `replica` instead. If the range has no leader,
+/// wakes the replica or starts its campaign ahead of the queue.
+pub(crate) fn expedite(replica: &Replica) {
     let now = clock::now();
-    if let Some(due) = due(replica, now).filter(|due| !due.can_wait())
-        && replica.is_called_on(due.rank, now)
+    if let Some(task) = wake_task(replica, now).filter(|task| !task.can_wait())
+        && replica.try_expedite(task.rank, now)
     {
-        rouse(replica, due, now);
+        execute(replica, task, now);
     }
 }
 
-fn rouse(replica: &Replica, due: Due, now: Instant) {
-    due.cause.iter().for_each(|cause| replica.wake(*cause));
-    if matches!(due.cause, None | Some(Cause::LeaderLost)) && !replica.is_bound(now) {
-        replica.stand();
+fn execute(replica: &Replica, task: WakeTask, now: Instant) {
+    task.cause.iter().for_each(|cause| replica.wake(*cause));
+    if matches!(task.cause, None | Some(WakeCause::LeaderLost)) && !replica.in_vote_embargo(now) {
+        replica.campaign();
     }
 }
 
-/// Whether `replica` has to be roused; and which stores it wants to know about.
-fn due(replica: &Replica, now: Instant) -> Option<Due> {
-    let dormitory = &replica.site.dormitory;
-    let contact = |store| dormitory.liveness.contact(store, now);
-    let Some(bed) = replica.bed() else {
-        return due_awake(replica, now);
+/// Returns the pending task of `replica`, if any. Also keeps the stores that it depends on watched.
+fn wake_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
+    let hibernation = &replica.ctx.hibernation;
+    let status = |store| hibernation.liveness.status(store, now);
+    let Some(state) = replica.hibernate_state() else {
+        return campaign_task(replica, now);
     };
-    let relies_on = bed.relies_on.iter().map(|(store, _)| *store);
-    relies_on
-        .chain(bed.left.iter().copied())
-        .for_each(|store| dormitory.liveness.want(store, now));
-    if let Some(smaller) = policy::without_lost(&bed, contact) {
-        replica.lie_on(smaller, &bed);
+    let depends_on = state.depends_on.iter().map(|(store, _)| *store);
+    depends_on
+        .chain(state.unreachable.iter().copied())
+        .for_each(|store| hibernation.liveness.watch(store, now));
+    if let Some(updated) = policy::without_suspected(&state, status) {
+        replica.replace_hibernate_state(updated, &state);
     }
-    let cause = policy::wakes(&bed, contact, dormitory.heartbeat)?;
-    Some(Due {
-        rank: bed.rank,
+    let cause = policy::wake_cause(&state, status, hibernation.heartbeat_interval)?;
+    Some(WakeTask {
+        rank: state.rank,
         cause: Some(cause),
-        plight: if bed.leads { Plight::Serves } else { Plight::Bereft },
+        priority: if state.is_leader {
+            WakePriority::Serving
+        } else {
+            WakePriority::LeaderLost
+        },
     })
 }
 
-/// The same for one that is awake: whether it has to stand for election.
-fn due_awake(replica: &Replica, now: Instant) -> Option<Due> {
-    let dormitory = &replica.site.dormitory;
-    for store in replica.fellow_stores() {
-        dormitory.liveness.want(store, now);
+/// Like [`wake_task`] for an active replica: returns a task if it should campaign.
+fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
+    let hibernation = &replica.ctx.hibernation;
+    for store in replica.peer_stores() {
+        hibernation.liveness.watch(store, now);
     }
-    let is_in_crowd = dormitory.crowd.is_there();
-    let (plight, rank) = match replica.follows() {
+    let is_overloaded = hibernation.active_replicas.is_overloaded();
+    let (priority, rank) = match replica.leader_store_and_rank() {
         Some((store, rank)) => {
-            let bereft = dormitory.liveness.bereft(store, replica.leader_since(), now);
-            let bereft = bereft.filter(|since| policy::mourns(*since, is_in_crowd));
-            if policy::stands(bereft, rank, dormitory.heartbeat) {
-                (Plight::Bereft, rank)
+            let lost_for = hibernation
+                .liveness
+                .leader_lost_for(store, replica.leader_since(), now);
+            let lost_for =
+                lost_for.filter(|since| policy::in_fast_failover_window(*since, is_overloaded));
+            if policy::should_campaign(lost_for, rank, hibernation.heartbeat_interval) {
+                (WakePriority::LeaderLost, rank)
             } else {
-                // Behind that leader itself.
-                replica.is_forsaken(now).then_some((Plight::Forsaken, rank + 1))?
+                // Rank after the silent leader itself.
+                replica
+                    .is_leader_silent_too_long(now)
+                    .then_some((WakePriority::LeaderSilent, rank + 1))?
             }
         }
         None => {
-            let (leaderless, lease) = (replica.leaderless_for(now)?, replica.site.terms.lease);
-            policy::seeks_leader(leaderless, lease, is_in_crowd).then_some((Plight::Leaderless, 0))?
+            let (leaderless_for, lease) = (
+                replica.leaderless_for(now)?,
+                replica.ctx.lease_config.duration,
+            );
+            policy::should_campaign_leaderless(leaderless_for, lease, is_overloaded)
+                .then_some((WakePriority::Leaderless, 0))?
         }
     };
-    (!replica.is_bound(now) && replica.may_stand_again(now)).then_some(Due {
+    (!replica.in_vote_embargo(now) && replica.can_campaign_again(now)).then_some(WakeTask {
         rank,
         cause: None,
-        plight,
+        priority,
     })
 }
 
@@ -155,22 +186,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_tries_come_first_and_the_two_heirs_of_ranges_begin_at_different_ends() {
-        use Plight::{Bereft, Forsaken, Leaderless, Serves};
-        let in_line = [
-            (Bereft, 1, 0, 0),
-            (Bereft, 2, 0, 0),
-            (Bereft, 2, 1, 0),
-            (Bereft, 1, 1, 0),
+    fn first_attempts_come_first_and_ranks_alternate_direction() {
+        use WakePriority::{LeaderLost, LeaderSilent, Leaderless, Serving};
+        let ordered = [
+            (LeaderLost, 1, 0, 0),
+            (LeaderLost, 2, 0, 0),
+            (LeaderLost, 2, 1, 0),
+            (LeaderLost, 1, 1, 0),
             (Leaderless, 0, 0, 0),
-            (Forsaken, 0, 1, 0),
-            (Bereft, 0, 0, 1),
-            (Serves, 0, 0, 0),
+            (LeaderSilent, 0, 1, 0),
+            (LeaderLost, 0, 0, 1),
+            (Serving, 0, 0, 0),
         ];
-        let places = in_line.map(|(plight, range, rank, stood)| {
+        let keys = ordered.map(|(priority, range, rank, attempts)| {
             let cause = None;
-            Due { rank, cause, plight }.place(RangeId(range), stood)
+            WakeTask {
+                rank,
+                cause,
+                priority,
+            }
+            .sort_key(RangeId(range), attempts)
         });
-        assert!(places.is_sorted_by(|one, next| one < next));
+        assert!(keys.is_sorted_by(|one, next| one < next));
     }
 }

@@ -1,54 +1,68 @@
-//! What the Raft network asks of the store: see [`Groups`].
+//! The store's implementation of [`RaftGroups`], through which the Raft transport reaches local
+//! replicas.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::SnapshotHeader;
-use holdfast_common::raft::network::{Groups, Leader};
+use holdfast_common::raft::network::{MessageLeader, RaftGroups};
 use holdfast_common::raft::types::Raft;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use tokio::sync::Notify;
 
 use super::Host;
 use crate::fsm::snapshot;
-use crate::fsm::state_machine::RangeMachine;
+use crate::fsm::state_machine::RangeStateMachine;
 
-impl Groups<RangeMachine> for Host {
+impl RaftGroups<RangeStateMachine> for Host {
     fn raft(
         &self,
         range: RangeId,
         replica: ReplicaId,
-        leader: Option<Leader>,
-    ) -> Option<Arc<Raft<RangeMachine>>> {
+        leader: Option<MessageLeader>,
+    ) -> Option<Arc<Raft<RangeStateMachine>>> {
         let running = self
             .replicas
             .get(&range)
             .filter(|running| running.id == replica)?;
-        running.hear(leader);
+        running.on_raft_message(leader);
         Some(running.raft.clone())
     }
 
-    fn may_vote(&self, range: RangeId, replica: ReplicaId, given_up: Option<u64>) -> bool {
-        if self.site.dormitory.hangs(clock::now()) {
-            // It could not save a vote, and its group would do nothing else until it has.
+    fn may_vote(&self, range: RangeId, replica: ReplicaId, relinquished_term: Option<u64>) -> bool {
+        if self.ctx.hibernation.is_log_stalled(clock::now()) {
+            // The replica could not persist a vote, and its group would block until it did.
             return false;
         }
-        let running = self.replicas.get(&range).filter(|running| running.id == replica);
-        running.is_some_and(|running| !running.is_bound(clock::now()) && running.is_free_to_vote(given_up))
+        let running = self
+            .replicas
+            .get(&range)
+            .filter(|running| running.id == replica);
+        running.is_some_and(|running| {
+            !running.in_vote_embargo(clock::now()) && running.can_vote_soon(relinquished_term)
+        })
     }
 
-    fn births(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {
-        let succeeded = self.replica(range).is_some_and(|running| running.id > replica);
-        (!succeeded && !self.ledger.buried(replica)).then(|| self.born.clone())
+    fn creation_notifier(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {
+        let superseded = self
+            .replica(range)
+            .is_some_and(|running| running.id > replica);
+        (!superseded && !self.local_state.is_tombstoned(replica))
+            .then(|| self.replica_added.clone())
     }
 
-    fn accept_snapshot(&self, _: RangeId, replica: ReplicaId, _: &SnapshotHeader) -> Result<(), String> {
-        if self.ledger.buried(replica) {
-            return Err(format!("replica {replica} was destroyed here"));
+    fn accept_snapshot(
+        &self,
+        _: RangeId,
+        replica: ReplicaId,
+        _: &SnapshotHeader,
+    ) -> Result<(), String> {
+        if self.local_state.is_tombstoned(replica) {
+            return Err(format!("replica {replica} was destroyed on this store"));
         }
-        if self.site.disk.refuses_puts() {
-            return Err("the disk is nearly full".to_owned());
+        if self.ctx.disk.rejects_puts() {
+            return Err("the disk is almost full".to_owned());
         }
         Ok(())
     }
@@ -56,17 +70,18 @@ impl Groups<RangeMachine> for Host {
     fn accept_file(&self, range: RangeId, replica: ReplicaId, file: &Path) -> Result<(), String> {
         let header = snapshot::read_header(file).map_err(|error| error.to_string())?;
         let span = &header.row.span;
-        let held =
-            |other: RangeId| format!("range {other} holds, or is to hold, part of {span} on this store");
-        if let Some(other) = self.ledger.destroying_overlaps(span) {
-            return Err(held(other));
+        let overlap_error = |other: RangeId| {
+            format!("range {other} holds or has reserved part of {span} on this store")
+        };
+        if let Some(other) = self.local_state.overlapping_intent(span) {
+            return Err(overlap_error(other));
         }
         let displaced = self.displaced(replica, &header.row);
-        let displaced: Vec<_> = displaced.map(|dead| dead.id).collect();
-        let reserved = self.site.ranges.reserve(range, replica, span, &displaced);
+        let displaced: Vec<_> = displaced.map(|merged| merged.id).collect();
+        let reserved = self.ctx.ranges.reserve(range, replica, span, &displaced);
         reserved.map_err(|other| {
-            self.make_way(replica, &header);
-            held(other)
+            self.destroy_stale_source(replica, &header);
+            overlap_error(other)
         })
     }
 }

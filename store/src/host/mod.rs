@@ -1,10 +1,16 @@
-//! The host: which replicas run on this store, from birth to destruction.
+//! Replica lifecycle: the set of replicas that run on this store, from creation to destruction.
 //!
-//! At most one replica of a range runs at a time. A replica comes to be in five ways: found on disk at the start, created
-//! as the first of the cluster, created empty on the driver's order to wait for a snapshot, born of a split, or put in the
-//! place of a survivor whose group is lost. It ends by an order of the driver or by going into its left neighbour, and
-//! leaves a tombstone. Whoever changes what runs of a range holds that range's *turn*, so a
-//! split that is applied and an order that arrives never cross.
+//! At most one replica per range runs at a time. A replica starts in one of five ways:
+//!
+//! - loaded from disk at startup;
+//! - created for the cluster's first range;
+//! - created uninitialized by the placement driver, to wait for a snapshot;
+//! - created by a split;
+//! - created by unsafe recovery, to replace a survivor.
+//!
+//! A replica is destroyed by the placement driver or by a merge into its left neighbour, and leaves
+//! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
+//! races with an operator step.
 
 mod create_replica;
 mod groups;
@@ -30,330 +36,365 @@ use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::create_replica::Births;
-use self::range_host::Effects;
-use self::replica_map::Roster;
-use self::subsume::Ended;
+pub(crate) use self::create_replica::CreatedReplicas;
+use self::range_host::HostHandle;
+use self::replica_map::ReplicaMap;
+use self::subsume::SubsumedReplica;
 use crate::fsm::command;
-use crate::fsm::state::Identity;
-use crate::fsm::state_machine::{OpenError, RangeHost, RangeMachine, birth_log_id};
+use crate::fsm::state::ReplicaIdentity;
+use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine, initial_log_id};
 use crate::lifecycle::destroy;
-use crate::lifecycle::local_state::Ledger;
-use crate::lifecycle::startup::Found;
-use crate::replica::context::Site;
-use crate::replica::read::lease::Voting;
-use crate::replica::{Group, Replica, log_retention};
+use crate::lifecycle::local_state::LocalState;
+use crate::lifecycle::startup::LocalReplicas;
+use crate::replica::context::StoreContext;
+use crate::replica::read::lease::VoterStatus;
+use crate::replica::{RaftGroup, Replica, log_retention};
 
-/// Groups that are opened, or shut down, at a time.
-const AT_A_TIME: usize = 16;
+/// Maximum number of Raft groups that are opened or shut down concurrently.
+const MAX_CONCURRENT_GROUP_OPS: usize = 16;
 
-/// Why a replica does not start.
+/// Failure to start a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its state machine does not open.
+    /// The state machine cannot be opened.
     #[error(transparent)]
     Machine(#[from] OpenError),
-    /// Its log fails.
+    /// The Raft log engine failed.
     #[error(transparent)]
     Log(#[from] holdfast_common::raft::log::Error),
-    /// The engine failed.
+    /// The data engine failed.
     #[error(transparent)]
     Engine(#[from] crate::storage::engine::Error),
-    /// Its group does not start.
-    #[error("the Raft group of range {range} does not start: {error}")]
+    /// The Raft group cannot be started.
+    #[error("failed to start the Raft group of range {range}: {error}")]
     Group {
-        /// The range.
+        /// ID of the range.
         range: RangeId,
-        /// Why.
+        /// The underlying error.
         error: RaftError<TypeConfig, ConfigError>,
     },
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Machine(error) => error.is_damage(),
-            Self::Log(error) => error.is_damage(),
-            Self::Engine(error) => error.is_damage(),
+            Self::Machine(error) => error.is_corruption(),
+            Self::Log(error) => error.is_corruption(),
+            Self::Engine(error) => error.is_corruption(),
             Self::Group { .. } => false,
         }
     }
 }
 
-/// The right to change what runs of a range.
-type Turn = OwnedMutexGuard<()>;
+/// Guard of a range lock, which is required to start or stop a replica of the range.
+type RangeGuard = OwnedMutexGuard<()>;
 
-/// See the module.
+/// The set of replicas on this store.
 pub(crate) struct Host {
-    me: Weak<Self>,
-    pub site: Arc<Site>,
+    weak_self: Weak<Self>,
+    pub ctx: Arc<StoreContext>,
     pub log: LogEngine,
-    ledger: Ledger,
-    births: Births,
+    local_state: LocalState,
+    created: CreatedReplicas,
     outbound: Outbound,
-    replicas: Roster,
-    /// Tells that a replica has joined them.
-    born: Arc<Notify>,
-    turns: DashMap<RangeId, Arc<Mutex<()>>>,
-    /// Turns held from before a split is applied until its child runs.
-    splitting: DashMap<RangeId, Turn>,
-    /// Replicas that are being taken over, from before that is applied until their burial.
-    ended: DashMap<RangeId, Ended>,
-    burials: TaskTracker,
-    /// What each group begins with.
+    replicas: ReplicaMap,
+    /// Notified whenever a replica is registered.
+    replica_added: Arc<Notify>,
+    range_locks: DashMap<RangeId, Arc<Mutex<()>>>,
+    /// Range locks of split children, held from before the split is applied until the child runs.
+    splitting: DashMap<RangeId, RangeGuard>,
+    /// Replicas that are being subsumed, from before the merge is applied until their destruction
+    /// starts.
+    subsumed: DashMap<RangeId, SubsumedReplica>,
+    cleanup_tasks: TaskTracker,
+    /// Initial Raft configuration of every group.
     config: Arc<Config>,
-    /// Until when the replicas that the process began with are kept from elections.
-    grace_ends: Instant,
+    /// End of the vote embargo for the replicas that were loaded at startup.
+    embargo_ends: Instant,
 }
 
 impl Host {
-    /// A host without replicas.
+    /// Creates a host with no replicas.
     ///
     /// # Errors
-    /// The timings contradict each other.
+    /// Fails if the Raft timings are inconsistent.
     pub(crate) fn new(
-        site: Arc<Site>,
+        ctx: Arc<StoreContext>,
         log: LogEngine,
-        ledger: Ledger,
+        local_state: LocalState,
         outbound: Outbound,
         timings: &RaftTimings,
     ) -> Result<Arc<Self>, ConfigError> {
         let config = Config {
-            // Replicas see to these themselves: they sleep, and may be bound.
+            // Replicas control these themselves, because they may be hibernated or under a vote
+            // embargo.
             enable_elect: false,
             enable_tick: false,
             quorum_loss_probe_interval: None,
-            ..log_retention::by_owner(timings.config()?)
+            ..log_retention::with_manual_truncation(timings.config()?)
         };
-        let grace_ends = site.started + site.grace;
-        let births = Births::new(log.clone());
-        Ok(Arc::new_cyclic(|me| Self {
-            me: me.clone(),
-            site,
+        let embargo_ends = ctx.started + ctx.vote_embargo;
+        let created = CreatedReplicas::new(log.clone());
+        Ok(Arc::new_cyclic(|weak_self| Self {
+            weak_self: weak_self.clone(),
+            ctx,
             log,
-            ledger,
-            births,
+            local_state,
+            created,
             outbound,
-            replicas: Roster::default(),
-            born: Arc::default(),
-            turns: DashMap::new(),
+            replicas: ReplicaMap::default(),
+            replica_added: Arc::default(),
+            range_locks: DashMap::new(),
             splitting: DashMap::new(),
-            ended: DashMap::new(),
-            burials: TaskTracker::new(),
+            subsumed: DashMap::new(),
+            cleanup_tasks: TaskTracker::new(),
             config: Arc::new(config),
-            grace_ends,
+            embargo_ends,
         }))
     }
 
-    /// Measures what the log and the engine take, and did since the last call.
+    /// Updates the size and activity metrics of the Raft log engine and the data engine.
     pub(crate) fn observe_storage(&self) {
-        self.log.observe();
-        self.site.engine.observe();
+        self.log.update_metrics();
+        self.ctx.engine.record_metrics();
     }
 
-    /// Starts what a start found on disk.
+    /// Starts the replicas that were found on disk.
     ///
     /// # Errors
-    /// A replica does not start: the store must not run without it.
-    pub(crate) async fn start_all(self: &Arc<Self>, found: Found) -> Result<(), Error> {
-        let stored = found
-            .stored
+    /// Fails if any replica cannot be started. The store must not run without it.
+    pub(crate) async fn start_all(self: &Arc<Self>, local: LocalReplicas) -> Result<(), Error> {
+        let stored = local
+            .initialized
             .into_iter()
             .map(|stored| (stored.range, stored.replica));
-        let mut all: Vec<_> = stored.chain(found.empty.iter().copied()).collect();
-        for (range, replica) in self.births.all()? {
-            if found.empty.contains(&(range, replica)) {
-                // It waits yet, and the child of an earlier split is not to take its place.
+        let mut all: Vec<_> = stored.chain(local.uninitialized.iter().copied()).collect();
+        for (range, replica) in self.created.all()? {
+            if local.uninitialized.contains(&(range, replica)) {
+                // The replica is still uninitialized. Keep its record so that the child of an
+                // earlier split cannot replace it.
                 continue;
             }
-            let superseded =
-                all.iter().any(|(known, _)| *known == range) || found.unborn.contains(&(range, replica));
-            if superseded || self.ledger.buried(replica) {
-                self.births.forget(replica).await?;
+            let superseded = all.iter().any(|(other, _)| *other == range)
+                || local.pending_split.contains(&(range, replica));
+            if superseded || self.local_state.is_tombstoned(replica) {
+                self.created.remove(replica).await?;
             } else {
                 all.push((range, replica));
             }
         }
         let count = all.len();
         let started = stream::iter(all).map(|(range, replica)| async move {
-            let turn = self.turn(range).await;
-            if self.ledger.is_taken_over(replica) || self.ledger.buried(replica) {
-                // Its left neighbour was started before it, and has taken it over by now.
+            let guard = self.lock_range(range).await;
+            if self.local_state.is_subsumed(replica) || self.local_state.is_tombstoned(replica) {
+                // Its left neighbour started earlier and has already subsumed it.
                 return Ok(());
             }
-            // What it may be bound by, it promised before the process started.
-            self.start(&turn, range, replica, Some(self.grace_ends))
+            // Any lease promise that still binds it was made before this process started.
+            self.start(&guard, range, replica, Some(self.embargo_ends))
                 .await
                 .map(drop)
         });
         started
-            .buffer_unordered(AT_A_TIME)
+            .buffer_unordered(MAX_CONCURRENT_GROUP_OPS)
             .try_for_each(|()| async { Ok(()) })
             .await?;
-        tracing::info!(replicas = count, "the replicas run");
+        tracing::info!(replicas = count, "replicas started");
         Ok(())
     }
 
-    /// The replica of a range that runs here.
+    /// Returns the running replica of `range`, if any.
     pub(crate) fn replica(&self, range: RangeId) -> Option<Arc<Replica>> {
         self.replicas.get(&range).map(|replica| replica.clone())
     }
 
-    /// All replicas that run here.
+    /// Returns all running replicas.
     pub(crate) fn replicas(&self) -> Arc<[Arc<Replica>]> {
         self.replicas.all()
     }
 
-    /// Destroys a replica, which need not be here, and leaves its tombstone. Not one that a majority follows, whoever asks:
-    /// but one that only believes that it leads, because those who could tell it are gone, has nothing to lead.
-    pub(crate) async fn destroy(&self, range: RangeId, replica: ReplicaId) -> Result<(), StepError> {
+    /// Destroys a replica, which need not exist on this store, and leaves a tombstone.
+    ///
+    /// Always rejects destroying a leader that has a quorum. A stale leader, which only considers
+    /// itself leader because its peers are gone, is destroyed.
+    pub(crate) async fn destroy(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), StepError> {
         if let Some(running) = self.replica(range).filter(|running| running.id == replica)
-            && running.leads()
-            && running.standing().voting != Voting::No
-            && let Ok(Ok(())) = clock::timeout(self.site.terms.lease, running.confirm()).await
+            && running.is_leader()
+            && running.leader_status().voter_status != VoterStatus::NonVoter
+            && let Ok(Ok(())) =
+                clock::timeout(self.ctx.lease_config.duration, running.read_index()).await
         {
-            return Err(StepError::Refused(format!(
-                "replica {replica} leads range {range}"
+            return Err(StepError::Rejected(format!(
+                "replica {replica} is the leader of range {range}"
             )));
         }
         self.fence(range, replica).await
     }
 
-    /// Destroys a replica whose range is known to be no more, or whose group was given up, even if it leads it.
+    /// Destroys a replica even if it is the leader. For ranges that are known to no longer exist,
+    /// and for groups that were abandoned.
     pub(crate) async fn fence(&self, range: RangeId, replica: ReplicaId) -> Result<(), StepError> {
-        if self.ledger.buried(replica) && self.replica(range).is_none_or(|running| running.id != replica) {
+        if self.local_state.is_tombstoned(replica)
+            && self
+                .replica(range)
+                .is_none_or(|running| running.id != replica)
+        {
             return Ok(());
         }
-        let turn = self.turn(range).await;
+        let lock = self.lock_range(range).await;
         let running = self.replica(range).filter(|running| running.id == replica);
         if let Some(running) = &running {
-            self.stop(&turn, running).await;
+            self.stop(&lock, running).await;
         }
-        let destroyed = destroy::destroy(&self.site.engine, &self.log, &self.ledger, range, replica).await;
-        if let Err(error) = destroyed {
-            self.site
-                .alarm
-                .raise(format!("destroying replica {replica} of range {range}: {error}"));
-            return Err(StepError::Busy("the store has failed".to_owned()));
+        let result = destroy::destroy(
+            &self.ctx.engine,
+            &self.log,
+            &self.local_state,
+            range,
+            replica,
+        )
+        .await;
+        if let Err(error) = result {
+            self.ctx.fatal.raise(format!(
+                "failed to destroy replica {replica} of range {range}: {error}"
+            ));
+            return Err(StepError::Busy(
+                "the store has hit a fatal error".to_owned(),
+            ));
         }
         if running.is_some() {
-            self.site.ranges.remove(range);
+            self.ctx.ranges.remove(range);
         }
-        self.births
-            .forget(replica)
+        self.created
+            .remove(replica)
             .await
             .map_err(|error| self.log_failed(&error))?;
-        tracing::info!(%range, %replica, "a replica was destroyed");
-        // Nobody else waits for the turn: the map and this hold it.
-        self.turns
-            .remove_if(&range, |_, turn| Arc::strong_count(turn) <= 2);
-        self.site.news.of_all();
+        tracing::info!(%range, %replica, "replica destroyed");
+        // With two references (the map and this guard), no other task is waiting for the lock.
+        self.range_locks
+            .remove_if(&range, |_, lock| Arc::strong_count(lock) <= 2);
+        self.ctx.dirty_ranges.mark_all();
         Ok(())
     }
 
-    /// Shuts every group down.
+    /// Shuts down all Raft groups.
     pub(crate) async fn stop_all(&self) {
         let replicas = self.replicas().to_vec();
         stream::iter(replicas)
-            .for_each_concurrent(AT_A_TIME, |replica| async move {
-                let turn = self.turn(replica.range).await;
-                self.stop(&turn, &replica).await;
+            .for_each_concurrent(MAX_CONCURRENT_GROUP_OPS, |replica| async move {
+                let guard = self.lock_range(replica.range).await;
+                self.stop(&guard, &replica).await;
             })
             .await;
-        self.burials.close();
-        self.burials.wait().await;
+        self.cleanup_tasks.close();
+        self.cleanup_tasks.wait().await;
     }
 
-    /// Waits for the turn of a range.
-    async fn turn(&self, range: RangeId) -> Turn {
-        let turn = self.turns.entry(range).or_default().clone();
-        turn.lock_owned().await
+    /// Acquires the range lock.
+    async fn lock_range(&self, range: RangeId) -> RangeGuard {
+        let lock = self.range_locks.entry(range).or_default().clone();
+        lock.lock_owned().await
     }
 
-    /// Starts a replica whose turn is held. `bound_until`: until when it may be bound by what it promised before and does not remember; none if
-    /// it never ran.
+    /// Starts a replica under its range lock. `embargo_until` is the time until which it may be
+    /// bound by a lease promise from an earlier run, or `None` if it never ran.
     async fn start(
         &self,
-        turn: &Turn,
+        guard: &RangeGuard,
         range: RangeId,
         replica: ReplicaId,
-        bound_until: Option<Instant>,
+        embargo_until: Option<Instant>,
     ) -> Result<Arc<Replica>, Error> {
-        let replica = self.open(turn, range, replica, bound_until).await?;
-        self.join(&replica, bound_until);
+        let replica = self.open(guard, range, replica, embargo_until).await?;
+        self.register(&replica, embargo_until);
         Ok(replica)
     }
 
-    /// The first half of [`start`](Self::start): the replica runs, and hears from nobody until it is let [`join`](Self::join) the others.
+    /// First half of [`start`](Self::start). The replica runs, but receives no messages until
+    /// [`register`](Self::register) is called.
     async fn open(
         &self,
-        _turn: &Turn,
+        _guard: &RangeGuard,
         range: RangeId,
         replica: ReplicaId,
-        bound_until: Option<Instant>,
+        embargo_until: Option<Instant>,
     ) -> Result<Arc<Replica>, Error> {
-        let identity = Identity {
+        let identity = ReplicaIdentity {
             range,
             replica,
-            store: self.site.store,
+            store: self.ctx.store,
         };
         let machines = TaskTracker::new();
-        let host: Arc<dyn RangeHost> = Arc::new(Effects::new(self.me.clone(), &machines));
-        let machine = RangeMachine::open(identity, self.site.engine.clone(), host).await?;
+        let host: Arc<dyn RangeHost> = Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
+        let machine = RangeStateMachine::open(identity, self.ctx.engine.clone(), host).await?;
         let shared = machine.shared();
-        // What no leader wrote is a birth, and there is no log of it.
+        // An applied position that no leader wrote is the replica's initial position, and has no
+        // log entry.
         let origin = shared
             .get()
             .applied
-            .filter(|applied| applied.leader_id.term == birth_log_id().leader_id.term);
+            .filter(|applied| applied.leader_id.term == initial_log_id().leader_id.term);
         let log = self.log.group(range, replica, origin);
-        let pledge = log.pledge();
+        let fortification = log.fortification();
         if let Some(applied) = shared.get().applied {
-            log.give_way(applied).await?;
+            log.reset_if_conflicting(applied).await?;
         }
         let is_write: CanDelayCommit = |command| command::is_writes(&command.0);
-        let network = self.outbound.group(range, replica, is_write, log.disk_reads());
-        let (hush, paused, horizon) = (network.hush(), network.paused(), network.horizon());
+        let network = self
+            .outbound
+            .group(range, replica, is_write, log.disk_reads());
+        let (heartbeat_gate, paused, purge_watermark) = (
+            network.heartbeat_gate(),
+            network.paused(),
+            network.purge_watermark(),
+        );
         let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
         let raft = raft.map_err(|error| Error::Group { range, error })?;
-        self.site.ranges.insert(range, replica, shared.clone());
-        let group = Group {
+        self.ctx.ranges.insert(range, replica, shared.clone());
+        let group = RaftGroup {
             raft,
             shared,
-            machines,
-            hush,
-            paused,
-            horizon,
-            pledge,
+            machine_tracker: machines,
+            heartbeat_gate,
+            paused_followers: paused,
+            purge_watermark,
+            fortification,
         };
         Ok(Replica::start(
-            self.site.clone(),
+            self.ctx.clone(),
             (range, replica),
             group,
-            bound_until,
+            embargo_until,
         ))
     }
 
-    /// From now on the others of its group reach a replica.
-    fn join(&self, replica: &Arc<Replica>, bound_until: Option<Instant>) {
-        self.free_in_time(replica, bound_until);
-        self.replicas.join(replica.clone());
-        self.born.notify_waiters();
-        self.site.news.of(replica.range);
+    /// Makes a replica reachable by its peers.
+    fn register(&self, replica: &Arc<Replica>, embargo_until: Option<Instant>) {
+        self.schedule_embargo_end(replica, embargo_until);
+        self.replicas.insert(replica.clone());
+        self.replica_added.notify_waiters();
+        self.ctx.dirty_ranges.mark(replica.range);
     }
 
-    /// Stops a replica whose turn is held. When this returns, its state machine writes no more. Its rows are still there, and nobody else's may come
-    /// into their place: whoever has them go, or makes them another's, removes it from [`Site::ranges`].
-    async fn stop(&self, _turn: &Turn, replica: &Replica) {
-        self.replicas.leave(replica);
+    /// Stops a replica under its range lock. When this returns, its state machine no longer writes.
+    /// Its rows remain and its span stays reserved: the caller that deletes or reassigns the rows
+    /// removes it from [`StoreContext::ranges`].
+    async fn stop(&self, _guard: &RangeGuard, replica: &Replica) {
+        self.replicas.remove(replica);
         replica.stop().await;
-        self.site.ranges.release(replica.range);
-        self.site.news.of_all();
+        self.ctx.ranges.release(replica.range);
+        self.ctx.dirty_ranges.mark_all();
     }
 
     fn log_failed(&self, error: &holdfast_common::raft::log::Error) -> StepError {
-        self.site.alarm.raise(format!("the log failed: {error}"));
-        StepError::Busy("the store has failed".to_owned())
+        self.ctx
+            .fatal
+            .raise(format!("Raft log engine failed: {error}"));
+        StepError::Busy("the store has hit a fatal error".to_owned())
     }
 }

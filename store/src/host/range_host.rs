@@ -1,4 +1,5 @@
-//! What applying an entry asks of the store: see [`RangeHost`].
+//! The store's implementation of [`RangeHost`]: side effects of applying an entry that reach beyond
+//! its range.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -12,25 +13,26 @@ use holdfast_common::types::key::Span;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::{Host, Turn};
-use crate::feed::Kept;
-use crate::fsm::applied_state::SharedRange;
-use crate::fsm::apply::ChildSeed;
-use crate::fsm::command::Absorb;
+use super::{Host, RangeGuard};
+use crate::feed::FeedBuffer;
+use crate::fsm::applied_state::SharedAppliedState;
+use crate::fsm::apply::SplitChild;
+use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::{Identity, RangeState};
+use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::RangeHost;
 use crate::worker::consistency_check;
 
-/// The store, as one state machine sees it. It does not keep the host alive, which keeps the machine.
-pub(super) struct Effects {
+/// A state machine's handle to the host. The reference is weak because the host owns the state
+/// machine.
+pub(super) struct HostHandle {
     host: Weak<Host>,
-    /// Goes when the machine goes.
+    /// Dropped together with the state machine.
     _machine: TaskTrackerToken,
 }
 
-impl Effects {
-    /// For a machine that `machines` is to count for as long as it lives.
+impl HostHandle {
+    /// Creates a handle. `machines` tracks the state machine for as long as the handle lives.
     pub(super) fn new(host: Weak<Host>, machines: &TaskTracker) -> Self {
         Self {
             host,
@@ -39,8 +41,8 @@ impl Effects {
     }
 }
 
-impl RangeHost for Effects {
-    fn before_split<'a>(&'a self, child: &'a ChildSeed) -> BoxFuture<'a, io::Result<bool>> {
+impl RangeHost for HostHandle {
+    fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         async {
             let host = self
                 .host
@@ -51,51 +53,53 @@ impl RangeHost for Effects {
         .boxed()
     }
 
-    fn after_split(&self, child: ChildSeed) {
+    fn after_split(&self, child: SplitChild) {
         if let Some(host) = self.host.upgrade() {
             host.after_split(child);
         }
     }
 
-    fn take_over<'a>(&'a self, absorb: &'a Absorb) -> BoxFuture<'a, io::Result<RangeState>> {
+    fn before_merge<'a>(
+        &'a self,
+        commit_merge: &'a CommitMerge,
+    ) -> BoxFuture<'a, io::Result<RangeState>> {
         async {
             let host = self
                 .host
                 .upgrade()
                 .ok_or_else(|| io::Error::other("the store is stopping"))?;
-            host.take_over(absorb).await
+            host.subsume(commit_merge).await
         }
         .boxed()
     }
 
-    fn taken_over(&self, source: RangeId) {
+    fn after_merge(&self, source: RangeId) {
         if let Some(host) = self.host.upgrade() {
-            host.taken_over(source);
+            host.finish_subsume(source);
         }
     }
 
-    fn buried(&self, replica: ReplicaId) -> bool {
+    fn is_tombstoned(&self, replica: ReplicaId) -> bool {
         self.host
             .upgrade()
-            .is_some_and(|host| host.ledger.buried(replica))
+            .is_some_and(|host| host.local_state.is_tombstoned(replica))
     }
 
-    fn overlaps(&self, me: ReplicaId, span: &Span) -> Option<RangeId> {
+    fn find_overlap(&self, this: ReplicaId, span: &Span) -> Option<RangeId> {
         let host = self.host.upgrade()?;
-        // What has ended to be taken over has rows yet, and nobody to keep them.
-        let staying = host
-            .site
+        // A replica that was stopped to be subsumed still has rows, but no longer protects them.
+        let live = host
+            .ctx
             .ranges
-            .overlapping(me, span)
-            .find(|other| !host.ended.contains_key(&other.id));
-        staying
-            .map(|other| other.id)
-            .or_else(|| host.ledger.destroying_overlaps(span))
+            .overlapping(this, span)
+            .find(|other| !host.subsumed.contains_key(&other.id));
+        live.map(|other| other.id)
+            .or_else(|| host.local_state.overlapping_intent(span))
     }
 
-    fn displace<'a>(
+    fn stop_merged_sources<'a>(
         &'a self,
-        me: ReplicaId,
+        this: ReplicaId,
         snapshot: &'a RangeRow,
     ) -> BoxFuture<'a, io::Result<Vec<(RangeId, Span)>>> {
         async move {
@@ -103,78 +107,84 @@ impl RangeHost for Effects {
                 .host
                 .upgrade()
                 .ok_or_else(|| io::Error::other("the store is stopping"))?;
-            host.displace(me, snapshot).await
+            host.displace(this, snapshot).await
         }
         .boxed()
     }
 
-    fn leave_feed(&self, range: RangeId, feed: Kept) {
+    fn stash_feed(&self, range: RangeId, feed: FeedBuffer) {
         if let Some(host) = self.host.upgrade() {
-            host.site.feeds.leave(range, feed);
+            host.ctx.feeds.put_handover(range, feed);
         }
     }
 
-    fn take_feed(&self, range: RangeId) -> Option<Kept> {
-        self.host.upgrade()?.site.feeds.take(range)
+    fn take_feed(&self, range: RangeId) -> Option<FeedBuffer> {
+        self.host.upgrade()?.ctx.feeds.take_handover(range)
     }
 
-    fn check_begins(&self, me: Identity, check: u64) {
+    fn before_consistency_check(&self, this: ReplicaIdentity, check: u64) {
         if let Some(host) = self.host.upgrade() {
-            consistency_check::begin(&host.site, me, check);
+            consistency_check::mark_pending(&host.ctx, this, check);
         }
     }
 
-    fn check<'a>(&'a self, me: Identity, check: u64) -> BoxFuture<'a, ()> {
+    fn run_consistency_check<'a>(&'a self, this: ReplicaIdentity, check: u64) -> BoxFuture<'a, ()> {
         async move {
-            // Not the host: applying may wait for the engine, and whoever stops the host for what applies.
-            let site = self.host.upgrade().map(|host| host.site.clone());
-            if let Some(site) = site {
-                consistency_check::at_entry(&site, me, check).await;
+            // Hold only the context, not the host: apply may wait for the engine, and stopping the
+            // host waits for apply.
+            let ctx = self.host.upgrade().map(|host| host.ctx.clone());
+            if let Some(ctx) = ctx {
+                consistency_check::start_checksum(&ctx, this, check).await;
             }
         }
         .boxed()
     }
 
-    fn changed(&self, range: RangeId) {
+    fn descriptor_changed(&self, range: RangeId) {
         if let Some(host) = self.host.upgrade() {
-            // If a snapshot was being let in, it is installed now.
-            host.site.ranges.release(range);
-            host.site.news.of(range);
-            host.look_at_merge(range);
-            host.keep_elsewhere(range);
+            // Any snapshot that had reserved a span is installed by now.
+            host.ctx.ranges.release(range);
+            host.ctx.dirty_ranges.mark(range);
+            host.wake_merge_task(range);
+            host.announce_feed(range);
         }
     }
 }
 
 impl Host {
-    /// Takes the child's turn, which [`after_split`](Self::after_split) passes on to its start, and stops a replica that
-    /// waits for a snapshot of it. False when the range has a later replica here, which is not to be replaced by the child's.
-    async fn before_split(&self, child: &ChildSeed) -> io::Result<bool> {
+    /// Acquires the child's range lock, which [`after_split`](Self::after_split) passes on to start
+    /// the child, and stops any uninitialized replica of the child range. Returns false if the
+    /// store has a newer replica of that range, which the child must not replace.
+    async fn before_split(&self, child: &SplitChild) -> io::Result<bool> {
         let range = child.descriptor.id;
-        let turn = self.turn(range).await;
+        let guard = self.lock_range(range).await;
         if let Some(replica) = child.replica()
-            && self.births.has_later(range, replica).map_err(io::Error::other)?
+            && self
+                .created
+                .has_newer(range, replica)
+                .map_err(io::Error::other)?
         {
-            tracing::info!(%range, %replica, "the child of a split has a successor here already, and is not born");
+            tracing::info!(%range, %replica, "skipping split child: a newer replica of its range \
+                exists on this store");
             return Ok(false);
         }
         if let Some(running) = self.replica(range) {
             if running.descriptor().is_some() {
                 return Err(io::Error::other(format!(
-                    "range {range}, about to be born, has data here already"
+                    "split child range {range} already has data on this store"
                 )));
             }
-            self.stop(&turn, &running).await;
+            self.stop(&guard, &running).await;
         }
-        self.splitting.insert(range, turn);
+        self.splitting.insert(range, guard);
         Ok(true)
     }
 
-    /// Starts the child. On the store that leads the parent it campaigns at once, so that the new range is without a
-    /// leader for a moment only.
-    fn after_split(self: &Arc<Self>, child: ChildSeed) {
+    /// Starts the split child. On the store that leads the parent, the child campaigns immediately,
+    /// so the new range is leaderless only briefly.
+    fn after_split(self: &Arc<Self>, child: SplitChild) {
         let range = child.descriptor.id;
-        let Some((_, turn)) = self.splitting.remove(&range) else {
+        let Some((_, guard)) = self.splitting.remove(&range) else {
             return;
         };
         let leads_parent = self.replicas().iter().any(|replica| {
@@ -182,28 +192,41 @@ impl Host {
             replica
                 .descriptor()
                 .is_some_and(|parent| ends_there(&parent.span))
-                && replica.leads()
+                && replica.is_leader()
         });
-        let Some(replica) = child.replica() else { return };
-        // Known at once, so that whoever asks the parent for what it lost learns where that is.
-        let shared = SharedRange::default();
+        let Some(replica) = child.replica() else {
+            return;
+        };
+        // Index the child immediately, so that requests sent to the parent for the child's keys are
+        // redirected.
+        let shared = SharedAppliedState::default();
         shared.update(|view| view.descriptor = Some(child.descriptor.clone()));
-        self.site.ranges.insert(range, replica, shared);
-        tokio::spawn(self.clone().bear(turn, range, replica, leads_parent));
+        self.ctx.ranges.insert(range, replica, shared);
+        tokio::spawn(
+            self.clone()
+                .start_split_child(guard, range, replica, leads_parent),
+        );
     }
 
-    async fn bear(self: Arc<Self>, turn: Turn, range: RangeId, replica: ReplicaId, campaign: bool) {
-        let bound_until = self.bound_until(range, replica);
-        let child = match self.open(&turn, range, replica, bound_until).await {
+    async fn start_split_child(
+        self: Arc<Self>,
+        guard: RangeGuard,
+        range: RangeId,
+        replica: ReplicaId,
+        campaign: bool,
+    ) {
+        let embargo_until = self.embargo_until(range, replica);
+        let child = match self.open(&guard, range, replica, embargo_until).await {
             Ok(child) => child,
             Err(error) => return drop(self.start_failed(range, &error)),
         };
         failpoint::reached(Step::ChildStarted);
-        // It does not ask first whether it would be voted for. So it does this before any leader of the range can reach it: it must not have
-        // acknowledged one, nor may it have done so before and not remember.
-        if campaign && bound_until.is_none() && child.raft.trigger().elect(false).await.is_err() {
-            tracing::warn!(%range, %replica, "the range stopped before it could campaign");
+        // This election skips pre-vote, so it must start before any leader of the range can reach
+        // the child. The child must not have acknowledged a leader, either now or in an earlier run
+        // that it no longer remembers.
+        if campaign && embargo_until.is_none() && child.raft.trigger().elect(false).await.is_err() {
+            tracing::warn!(%range, %replica, "replica stopped before it could campaign");
         }
-        self.join(&child, bound_until);
+        self.register(&child, embargo_until);
     }
 }

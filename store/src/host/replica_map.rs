@@ -1,4 +1,4 @@
-//! The replicas that run on a store: each by its range, and all as a list.
+//! Map from range ID to running replica, with a cached list of all replicas.
 
 use std::sync::Arc;
 
@@ -9,37 +9,44 @@ use parking_lot::Mutex;
 
 use crate::replica::Replica;
 
-/// See the module.
+/// The replicas that run on a store.
 #[derive(Default)]
-pub(super) struct Roster {
+pub(super) struct ReplicaMap {
     by_range: DashMap<RangeId, Arc<Replica>, IdHash>,
-    /// Kept until one comes or goes. It is asked for a dozen times a second, and to make it of thousands touches each of them twice: that was a
-    /// tenth of what an idle store did.
+    /// Cached list, invalidated by every insert and removal. It is requested about a dozen times
+    /// per second, and rebuilding it touches each of thousands of replicas twice, which would cost
+    /// a tenth of an idle store's CPU time.
     all: Mutex<Option<Arc<[Arc<Replica>]>>>,
 }
 
-impl Roster {
-    /// The replica of `range`. Nobody comes or goes while this is held, so never hold it across an await, or while asking for
-    /// [`all`](Self::all): who waits to come or go has that locked.
+impl ReplicaMap {
+    /// Returns the replica of `range`. The guard blocks inserts and removals, so never hold it
+    /// across an await or while calling [`all`](Self::all): a blocked insert or removal holds the
+    /// list's lock.
     pub(super) fn get(&self, range: &RangeId) -> Option<Ref<'_, RangeId, Arc<Replica>>> {
         self.by_range.get(range)
     }
 
-    /// All of them, in no order.
+    /// Returns all replicas, in no particular order.
     pub(super) fn all(&self) -> Arc<[Arc<Replica>]> {
-        let list = || self.by_range.iter().map(|replica| replica.clone()).collect();
+        let list = || {
+            self.by_range
+                .iter()
+                .map(|replica| replica.clone())
+                .collect()
+        };
         self.all.lock().get_or_insert_with(list).clone()
     }
 
-    /// `replica` runs from now on.
-    pub(super) fn join(&self, replica: Arc<Replica>) {
+    /// Adds a running replica.
+    pub(super) fn insert(&self, replica: Arc<Replica>) {
         let mut all = self.all.lock();
         self.by_range.insert(replica.range, replica);
         *all = None;
     }
 
-    /// `replica` does not any more. Another one of its range stays.
-    pub(super) fn leave(&self, replica: &Replica) {
+    /// Removes `replica`. A different replica of the same range is left in place.
+    pub(super) fn remove(&self, replica: &Replica) {
         let mut all = self.all.lock();
         self.by_range
             .remove_if(&replica.range, |_, running| running.id == replica.id);

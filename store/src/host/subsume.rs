@@ -1,5 +1,6 @@
-//! Taking a range over on this store, and making way for snapshots over what was taken over elsewhere: see
-//! [`subsume`].
+//! The host's part of [subsumption](crate::lifecycle::subsume): removes the source replica of a
+//! merge, either when the merge is applied locally or when a snapshot that includes the merge
+//! displaces it.
 
 use std::io;
 use std::sync::Arc;
@@ -11,179 +12,207 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use tokio_util::task::TaskTracker;
 
-use super::range_host::Effects;
-use super::{Host, Turn};
-use crate::fsm::command::Absorb;
+use super::range_host::HostHandle;
+use super::{Host, RangeGuard};
+use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::snapshot::Header;
+use crate::fsm::snapshot::SnapshotHeader;
 use crate::fsm::state::RangeState;
 use crate::fsm::state_machine::RangeHost;
-use crate::lifecycle::subsume::Site;
+use crate::lifecycle::subsume::SubsumeContext;
 use crate::lifecycle::{destroy, subsume};
 use crate::replica::Replica;
 
-/// How long another store may take to say whether a replica of this one is up to date.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for asking another store whether a local replica's bounds are current.
+const BOUNDS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A replica that was taken over and is not buried yet.
-pub(super) struct Ended {
+/// A replica that was subsumed but is not yet destroyed.
+pub(super) struct SubsumedReplica {
     replica: ReplicaId,
-    turn: Turn,
+    guard: RangeGuard,
 }
 
 impl Host {
-    /// Ends the source's replica on this store and keeps its turn for [`taken_over`](Self::taken_over).
-    pub(super) async fn take_over(&self, absorb: &Absorb) -> io::Result<RangeState> {
-        let range = absorb.source;
-        let turn = self.turn(range).await;
+    /// Stops the source replica of a merge and keeps its range lock for
+    /// [`finish_subsume`](Self::finish_subsume).
+    pub(super) async fn subsume(&self, commit_merge: &CommitMerge) -> io::Result<RangeState> {
+        let range = commit_merge.source;
+        let guard = self.lock_range(range).await;
         if let Some(running) = self.replica(range) {
-            self.stop(&turn, &running).await;
+            self.stop(&guard, &running).await;
             if let Some(feed) = running.shared.feed().take() {
-                self.site.feeds.leave(range, feed);
+                self.ctx.feeds.put_handover(range, feed);
             }
         }
-        let host: Arc<dyn RangeHost> = Arc::new(Effects::new(self.me.clone(), &TaskTracker::new()));
-        let site = Site {
-            engine: &self.site.engine,
+        let host: Arc<dyn RangeHost> =
+            Arc::new(HostHandle::new(self.weak_self.clone(), &TaskTracker::new()));
+        let ctx = SubsumeContext {
+            engine: &self.ctx.engine,
             log: &self.log,
-            ledger: &self.ledger,
-            store: self.site.store,
+            local_state: &self.local_state,
+            store: self.ctx.store,
         };
-        let state = subsume::conclude(site, host, absorb).await?;
+        let state = subsume::prepare_subsume(ctx, host, commit_merge).await?;
         let replica = state.identity.replica;
-        self.ended.insert(range, Ended { replica, turn });
+        self.subsumed
+            .insert(range, SubsumedReplica { replica, guard });
         Ok(state)
     }
 
-    /// Buries the source's replica, whose rows are the target's now.
-    pub(super) fn taken_over(self: &Arc<Self>, source: RangeId) {
-        if let Some((_, Ended { replica, turn })) = self.ended.remove(&source) {
-            tracing::info!(range = %source, %replica, "the range went into its left neighbour");
-            self.site.ranges.remove(source);
-            self.burials.spawn(self.clone().bury(source, replica, turn));
+    /// Starts destroying the source replica, whose rows now belong to the target.
+    pub(super) fn finish_subsume(self: &Arc<Self>, source: RangeId) {
+        if let Some((_, SubsumedReplica { replica, guard })) = self.subsumed.remove(&source) {
+            tracing::info!(range = %source, %replica, "range merged into its left neighbour");
+            self.ctx.ranges.remove(source);
+            self.cleanup_tasks
+                .spawn(self.clone().destroy_subsumed(source, replica, guard));
         }
     }
 
-    async fn bury(self: Arc<Self>, range: RangeId, replica: ReplicaId, turn: Turn) {
-        let (engine, log, ledger) = (&self.site.engine, &self.log, &self.ledger);
-        let buried = async {
-            subsume::bury(engine, log, ledger, range, replica).await?;
-            Ok::<_, destroy::Error>(self.births.forget(replica).await?)
+    async fn destroy_subsumed(
+        self: Arc<Self>,
+        range: RangeId,
+        replica: ReplicaId,
+        guard: RangeGuard,
+    ) {
+        let (engine, log, local_state) = (&self.ctx.engine, &self.log, &self.local_state);
+        let destroy = async {
+            subsume::destroy_subsumed(engine, log, local_state, range, replica).await?;
+            Ok::<_, destroy::Error>(self.created.remove(replica).await?)
         };
-        if let Err(error) = buried.await {
-            self.site
-                .alarm
-                .raise(format!("burying replica {replica} of range {range}: {error}"));
+        if let Err(error) = destroy.await {
+            self.ctx.fatal.raise(format!(
+                "failed to destroy subsumed replica {replica} of range {range}: {error}"
+            ));
         }
-        drop(turn);
-        self.site.news.of_all();
+        drop(guard);
+        self.ctx.dirty_ranges.mark_all();
     }
 
-    /// What replicas here hold, but for `me`, that is to go when a snapshot of `me` is installed: their ranges were merged away, and nobody
-    /// else may have to take them over. For who ends on this store where they begin holds part of the snapshot's keys as well.
+    /// Returns the local ranges that installing a snapshot on `receiver` displaces. These ranges
+    /// were merged away, and no other local replica can still need to subsume them, because any
+    /// replica that ends where one of them begins also overlaps the snapshot.
     pub(super) fn displaced(
         &self,
-        me: ReplicaId,
+        receiver: ReplicaId,
         snapshot: &RangeRow,
     ) -> impl Iterator<Item = Arc<Descriptor>> {
-        let there = self.site.ranges.overlapping(me, &snapshot.span);
-        there.filter(move |held| was_merged_away(held, snapshot) && !begins_with(held, snapshot))
+        let overlapping = self.ctx.ranges.overlapping(receiver, &snapshot.span);
+        overlapping.filter(move |local| {
+            was_merged_away(local, snapshot) && !has_same_start(local, snapshot)
+        })
     }
 
-    /// Ends the replicas that a snapshot of `me` [displaces](Self::displaced), and keeps their turns for [`taken_over`](Self::taken_over). From left
-    /// to right: each may be about to take the next over, and ends when it has.
+    /// Stops the replicas that a snapshot for `receiver` [displaces](Self::displaced), and keeps
+    /// their range locks for [`finish_subsume`](Self::finish_subsume). Proceeds from left to right,
+    /// because each replica may be about to subsume the next and stops only after it has.
     pub(crate) async fn displace(
         &self,
-        me: ReplicaId,
+        receiver: ReplicaId,
         snapshot: &RangeRow,
     ) -> io::Result<Vec<(RangeId, Span)>> {
         let mut displaced = Vec::new();
-        while let Some(range) = self.first_displaced(me, snapshot) {
-            let turn = self.turn(range).await;
-            if self.first_displaced(me, snapshot) != Some(range) {
-                // It was destroyed meanwhile, or brought back from this store under larger bounds than the snapshot's.
+        while let Some(range) = self.first_displaced(receiver, snapshot) {
+            let guard = self.lock_range(range).await;
+            if self.first_displaced(receiver, snapshot) != Some(range) {
+                // In the meantime the replica was destroyed, or recovered on this store with a
+                // higher bounds version than the snapshot's.
                 continue;
             }
             if let Some(running) = self.replica(range) {
-                self.stop(&turn, &running).await;
+                self.stop(&guard, &running).await;
             }
-            let (replica, span) = subsume::give_way(&self.site.engine, &self.ledger, range).await?;
-            tracing::info!(%range, %replica, "a replica of a range that was merged away gives way to a snapshot");
-            self.ended.insert(range, Ended { replica, turn });
+            let (replica, span) =
+                subsume::prepare_displace(&self.ctx.engine, &self.local_state, range).await?;
+            tracing::info!(%range, %replica, "snapshot displaces replica of a merged range");
+            self.subsumed
+                .insert(range, SubsumedReplica { replica, guard });
             displaced.push((range, span));
         }
         Ok(displaced)
     }
 
-    fn first_displaced(&self, me: ReplicaId, snapshot: &RangeRow) -> Option<RangeId> {
-        let displaced = self.displaced(me, snapshot);
-        let running = displaced.filter(|held| !self.ended.contains_key(&held.id));
+    fn first_displaced(&self, receiver: ReplicaId, snapshot: &RangeRow) -> Option<RangeId> {
+        let displaced = self.displaced(receiver, snapshot);
+        let running = displaced.filter(|local| !self.subsumed.contains_key(&local.id));
         let first = running.min_by(|a, b| a.span.start().cmp(b.span.start()));
-        first.map(|held| held.id)
+        first.map(|local| local.id)
     }
 
-    /// Destroys the replica that begins where a snapshot of `me` does, if its range was merged away. The snapshot's range was split off there
-    /// since, so nothing is here of it yet, and its log will not ask for what was before. Not while another replica of this store ends there
-    /// and may have to take the dead one over. One whose bounds are as large as the snapshot's has done with that, for the bounds that
-    /// come of a merge are larger than both ranges' before; and so has one that has missed no change of its bounds until now.
-    /// What makes way may lead what is left of its group, if that is only itself.
-    pub(super) fn make_way(&self, me: ReplicaId, snapshot: &Header) {
-        let (row, by) = (&snapshot.row, snapshot.range);
-        let dead = self
-            .site
+    /// Destroys the local replica that starts at the same key as a snapshot for `receiver`, if its
+    /// range was merged away. The snapshot's range was split off at that key after the merge, so it
+    /// has no local data yet and its log never refers to the earlier state.
+    ///
+    /// Does nothing while another local replica ends at that key and may still have to subsume the
+    /// stale one. A left neighbour is past the merge if its bounds version is at least the
+    /// snapshot's (a merge yields a higher version than both of its inputs), or if it has missed no
+    /// bounds change so far.
+    ///
+    /// The stale replica may still be the leader of its group, if it is the only member left.
+    pub(super) fn destroy_stale_source(&self, receiver: ReplicaId, snapshot: &SnapshotHeader) {
+        let (row, snapshot_range) = (&snapshot.row, snapshot.range);
+        let stale = self
+            .ctx
             .ranges
-            .overlapping(me, &row.span)
-            .find(|held| was_merged_away(held, row) && begins_with(held, row));
-        let Some(replica) = dead.and_then(|dead| self.replica(dead.id)) else {
+            .overlapping(receiver, &row.span)
+            .find(|local| was_merged_away(local, row) && has_same_start(local, row));
+        let Some(replica) = stale.and_then(|stale| self.replica(stale.id)) else {
             return;
         };
-        let Some(host) = self.me.upgrade() else { return };
+        let Some(host) = self.weak_self.upgrade() else {
+            return;
+        };
         let (start, bounds) = (row.span.start().clone(), row.bounds);
-        self.burials.spawn(async move {
-            let mut done = Vec::new();
-            for left in host.ending_at(&start, bounds, by) {
-                if left.bounds_are_current(PATIENCE).await != Some(true) {
+        self.cleanup_tasks.spawn(async move {
+            let mut checked = Vec::new();
+            for left in host.ending_at(&start, bounds, snapshot_range) {
+                if left.bounds_are_current(BOUNDS_CHECK_TIMEOUT).await != Some(true) {
                     return;
                 }
-                done.push(left.id);
+                checked.push(left.id);
             }
-            // Another may have come meanwhile.
-            let came = host.ending_at(&start, bounds, by);
-            if came.iter().any(|left| !done.contains(&left.id)) {
+            // Another left neighbour may have appeared in the meantime.
+            let current = host.ending_at(&start, bounds, snapshot_range);
+            if current.iter().any(|left| !checked.contains(&left.id)) {
                 return;
             }
-            let dead = replica.range;
-            tracing::info!(range = %dead, replica = %replica.id, %by, "a replica of a range that was merged away makes way");
-            if let Err(error) = host.fence(dead, replica.id).await {
-                tracing::warn!(range = %dead, %error, "a dead replica could not be destroyed");
+            let stale = replica.range;
+            tracing::info!(range = %stale, replica = %replica.id, %snapshot_range, "destroying \
+                stale replica of a merged range to accept a snapshot");
+            if let Err(error) = host.fence(stale, replica.id).await {
+                tracing::warn!(range = %stale, %error, "failed to destroy stale replica");
             }
         });
     }
 
-    /// The replicas of this store, but for one of `except`, that end at `key` under bounds below `bounds`.
+    /// Returns the local replicas, other than that of `except`, that end at `key` and have a bounds
+    /// version below `bounds`.
     fn ending_at(&self, key: &Bytes, bounds: u64, except: RangeId) -> Vec<Arc<Replica>> {
         let replicas = self.replicas();
         let others = replicas.iter().filter(|other| other.range != except);
         let ends_there = |other: &Replica| {
-            let held = other.descriptor();
-            held.is_some_and(|held| !key.is_empty() && held.span.end() == key && held.epoch.bounds < bounds)
+            let local = other.descriptor();
+            local.is_some_and(|local| {
+                !key.is_empty() && local.span.end() == key && local.epoch.bounds < bounds
+            })
         };
         others.filter(|other| ends_there(other)).cloned().collect()
     }
 
-    /// Wakes a replica whose range is in the middle of a merge.
-    pub(super) fn look_at_merge(&self, range: RangeId) {
+    /// Notifies the replica that its merge state may have changed.
+    pub(super) fn wake_merge_task(&self, range: RangeId) {
         if let Some(replica) = self.replica(range) {
-            replica.merging.notify_one();
+            replica.merge_changed.notify_one();
         }
     }
 }
 
-/// Whether a snapshot tells that a range is no more: it has the range's first key under larger bounds, which only a merge brings about.
-fn was_merged_away(held: &Descriptor, snapshot: &RangeRow) -> bool {
-    snapshot.span.contains(held.span.start()) && snapshot.bounds > held.epoch.bounds
+/// Returns true if the snapshot proves that the local range no longer exists: it contains the
+/// range's start key at a higher bounds version, which only a merge can cause.
+fn was_merged_away(local: &Descriptor, snapshot: &RangeRow) -> bool {
+    snapshot.span.contains(local.span.start()) && snapshot.bounds > local.epoch.bounds
 }
 
-fn begins_with(held: &Descriptor, snapshot: &RangeRow) -> bool {
-    held.span.start() == snapshot.span.start()
+fn has_same_start(local: &Descriptor, snapshot: &RangeRow) -> bool {
+    local.span.start() == snapshot.span.start()
 }

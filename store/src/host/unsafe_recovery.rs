@@ -1,4 +1,5 @@
-//! Bringing a range back from one survivor: see [`unsafe_recovery`].
+//! The host's part of [unsafe recovery](crate::lifecycle::unsafe_recovery): surveys surviving
+//! replicas and replaces the chosen one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,63 +7,78 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::StepError;
-use holdfast_common::proto::recovery::{LogEnd, MAX_SURVEYED, Recover, Survivor};
+use holdfast_common::proto::recovery::{
+    LogEnd, MAX_STATUS_RANGES, RecoverRequest, SurvivingReplica,
+};
 use holdfast_common::raft::log;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
 use openraft::LinearizerOption;
 use tokio_util::task::TaskTracker;
 
-use super::range_host::Effects;
-use super::{Host, Turn};
+use super::range_host::HostHandle;
+use super::{Host, RangeGuard};
 use crate::fsm::state_machine::RangeHost;
-use crate::lifecycle::local_state::Succession;
+use crate::lifecycle::local_state::RecoveryIntent;
 use crate::lifecycle::unsafe_recovery;
 use crate::replica::Replica;
-use crate::replica::read::lease::Lease;
+use crate::replica::read::lease::LeaseState;
 
-/// Longest time that a majority is given to answer, however long leases are: whoever asks for a survey waits for 10 s.
-const MAX_PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum time to wait for a quorum, regardless of the lease duration. The caller of a survey
+/// times out after 10 s.
+const MAX_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Host {
-    /// What the replicas of these ranges hold.
-    pub(crate) async fn survey(&self, ranges: &[RangeId]) -> Result<Vec<Survivor>, log::Error> {
-        let here = ranges
+    /// Returns the state of the local replicas of `ranges`.
+    pub(crate) async fn survey(
+        &self,
+        ranges: &[RangeId],
+    ) -> Result<Vec<SurvivingReplica>, log::Error> {
+        let local = ranges
             .iter()
-            .take(MAX_SURVEYED)
+            .take(MAX_STATUS_RANGES)
             .filter_map(|range| self.replica(*range));
-        let here: Vec<_> = here.collect();
-        // All at once: each that has lost its majority takes as long as it may, and a question is small.
-        let asked = here.iter().map(|replica| has_majority(replica));
-        let answers = join_all(asked).await;
-        let said = here.iter().zip(answers);
-        said.map(|(replica, has_majority)| self.examine(replica, has_majority))
+        let local: Vec<_> = local.collect();
+        // Probe concurrently: every replica without a quorum takes the full timeout, and probes are
+        // cheap.
+        let probes = local.iter().map(|replica| has_quorum(replica));
+        let responses = join_all(probes).await;
+        let results = local.iter().zip(responses);
+        results
+            .map(|(replica, has_quorum)| self.describe_survivor(replica, has_quorum))
             .collect()
     }
 
     #[cfg(test)]
-    pub(crate) fn ledger_for_tests(&self) -> crate::lifecycle::local_state::Ledger {
-        self.ledger.clone()
+    pub(crate) fn local_state_for_tests(&self) -> crate::lifecycle::local_state::LocalState {
+        self.local_state.clone()
     }
 
-    fn examine(&self, replica: &Replica, has_majority: bool) -> Result<Survivor, log::Error> {
+    fn describe_survivor(
+        &self,
+        replica: &Replica,
+        has_quorum: bool,
+    ) -> Result<SurvivingReplica, log::Error> {
         let membership = replica.membership();
         let descriptor = replica.descriptor();
         let descriptor = descriptor.map_or_else(
             || Descriptor::unknown(replica.range),
             |descriptor| (*descriptor).clone(),
         );
-        Ok(Survivor {
+        Ok(SurvivingReplica {
             replica: replica.id,
             descriptor,
-            last: self.log_end(replica.range, replica.id)?,
+            log_end: self.log_end(replica.range, replica.id)?,
             configs: membership
                 .get_joint_config()
                 .iter()
                 .map(|config| config.iter().copied().collect())
                 .collect(),
-            members: membership.nodes().map(|(id, node)| (*id, node.store)).collect(),
-            has_majority,
+            members: membership
+                .nodes()
+                .map(|(id, node)| (*id, node.store))
+                .collect(),
+            has_quorum,
         })
     }
 
@@ -74,117 +90,152 @@ impl Host {
         }))
     }
 
-    /// Goes on with this store's replica alone. Refused, with nothing changed, while a majority of its group answers, and unless the
-    /// survivor is as it was when it was chosen; from the moment that the intent is recorded it is done, whatever happens.
-    pub(crate) async fn recover(self: &Arc<Self>, range: RangeId, order: Recover) -> Result<(), StepError> {
+    /// Recovers a range with this store's replica as its only voter.
+    ///
+    /// Rejected without any change if the group still has a quorum, or if the survivor has changed
+    /// since it was chosen. Once the intent is recorded, the recovery completes even after a crash.
+    pub(crate) async fn recover(
+        self: &Arc<Self>,
+        range: RangeId,
+        order: RecoverRequest,
+    ) -> Result<(), StepError> {
         if !order.from.is_some() {
-            return self.begin_anew(range, order).await;
+            return self.recreate_empty_range(range, order).await;
         }
-        if let Some(survivor) = self.replica(range).filter(|running| running.id == order.from)
-            && has_majority(&survivor).await
+        if let Some(survivor) = self
+            .replica(range)
+            .filter(|running| running.id == order.from)
+            && has_quorum(&survivor).await
         {
-            return Err(refused("its group is not dead: a majority answers".to_owned()));
+            return Err(rejected("the range still has a quorum".to_owned()));
         }
-        let turn = self.turn(range).await;
+        let guard = self.lock_range(range).await;
         let survivor = match self.replica(range) {
             Some(running) if running.id == order.to => return Ok(()),
             Some(running) if running.id == order.from => running,
-            _ => return Err(refused(format!("replica {} is not here", order.from))),
+            _ => {
+                return Err(rejected(format!(
+                    "replica {} is not on this store",
+                    order.from
+                )));
+            }
         };
-        check(&survivor, &order)?;
-        self.stop(&turn, &survivor).await;
+        validate_order(&survivor, &order)?;
+        self.stop(&guard, &survivor).await;
         let last = self
             .log_end(range, order.from)
             .map_err(|error| self.log_failed(&error))?;
-        if last != order.last {
+        if last != order.log_end {
             let restarted = self
-                .start(&turn, range, order.from, self.bound_until(range, order.from))
+                .start(
+                    &guard,
+                    range,
+                    order.from,
+                    self.embargo_until(range, order.from),
+                )
                 .await;
             restarted.map_err(|error| self.start_failed(range, &error))?;
-            return Err(refused(format!(
-                "its log ended with {} when it was chosen, and ends with {last} now: its group is not dead",
-                order.last
+            return Err(rejected(format!(
+                "the survivor's log advanced from {} to {last} since it was chosen: its Raft group \
+                 is still active",
+                order.log_end
             )));
         }
-        let succession = Succession {
+        let intent = RecoveryIntent {
             from: order.from,
             to: order.to,
             epoch: order.epoch,
             span: order.span,
         };
-        let succeeded = self.succeed(&turn, range, succession).await;
-        succeeded.map_err(|error| {
-            self.site
-                .alarm
-                .raise(format!("bringing range {range} back: {error}"));
-            StepError::Busy("the store has failed".to_owned())
+        let result = self.replace_survivor(&guard, range, intent).await;
+        result.map_err(|error| {
+            self.ctx
+                .fatal
+                .raise(format!("unsafe recovery of range {range} failed: {error}"));
+            StepError::Busy("the store has hit a fatal error".to_owned())
         })
     }
 
-    async fn succeed(
+    async fn replace_survivor(
         self: &Arc<Self>,
-        turn: &Turn,
+        guard: &RangeGuard,
         range: RangeId,
-        succession: Succession,
+        intent: RecoveryIntent,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let (from, to) = (succession.from, succession.to);
-        self.ledger.begin_recovery(range, succession.clone()).await?;
+        let (from, to) = (intent.from, intent.to);
+        self.local_state
+            .begin_recovery(range, intent.clone())
+            .await?;
         let machines = TaskTracker::new();
-        let effects: Arc<dyn RangeHost> = Arc::new(Effects::new(self.me.clone(), &machines));
-        unsafe_recovery::carry_out(
-            &self.site.engine,
+        let handle: Arc<dyn RangeHost> =
+            Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
+        unsafe_recovery::replace_survivor(
+            &self.ctx.engine,
             &self.log,
-            &self.ledger,
-            self.site.store,
-            effects,
+            &self.local_state,
+            self.ctx.store,
+            handle,
             range,
-            &succession,
+            &intent,
         )
         .await?;
-        self.births.forget(from).await?;
-        let successor = self.start(turn, range, to, None).await?;
-        tracing::warn!(%range, %from, %to, "the range goes on with this replica alone: what only the lost ones held is gone");
-        // It is alone: it is elected at once.
+        self.created.remove(from).await?;
+        let successor = self.start(guard, range, to, None).await?;
+        tracing::warn!(%range, %from, %to, "unsafe recovery: range continues with this replica \
+            only; writes held only by the lost replicas are gone");
+        // As the only voter, it wins immediately.
         if successor.raft.trigger().elect(false).await.is_err() {
-            tracing::warn!(%range, replica = %to, "the range stopped before it could campaign");
+            tracing::warn!(%range, replica = %to, "replica stopped before it could campaign");
         }
         Ok(())
     }
 }
 
-/// Whether a majority answers its leader, which may be this replica. That has to be asked: while a group sleeps, or is not read, nobody
-/// hears from anybody, and its log does not move either.
-async fn has_majority(replica: &Replica) -> bool {
-    let patience = (2 * replica.site.terms.lease).min(MAX_PATIENCE);
-    if !replica.leads() {
-        return replica.leader_has_majority(patience).await;
+/// Returns true if the replica's leader, which may be the replica itself, can reach a quorum. This
+/// needs an active probe, because a hibernated or idle group exchanges no messages and its log does
+/// not advance.
+async fn has_quorum(replica: &Replica) -> bool {
+    let timeout = (2 * replica.ctx.lease_config.duration).min(MAX_QUORUM_TIMEOUT);
+    if !replica.is_leader() {
+        return replica.leader_has_quorum(timeout).await;
     }
-    if replica.lease() == Lease::Held {
+    if replica.lease() == LeaseState::Valid {
         return true;
     }
-    // Answers to what is sent from now on count, whatever there is yet to apply.
-    let anew = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(patience);
-    let asked = clock::timeout(patience, replica.raft.get_read_linearizer(anew));
-    matches!(asked.await, Ok(Ok(_)))
+    // Count only acknowledgements of heartbeats sent from now on, and do not wait for apply.
+    let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
+    let probe = clock::timeout(timeout, replica.raft.get_read_linearizer(options));
+    matches!(probe.await, Ok(Ok(_)))
 }
 
-fn check(survivor: &Replica, order: &Recover) -> Result<(), StepError> {
+fn validate_order(survivor: &Replica, order: &RecoverRequest) -> Result<(), StepError> {
     let Some(descriptor) = survivor.descriptor() else {
-        return Err(refused("it waits for its first snapshot".to_owned()));
+        return Err(rejected(
+            "the replica is still waiting for its first snapshot".to_owned(),
+        ));
     };
-    if survivor.lease() == Lease::Held {
-        return Err(refused("it leads, and a majority answers it".to_owned()));
+    if survivor.lease() == LeaseState::Valid {
+        return Err(rejected(
+            "the replica is the leader and has a quorum".to_owned(),
+        ));
     }
     if !descriptor.span.overlaps(&order.span) {
-        return Err(refused(format!("nothing of {} is here", order.span)));
+        return Err(rejected(format!(
+            "the replica does not overlap {}",
+            order.span
+        )));
     }
-    if !order.epoch.is_at_least(descriptor.epoch) || order.epoch.generation() <= descriptor.epoch.generation()
+    if !order.epoch.is_at_least(descriptor.epoch)
+        || order.epoch.generation() <= descriptor.epoch.generation()
     {
-        return Err(refused(format!("epoch {} is not a later one", order.epoch)));
+        return Err(rejected(format!(
+            "epoch {} is not newer than the replica's",
+            order.epoch
+        )));
     }
     Ok(())
 }
 
-fn refused(why: String) -> StepError {
-    StepError::Refused(why)
+fn rejected(reason: String) -> StepError {
+    StepError::Rejected(reason)
 }

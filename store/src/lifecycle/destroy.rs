@@ -1,9 +1,16 @@
-//! Destroying a replica: its rows, its log, and the possibility that it ever comes back.
+//! Replica destruction: deletes a replica's rows and Raft log, and leaves a tombstone so that it
+//! can never be recreated.
 //!
-//! The order is what makes it safe to stop anywhere: first the tombstone and the intent, synced; then the rows, in chunks
-//! that let other ranges' writes pass between them, synced; then the log; last the intent is dropped. A start finds the
-//! intent and does it all again. The range's row goes with the first chunk, so no half-empty range is ever opened; until
-//! the intent is gone nobody else may take over the span ([`Ledger::destroying_overlaps`]).
+//! The order of steps makes a crash safe at any point:
+//!
+//! 1. Write the tombstone and the destroy intent, and sync.
+//! 2. Delete the rows in chunks, so that other ranges' writes can interleave, and sync.
+//! 3. Delete the Raft log.
+//! 4. Delete the intent.
+//!
+//! Startup repeats the procedure for every intent it finds. The range row is deleted in the first
+//! chunk, so a partially deleted range is never opened. No other replica may claim the span until
+//! the intent is gone ([`LocalState::overlapping_intent`]).
 
 use std::io;
 
@@ -16,44 +23,46 @@ use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 
 use super::local_state;
-use super::local_state::Ledger;
+use super::local_state::LocalState;
 use crate::fsm::range_row::RangeRow;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::{Batch, Engine, View};
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
 use crate::storage::{engine, keys};
 
-/// Rows deleted between two looks at the database; bounds the batch.
+/// Maximum number of rows deleted per chunk. Bounds the size of the write batch.
 const CHUNK_ROWS: usize = 4096;
 
-/// Bytes of rows after which a look ends: their values are read with their keys. Bounds the time that a view is held.
+/// Number of bytes after which a chunk ends, since the scan reads values along with keys. Bounds
+/// how long an engine snapshot is held.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Why a replica could not be destroyed. The process must exit: the intent is recorded and the next start resumes.
+/// Failure to destroy a replica. The process must exit; the next start resumes from the recorded
+/// intent.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The data database failed.
+    /// The data engine failed.
     #[error(transparent)]
     Engine(#[from] engine::Error),
-    /// The log's database failed.
+    /// The Raft log engine failed.
     #[error(transparent)]
     Log(#[from] holdfast_common::raft::log::Error),
-    /// The store's records failed.
+    /// The store's local state could not be read or written.
     #[error(transparent)]
-    Ledger(#[from] local_state::Error),
-    /// The range's row does not decode.
+    LocalState(#[from] local_state::Error),
+    /// The range row cannot be decoded.
     #[error(transparent)]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Engine(error) => error.is_damage(),
-            Self::Log(error) => error.is_damage(),
-            Self::Ledger(error) => error.is_damage(),
-            Self::Damaged(_) => true,
+            Self::Engine(error) => error.is_corruption(),
+            Self::Log(error) => error.is_corruption(),
+            Self::LocalState(error) => error.is_corruption(),
+            Self::Corrupt(_) => true,
         }
     }
 }
@@ -64,66 +73,74 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Destroys a replica whose group has been shut down, or which never was here: then only its tombstone is written.
-/// Repeating it does no harm.
+/// Destroys a replica whose Raft group has been shut down. If the replica never existed on this
+/// store, only writes its tombstone. Idempotent.
 pub async fn destroy(
     engine: &Engine,
     log: &LogEngine,
-    ledger: &Ledger,
+    local_state: &LocalState,
     range: RangeId,
     replica: ReplicaId,
 ) -> Result<(), Error> {
-    let held = match engine.view().await?.get(&keys::range_row(range))? {
-        Some(stored) => Some(RangeRow::decode(stored)?)
+    let span = match engine.snapshot().await?.get(&keys::range_row(range))? {
+        Some(encoded) => Some(RangeRow::decode(encoded)?)
             .filter(|row| row.replica == replica)
             .map(|row| row.span),
         None => None,
     };
-    ledger.begin(range, replica, held.clone()).await?;
-    failpoint::reached(Step::DestroyBegun);
-    carry_out(engine, log, ledger, range, replica, held).await
+    local_state
+        .begin_destroy(range, replica, span.clone())
+        .await?;
+    failpoint::reached(Step::DestroyStarted);
+    finish_destroy(engine, log, local_state, range, replica, span).await
 }
 
-/// Finishes what a crash interrupted. To be called at start, before any replica runs.
-pub async fn resume(engine: &Engine, log: &LogEngine, ledger: &Ledger) -> Result<(), Error> {
-    for (range, replica, held) in ledger.destroying() {
-        tracing::info!(%range, %replica, "finishing the destruction of a replica");
-        carry_out(engine, log, ledger, range, replica, held).await?;
+/// Completes destructions that a crash interrupted. Call at startup, before any replica runs.
+pub async fn resume(
+    engine: &Engine,
+    log: &LogEngine,
+    local_state: &LocalState,
+) -> Result<(), Error> {
+    for (range, replica, span) in local_state.destroy_intents() {
+        tracing::info!(%range, %replica, "resuming interrupted replica destruction");
+        finish_destroy(engine, log, local_state, range, replica, span).await?;
     }
     Ok(())
 }
 
-async fn carry_out(
+async fn finish_destroy(
     engine: &Engine,
     log: &LogEngine,
-    ledger: &Ledger,
+    local_state: &LocalState,
     range: RangeId,
     replica: ReplicaId,
-    held: Option<Span>,
+    span: Option<Span>,
 ) -> Result<(), Error> {
-    if let Some(span) = held {
-        delete(engine, keys::range_row_interval(range)).await?;
-        delete(engine, keys::records(&span)).await?;
-        delete(engine, keys::all_outcomes(range)).await?;
-        delete(engine, keys::tokens(&span)).await?;
-        delete(engine, keys::locks(&span)).await?;
-        delete(engine, keys::decisions(&span)).await?;
-        // The log goes only when the rows can't come back: without its log a replica must have no rows.
+    if let Some(span) = span {
+        delete_interval(engine, keys::range_row_interval(range)).await?;
+        delete_interval(engine, keys::records(&span)).await?;
+        delete_interval(engine, keys::all_outcomes(range)).await?;
+        delete_interval(engine, keys::idempotency_keys(&span)).await?;
+        delete_interval(engine, keys::locks(&span)).await?;
+        delete_interval(engine, keys::decisions(&span)).await?;
+        // Make the deletions durable before dropping the log: a replica must never have rows
+        // without a log.
         engine.persist().await?;
     }
-    failpoint::reached(Step::RowsGone);
+    failpoint::reached(Step::RowsDeleted);
     log.drop_group(range, replica).await?;
-    failpoint::reached(Step::LogGone);
-    Ok(ledger.finish(range, replica).await?)
+    failpoint::reached(Step::LogDeleted);
+    Ok(local_state.finish_destroy(range, replica).await?)
 }
 
-async fn delete(engine: &Engine, mut interval: Interval) -> Result<(), engine::Error> {
+async fn delete_interval(engine: &Engine, mut interval: Interval) -> Result<(), engine::Error> {
     loop {
         engine.admit().await;
-        let (view, left) = (engine.view().await?, interval.clone());
-        // Tables are read, and all other ranges wait for this thread.
-        let removals = blocking::run(move || removals(&view, &left)).await;
-        let batch = removals.unwrap_or(Err(engine::Error::Closed))?;
+        let (view, remaining) = (engine.snapshot().await?, interval.clone());
+        // Scan on a blocking thread: this reads SSTs, and all other ranges share the current
+        // thread.
+        let result = blocking::run(move || next_delete_batch(&view, &remaining)).await;
+        let batch = result.unwrap_or(Err(engine::Error::Closed))?;
         let Some(last) = batch.rows().last() else {
             return Ok(());
         };
@@ -132,13 +149,16 @@ async fn delete(engine: &Engine, mut interval: Interval) -> Result<(), engine::E
     }
 }
 
-/// Removes the first rows of an interval.
-fn removals(view: &View, interval: &Interval) -> Result<Batch, engine::Error> {
-    let (mut batch, mut bytes) = (Batch::default(), 0);
+/// Builds a batch that deletes the first chunk of rows in `interval`.
+fn next_delete_batch(
+    view: &EngineSnapshot,
+    interval: &Interval,
+) -> Result<WriteBatch, engine::Error> {
+    let (mut batch, mut bytes) = (WriteBatch::default(), 0);
     for row in view.rows(interval).take(CHUNK_ROWS) {
         let (key, value) = row?;
         bytes += key.len() + value.len();
-        // A copy, because the key is part of a whole block.
+        // Copy the key so that it does not pin its whole block in memory.
         batch.delete(Bytes::copy_from_slice(&key));
         if bytes >= CHUNK_BYTES {
             break;
@@ -153,21 +173,21 @@ mod tests {
     use crate::storage::engine::Options;
 
     #[tokio::test]
-    async fn large_rows_go_a_few_at_a_time() {
+    async fn large_rows_are_deleted_in_small_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(dir.path(), Options::default()).unwrap();
         let value = Bytes::from(vec![7; 1 << 20]);
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         for name in b'a'..=b'j' {
             batch.put(keys::record(&[name]), value.clone());
         }
         engine.write(batch);
         let all = keys::records(&Span::everything());
-        let view = engine.view().await.unwrap();
-        assert_eq!(removals(&view, &all).unwrap().rows().len(), 4);
+        let view = engine.snapshot().await.unwrap();
+        assert_eq!(next_delete_batch(&view, &all).unwrap().rows().len(), 4);
         assert_eq!(view.rows(&all).count(), 10);
 
-        delete(&engine, all.clone()).await.unwrap();
-        assert_eq!(engine.view().await.unwrap().rows(&all).count(), 0);
+        delete_interval(&engine, all.clone()).await.unwrap();
+        assert_eq!(engine.snapshot().await.unwrap().rows(&all).count(), 0);
     }
 }

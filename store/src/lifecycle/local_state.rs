@@ -1,10 +1,11 @@
-//! The store's own durable records about its replicas: who is buried here, who is being destroyed, and who is being taken over
-//! by its left neighbour. They live in the log's database, which syncs what it is given.
+//! Durable store-local state: replica tombstones, and intents for replicas that are being
+//! destroyed, subsumed by a merge or replaced by unsafe recovery. The records are stored in the
+//! Raft log engine, which syncs every write.
 //!
 //! | key | value |
 //! |---|---|
 //! | `tombstone/` replica id (8 bytes, big endian) | version u8 = 1, range u64 |
-//! | `destroying/` range id, replica id (8 + 8 bytes, big endian) | version u8 = 1, held a span u8, start and end (u16 + bytes) |
+//! | `destroying/` range id, replica id (8 + 8 bytes, big endian) | version u8 = 1, has span u8, start and end (u16 + bytes) |
 //! | `takeover/` range id, replica id (8 + 8 bytes, big endian) | version u8 = 1 |
 //! | `recovering/` range id (8 bytes, big endian) | version u8 = 1, from and to u64, epoch u64 + u64, start and end (u16 + bytes) |
 
@@ -19,32 +20,32 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Epoch;
 use parking_lot::RwLock;
 
-use crate::storage::codec::{Reader, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::corruption::Corruption;
 
 const TOMBSTONE: &[u8] = b"tombstone/";
 const DESTROYING: &[u8] = b"destroying/";
-const TAKEOVER: &[u8] = b"takeover/";
+const SUBSUMING: &[u8] = b"takeover/";
 const RECOVERING: &[u8] = b"recovering/";
 const VERSION: u8 = 1;
 
-/// Why a record can't be written or read.
+/// Failure to read or write a local record.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The log's database failed: the process must exit.
+    /// The Raft log engine failed. The process must exit.
     #[error(transparent)]
     Log(#[from] log::Error),
-    /// A record does not decode.
+    /// A record cannot be decoded.
     #[error(transparent)]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Log(error) => error.is_damage(),
-            Self::Damaged(_) => true,
+            Self::Log(error) => error.is_corruption(),
+            Self::Corrupt(_) => true,
         }
     }
 }
@@ -53,135 +54,160 @@ impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         match error {
             Error::Log(error) => io::Error::other(error),
-            Error::Damaged(damage) => damage.into(),
+            Error::Corrupt(corruption) => corruption.into(),
         }
     }
 }
 
-/// A replica that takes the place of another on this store, alone, with what that one holds: see
-/// [`recovery`](crate::lifecycle::unsafe_recovery).
+/// Intent to replace a surviving replica with a new sole voter that inherits its data; see [unsafe
+/// recovery](crate::lifecycle::unsafe_recovery).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Succession {
-    /// The replica that is buried.
+pub struct RecoveryIntent {
+    /// The surviving replica, which is tombstoned.
     pub from: ReplicaId,
-    /// The replica that takes its place.
+    /// The replica that replaces it.
     pub to: ReplicaId,
-    /// The epoch of the range from then on.
+    /// Epoch of the range after recovery.
     pub epoch: Epoch,
-    /// The most of the span that is kept, by what was known when it was said.
+    /// Largest span to keep, based on what the placement driver knew when it issued the order.
     pub span: Span,
 }
 
-/// See the module. Cheap to clone.
+/// The store's tombstones and intents. Cheap to clone.
 #[derive(Clone)]
-pub struct Ledger(Arc<Inner>);
+pub struct LocalState(Arc<Inner>);
 
 struct Inner {
     log: LogEngine,
-    known: RwLock<Known>,
+    records: RwLock<LocalRecords>,
 }
 
-/// What the records say; kept in memory because applying a split asks.
+/// In-memory copy of the records, kept because applying a split consults them.
 #[derive(Default)]
-struct Known {
-    buried: HashSet<ReplicaId>,
+struct LocalRecords {
+    tombstones: HashSet<ReplicaId>,
     destroying: BTreeMap<(RangeId, ReplicaId), Option<Span>>,
-    taken_over: BTreeMap<ReplicaId, RangeId>,
-    recovering: BTreeMap<RangeId, Succession>,
+    subsuming: BTreeMap<ReplicaId, RangeId>,
+    recovering: BTreeMap<RangeId, RecoveryIntent>,
 }
 
-impl Ledger {
-    /// Reads the records.
+impl LocalState {
+    /// Loads the records from the Raft log engine.
     pub fn open(log: LogEngine) -> Result<Self, Error> {
-        let mut known = Known::default();
+        let mut records = LocalRecords::default();
         for (key, _) in log.local_scan(TOMBSTONE)? {
             let mut reader = Reader::new(key.slice(TOMBSTONE.len()..), "tombstone");
-            known.buried.insert(ReplicaId(read_id(&mut reader)?));
-            reader.end()?;
+            records.tombstones.insert(ReplicaId(read_id(&mut reader)?));
+            reader.finish()?;
         }
         for (key, value) in log.local_scan(DESTROYING)? {
-            let mut reader = Reader::new(key.slice(DESTROYING.len()..), "intent to destroy");
-            let (range, replica) = (RangeId(read_id(&mut reader)?), ReplicaId(read_id(&mut reader)?));
-            reader.end()?;
-            known.destroying.insert((range, replica), read_span(value)?);
+            let mut reader = Reader::new(key.slice(DESTROYING.len()..), "destroy intent");
+            let (range, replica) = (
+                RangeId(read_id(&mut reader)?),
+                ReplicaId(read_id(&mut reader)?),
+            );
+            reader.finish()?;
+            records
+                .destroying
+                .insert((range, replica), decode_destroy_intent(value)?);
         }
-        for (key, _) in log.local_scan(TAKEOVER)? {
-            let mut reader = Reader::new(key.slice(TAKEOVER.len()..), "intent to take over");
-            let (range, replica) = (RangeId(read_id(&mut reader)?), ReplicaId(read_id(&mut reader)?));
-            reader.end()?;
-            known.taken_over.insert(replica, range);
+        for (key, _) in log.local_scan(SUBSUMING)? {
+            let mut reader = Reader::new(key.slice(SUBSUMING.len()..), "subsume intent");
+            let (range, replica) = (
+                RangeId(read_id(&mut reader)?),
+                ReplicaId(read_id(&mut reader)?),
+            );
+            reader.finish()?;
+            records.subsuming.insert(replica, range);
         }
         for (key, value) in log.local_scan(RECOVERING)? {
-            let mut reader = Reader::new(key.slice(RECOVERING.len()..), "intent to recover");
+            let mut reader = Reader::new(key.slice(RECOVERING.len()..), "recovery intent");
             let range = RangeId(read_id(&mut reader)?);
-            reader.end()?;
-            known.recovering.insert(range, read_succession(value)?);
+            reader.finish()?;
+            records
+                .recovering
+                .insert(range, decode_recovery_intent(value)?);
         }
         Ok(Self(Arc::new(Inner {
             log,
-            known: RwLock::new(known),
+            records: RwLock::new(records),
         })))
     }
 
-    /// Whether this replica was destroyed here and must never come back.
-    pub fn buried(&self, replica: ReplicaId) -> bool {
-        self.0.known.read().buried.contains(&replica)
+    /// Returns true if the replica was destroyed on this store and must never be recreated.
+    pub fn is_tombstoned(&self, replica: ReplicaId) -> bool {
+        self.0.records.read().tombstones.contains(&replica)
     }
 
-    /// A range with a replica whose rows in `span` are still being deleted, or are being taken over by another.
-    pub fn destroying_overlaps(&self, span: &Span) -> Option<RangeId> {
-        let known = self.0.known.read();
-        let mut destroying = known.destroying.iter();
+    /// Returns a range whose unfinished destruction or unsafe recovery overlaps `span`, if any.
+    pub fn overlapping_intent(&self, span: &Span) -> Option<RangeId> {
+        let records = self.0.records.read();
+        let mut destroying = records.destroying.iter();
         let destroyed = destroying
             .find(|(_, held)| held.as_ref().is_some_and(|held| held.overlaps(span)))
             .map(|((range, _), _)| *range);
-        let mut recovering = known.recovering.iter();
+        let mut recovering = records.recovering.iter();
         destroyed.or_else(|| {
             recovering
-                .find(|(_, succession)| succession.span.overlaps(span))
+                .find(|(_, intent)| intent.span.overlaps(span))
                 .map(|(range, _)| *range)
         })
     }
 
-    /// Replicas whose destruction was begun, with what they held, and not finished.
-    pub fn destroying(&self) -> Vec<(RangeId, ReplicaId, Option<Span>)> {
-        let known = self.0.known.read();
-        known
+    /// Returns the replicas whose destruction is unfinished, with the spans they held.
+    pub fn destroy_intents(&self) -> Vec<(RangeId, ReplicaId, Option<Span>)> {
+        let records = self.0.records.read();
+        records
             .destroying
             .iter()
             .map(|((range, replica), span)| (*range, *replica, span.clone()))
             .collect()
     }
 
-    /// Whether this replica's range is being taken over here: its group has ended.
-    pub fn is_taken_over(&self, replica: ReplicaId) -> bool {
-        self.0.known.read().taken_over.contains_key(&replica)
+    /// Returns true if the replica is being subsumed on this store. Its Raft group has stopped.
+    pub fn is_subsumed(&self, replica: ReplicaId) -> bool {
+        self.0.records.read().subsuming.contains_key(&replica)
     }
 
-    /// Replicas whose takeover was begun, and not finished.
-    pub fn takeovers(&self) -> Vec<(RangeId, ReplicaId)> {
-        let known = self.0.known.read();
-        let begun = known.taken_over.iter();
-        begun.map(|(replica, range)| (*range, *replica)).collect()
+    /// Returns the replicas whose subsumption is unfinished.
+    pub fn subsume_intents(&self) -> Vec<(RangeId, ReplicaId)> {
+        let records = self.0.records.read();
+        let intents = records.subsuming.iter();
+        intents.map(|(replica, range)| (*range, *replica)).collect()
     }
 
-    /// Records that the rows of this replica are about to become its left neighbour's; durable on return.
-    pub(crate) async fn begin_takeover(&self, range: RangeId, replica: ReplicaId) -> Result<(), Error> {
-        self.0.known.write().taken_over.insert(replica, range);
-        let intent = LocalWrite::Put(takeover_key(range, replica), Bytes::from_static(&[VERSION]));
+    /// Durably records that the replica's rows are about to pass to its left neighbour.
+    pub(crate) async fn begin_subsume(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), Error> {
+        self.0.records.write().subsuming.insert(replica, range);
+        let intent = LocalWrite::Put(
+            subsuming_key(range, replica),
+            Bytes::from_static(&[VERSION]),
+        );
         Ok(self.0.log.local_commit(vec![intent]).await?)
     }
 
-    /// Drops that record: the replica is buried, or was not taken over after all; durable on return.
-    pub(crate) async fn end_takeover(&self, range: RangeId, replica: ReplicaId) -> Result<(), Error> {
-        let key = takeover_key(range, replica);
-        self.0.log.local_commit(vec![LocalWrite::Delete(key)]).await?;
-        self.0.known.write().taken_over.remove(&replica);
+    /// Durably deletes the subsume intent, after the replica was tombstoned or the merge turned out
+    /// not to have been applied.
+    pub(crate) async fn finish_subsume(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), Error> {
+        let key = subsuming_key(range, replica);
+        self.0
+            .log
+            .local_commit(vec![LocalWrite::Delete(key)])
+            .await?;
+        self.0.records.write().subsuming.remove(&replica);
         Ok(())
     }
 
-    /// Buries a replica and records that its rows and log are to go; durable on return.
-    pub(crate) async fn begin(
+    /// Durably tombstones a replica and records the intent to delete its rows and log.
+    pub(crate) async fn begin_destroy(
         &self,
         range: RangeId,
         replica: ReplicaId,
@@ -191,72 +217,81 @@ impl Ledger {
         intent.put_u8(VERSION);
         intent.put_u8(u8::from(span.is_some()));
         if let Some(span) = &span {
-            put_short(&mut intent, span.start());
-            put_short(&mut intent, span.end());
+            put_bytes_u16(&mut intent, span.start());
+            put_bytes_u16(&mut intent, span.end());
         }
         let writes = vec![
             LocalWrite::Put(tombstone_key(replica), tombstone(range)),
             LocalWrite::Put(destroying_key(range, replica), intent.freeze()),
         ];
-        // Known before it is durable, never the other way round: nobody may revive what is about to be buried.
+        // Update memory before the disk, never after, so that the replica cannot be recreated while
+        // its tombstone is being written.
         {
-            let mut known = self.0.known.write();
-            known.buried.insert(replica);
-            known.destroying.insert((range, replica), span);
+            let mut records = self.0.records.write();
+            records.tombstones.insert(replica);
+            records.destroying.insert((range, replica), span);
         }
         Ok(self.0.log.local_commit(writes).await?)
     }
 
-    /// Records that nothing of the replica is left but its tombstone; durable on return.
-    pub(crate) async fn finish(&self, range: RangeId, replica: ReplicaId) -> Result<(), Error> {
+    /// Durably deletes the destroy intent. Only the replica's tombstone remains.
+    pub(crate) async fn finish_destroy(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), Error> {
         self.0
             .log
             .local_commit(vec![LocalWrite::Delete(destroying_key(range, replica))])
             .await?;
-        self.0.known.write().destroying.remove(&(range, replica));
+        self.0.records.write().destroying.remove(&(range, replica));
         Ok(())
     }
 
-    /// Ranges of which a replica was to take another's place, and may not have done so yet.
-    pub(crate) fn recovering(&self) -> Vec<(RangeId, Succession)> {
-        let known = self.0.known.read();
-        known
+    /// Returns the ranges whose unsafe recovery may be unfinished.
+    pub(crate) fn recovery_intents(&self) -> Vec<(RangeId, RecoveryIntent)> {
+        let records = self.0.records.read();
+        records
             .recovering
             .iter()
-            .map(|(range, succession)| (*range, succession.clone()))
+            .map(|(range, intent)| (*range, intent.clone()))
             .collect()
     }
 
-    /// Buries a replica and records what is to take its place; durable on return.
-    pub(crate) async fn begin_recovery(&self, range: RangeId, succession: Succession) -> Result<(), Error> {
-        let span = &succession.span;
-        let mut intent = BytesMut::with_capacity(64);
-        intent.put_u8(VERSION);
-        intent.put_u64_le(succession.from.0);
-        intent.put_u64_le(succession.to.0);
-        intent.put_u64_le(succession.epoch.bounds);
-        intent.put_u64_le(succession.epoch.membership);
-        put_short(&mut intent, span.start());
-        put_short(&mut intent, span.end());
+    /// Durably tombstones the surviving replica and records the intent to replace it.
+    pub(crate) async fn begin_recovery(
+        &self,
+        range: RangeId,
+        intent: RecoveryIntent,
+    ) -> Result<(), Error> {
+        let span = &intent.span;
+        let mut value = BytesMut::with_capacity(64);
+        value.put_u8(VERSION);
+        value.put_u64_le(intent.from.0);
+        value.put_u64_le(intent.to.0);
+        value.put_u64_le(intent.epoch.bounds);
+        value.put_u64_le(intent.epoch.membership);
+        put_bytes_u16(&mut value, span.start());
+        put_bytes_u16(&mut value, span.end());
         let writes = vec![
-            LocalWrite::Put(tombstone_key(succession.from), tombstone(range)),
-            LocalWrite::Put(recovering_key(range), intent.freeze()),
+            LocalWrite::Put(tombstone_key(intent.from), tombstone(range)),
+            LocalWrite::Put(recovering_key(range), value.freeze()),
         ];
         {
-            let mut known = self.0.known.write();
-            known.buried.insert(succession.from);
-            known.recovering.insert(range, succession);
+            let mut records = self.0.records.write();
+            records.tombstones.insert(intent.from);
+            records.recovering.insert(range, intent);
         }
         Ok(self.0.log.local_commit(writes).await?)
     }
 
-    /// Records that the replica has taken the other's place; durable on return.
+    /// Durably deletes the recovery intent, after the replica has been replaced.
     pub(crate) async fn finish_recovery(&self, range: RangeId) -> Result<(), Error> {
         self.0
             .log
             .local_commit(vec![LocalWrite::Delete(recovering_key(range))])
             .await?;
-        self.0.known.write().recovering.remove(&range);
+        self.0.records.write().recovering.remove(&range);
         Ok(())
     }
 }
@@ -277,51 +312,53 @@ fn tombstone_key(replica: ReplicaId) -> Bytes {
 }
 
 fn destroying_key(range: RangeId, replica: ReplicaId) -> Bytes {
-    key_of(DESTROYING, range, replica)
+    replica_key(DESTROYING, range, replica)
 }
 
-fn takeover_key(range: RangeId, replica: ReplicaId) -> Bytes {
-    key_of(TAKEOVER, range, replica)
+fn subsuming_key(range: RangeId, replica: ReplicaId) -> Bytes {
+    replica_key(SUBSUMING, range, replica)
 }
 
-fn key_of(prefix: &[u8], range: RangeId, replica: ReplicaId) -> Bytes {
+fn replica_key(prefix: &[u8], range: RangeId, replica: ReplicaId) -> Bytes {
     [prefix, &range.0.to_be_bytes(), &replica.0.to_be_bytes()]
         .concat()
         .into()
 }
 
-fn read_id(reader: &mut Reader) -> Result<u64, Damage> {
+fn read_id(reader: &mut Reader) -> Result<u64, Corruption> {
     Ok(reader.u64()?.swap_bytes())
 }
 
-pub(crate) fn read_span(value: Bytes) -> Result<Option<Span>, Damage> {
-    let mut reader = Reader::new(value, "intent to destroy");
-    let (version, held) = (reader.u8()?, reader.u8()?);
-    if version != VERSION || held > 1 {
-        return Err(reader.damage(format!("version {version}, mark {held}")));
+pub(crate) fn decode_destroy_intent(value: Bytes) -> Result<Option<Span>, Corruption> {
+    let mut reader = Reader::new(value, "destroy intent");
+    let (version, has_span) = (reader.u8()?, reader.u8()?);
+    if version != VERSION || has_span > 1 {
+        return Err(reader.corruption(format!(
+            "unsupported version {version} or span flag {has_span}"
+        )));
     }
-    if held == 0 {
-        reader.end()?;
+    if has_span == 0 {
+        reader.finish()?;
         return Ok(None);
     }
-    let (start, end) = (reader.short()?, reader.short()?);
-    let span = Span::new(start, end).map_err(|error| reader.damage(error.to_string()))?;
-    reader.end()?;
+    let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
+    let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
+    reader.finish()?;
     Ok(Some(span))
 }
 
-pub(crate) fn read_succession(value: Bytes) -> Result<Succession, Damage> {
-    let mut reader = Reader::new(value, "intent to recover");
+pub(crate) fn decode_recovery_intent(value: Bytes) -> Result<RecoveryIntent, Corruption> {
+    let mut reader = Reader::new(value, "recovery intent");
     let version = reader.u8()?;
     if version != VERSION {
-        return Err(reader.damage(format!("version {version}")));
+        return Err(reader.corruption(format!("unsupported version {version}")));
     }
     let (from, to) = (ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
     let (bounds, membership) = (reader.u64()?, reader.u64()?);
-    let (start, end) = (reader.short()?, reader.short()?);
-    let span = Span::new(start, end).map_err(|error| reader.damage(error.to_string()))?;
-    reader.end()?;
-    Ok(Succession {
+    let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
+    let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
+    reader.finish()?;
+    Ok(RecoveryIntent {
         from,
         to,
         epoch: Epoch { bounds, membership },

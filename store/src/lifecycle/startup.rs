@@ -1,136 +1,155 @@
-//! What a start finds on disk: the replicas to run, after unfinished work is finished and the two databases are found to
-//! fit together.
+//! Crash recovery at startup: completes interrupted operations, checks that the data engine and the
+//! Raft log are consistent, and lists the replicas to start.
 //!
-//! The data is not synced as it is written, so after a power cut it may be older than the log; the log is replayed. Two
-//! things can't be: data older than what the log still holds ([`Error::Rewound`]), and two ranges over one key.
+//! Data writes are not synced, so after a power failure the data may be behind the log, which is
+//! then replayed. Two conditions are fatal: data that is older than the start of the retained log
+//! ([`Error::DataBehindLog`]), and two ranges that overlap.
 
 use holdfast_common::raft::log::{LogBounds, LogEngine};
 use holdfast_common::raft::types::LogId;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 
-use super::local_state::Ledger;
+use super::local_state::LocalState;
 use super::{destroy, local_state, subsume};
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state_machine::birth_log_id;
-use crate::storage::corruption::Damage;
+use crate::fsm::state_machine::initial_log_id;
+use crate::storage::corruption::Corruption;
 use crate::storage::engine::Engine;
 use crate::storage::{engine, keys};
 
-/// Why a store must not start on what it found.
+/// Reason that a store must not start from its on-disk state.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The data misses entries that the log has dropped.
+    /// The data lacks entries that were already purged from the Raft log.
     #[error(
-        "the data of range {range} (replica {replica}) ends at entry {applied}, but its log begins behind entry {purged}: \
-         the data database has lost synced writes. Move the store's directory aside and start with an empty one; the \
-         store rejoins as a new one and its replicas are rebuilt from their peers"
+        "range {range} (replica {replica}) has applied index {applied}, but its Raft log is purged \
+         through index {purged}: the data engine lost synced writes; move the data directory aside \
+         and start with an empty one to rejoin as a new store and rebuild the replicas from their \
+         peers"
     )]
-    Rewound {
-        /// The range.
+    DataBehindLog {
+        /// ID of the range.
         range: RangeId,
-        /// The replica.
+        /// ID of the replica.
         replica: ReplicaId,
-        /// The last entry that the data holds; 0 for none.
+        /// Index of the last applied entry, or 0 if there is none.
         applied: u64,
-        /// The last entry that the log has dropped.
+        /// Index of the last purged entry.
         purged: u64,
     },
     /// Two ranges claim the same keys.
     #[error(
-        "ranges {0} and {1} overlap in the data database: move the store's directory aside and start with an empty one"
+        "ranges {0} and {1} overlap in the data engine: move the data directory aside and start \
+         with an empty one"
     )]
     Overlap(RangeId, RangeId),
-    /// A row does not decode.
+    /// A row cannot be decoded.
     #[error(transparent)]
-    Damaged(#[from] Damage),
-    /// The data database failed.
+    Corrupt(#[from] Corruption),
+    /// The data engine failed.
     #[error(transparent)]
     Engine(#[from] engine::Error),
-    /// The log's database failed.
+    /// The Raft log engine failed.
     #[error(transparent)]
     Log(#[from] holdfast_common::raft::log::Error),
-    /// The store's records failed.
+    /// The store's local state could not be read or written.
     #[error(transparent)]
-    Ledger(#[from] local_state::Error),
-    /// An unfinished destruction could not be finished.
+    LocalState(#[from] local_state::Error),
+    /// An interrupted replica destruction could not be completed.
     #[error(transparent)]
     Destroy(#[from] destroy::Error),
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Rewound { .. } | Self::Overlap(..) | Self::Damaged(_) => true,
-            Self::Engine(error) => error.is_damage(),
-            Self::Log(error) => error.is_damage(),
-            Self::Ledger(error) => error.is_damage(),
-            Self::Destroy(error) => error.is_damage(),
+            Self::DataBehindLog { .. } | Self::Overlap(..) | Self::Corrupt(_) => true,
+            Self::Engine(error) => error.is_corruption(),
+            Self::Log(error) => error.is_corruption(),
+            Self::LocalState(error) => error.is_corruption(),
+            Self::Destroy(error) => error.is_corruption(),
         }
     }
 }
 
-/// A replica with data.
+/// An initialized replica found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
-    /// The range.
+pub struct StoredReplica {
+    /// ID of the range.
     pub range: RangeId,
-    /// The replica.
+    /// ID of the replica.
     pub replica: ReplicaId,
-    /// The last entry that the data holds; none when nothing was applied.
+    /// Last applied entry, or `None` if nothing was applied.
     pub applied: Option<LogId>,
-    /// What it holds.
+    /// Key span of the replica.
     pub span: Span,
 }
 
-/// What a start finds.
+/// The replicas found on disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
-    /// Replicas to run, in the order of their ranges.
-    pub stored: Vec<Stored>,
-    /// Replicas to run that have a vote or a log, and wait for their first snapshot.
-    pub empty: Vec<(RangeId, ReplicaId)>,
-    /// Replicas born of a split that the data has lost with a power cut. They must not run: the parent will apply the
-    /// split again and bring them back, with the log and the vote that they have.
-    pub unborn: Vec<(RangeId, ReplicaId)>,
+pub struct LocalReplicas {
+    /// Replicas with data, ordered by range ID.
+    pub initialized: Vec<StoredReplica>,
+    /// Replicas that have a vote or a log but are still waiting for their first snapshot.
+    pub uninitialized: Vec<(RangeId, ReplicaId)>,
+    /// Split children whose data was lost in a power failure. They must not be started: the parent
+    /// will apply the split again and recreate them, with their existing log and vote.
+    pub pending_split: Vec<(RangeId, ReplicaId)>,
 }
 
-/// Finishes what a crash interrupted, and finds the replicas.
-pub async fn recover(engine: &Engine, log: &LogEngine, ledger: &Ledger) -> Result<Found, Error> {
-    destroy::resume(engine, log, ledger).await?;
-    subsume::resume(engine, log, ledger).await?;
-    let mut found = Found {
-        stored: stored(engine).await?,
-        ..Found::default()
+/// Completes operations that a crash interrupted, and lists the local replicas.
+pub async fn recover(
+    engine: &Engine,
+    log: &LogEngine,
+    local_state: &LocalState,
+) -> Result<LocalReplicas, Error> {
+    destroy::resume(engine, log, local_state).await?;
+    subsume::resume(engine, log, local_state).await?;
+    let mut replicas = LocalReplicas {
+        initialized: load_range_rows(engine).await?,
+        ..LocalReplicas::default()
     };
-    for index in (0..found.stored.len()).rev() {
-        let Stored { range, replica, .. } = found.stored[index];
-        if ledger.buried(replica) {
-            // Its rows were gone, and a damaged journal brought them back.
-            destroy::destroy(engine, log, ledger, range, replica).await?;
-            found.stored.remove(index);
+    for index in (0..replicas.initialized.len()).rev() {
+        let StoredReplica { range, replica, .. } = replicas.initialized[index];
+        if local_state.is_tombstoned(replica) {
+            // Its rows had been deleted, but a corrupt WAL brought them back.
+            destroy::destroy(engine, log, local_state, range, replica).await?;
+            replicas.initialized.remove(index);
         }
     }
-    no_overlap(&found.stored)?;
-    for Stored {
+    check_no_overlap(&replicas.initialized)?;
+    for StoredReplica {
         range,
         replica,
         applied,
         ..
-    } in &found.stored
+    } in &replicas.initialized
     {
-        fits(*range, *replica, *applied, log.log_bounds(*range, *replica)?)?;
+        check_log_covers_data(
+            *range,
+            *replica,
+            *applied,
+            log.log_bounds(*range, *replica)?,
+        )?;
     }
     for (range, replica) in log.groups()? {
-        if ledger.buried(replica) || found.stored.iter().any(|stored| stored.replica == replica) {
+        if local_state.is_tombstoned(replica)
+            || replicas
+                .initialized
+                .iter()
+                .any(|stored| stored.replica == replica)
+        {
             continue;
         }
         match log.log_bounds(range, replica)?.purged {
-            None => found.empty.push((range, replica)),
-            Some(purged) if purged == birth_log_id() => found.unborn.push((range, replica)),
+            None => replicas.uninitialized.push((range, replica)),
+            Some(purged) if purged == initial_log_id() => {
+                replicas.pending_split.push((range, replica))
+            }
             Some(purged) => {
-                return Err(Error::Rewound {
+                return Err(Error::DataBehindLog {
                     range,
                     replica,
                     applied: 0,
@@ -139,21 +158,22 @@ pub async fn recover(engine: &Engine, log: &LogEngine, ledger: &Ledger) -> Resul
             }
         }
     }
-    Ok(found)
+    Ok(replicas)
 }
 
-async fn stored(engine: &Engine) -> Result<Vec<Stored>, Error> {
-    let view = engine.view().await?;
+async fn load_range_rows(engine: &Engine) -> Result<Vec<StoredReplica>, Error> {
+    let view = engine.snapshot().await?;
     let rows = view.rows(&keys::all_range_rows()).map(|row| {
         let (key, value) = row?;
-        let range = keys::range_of_row(&key).ok_or_else(|| Damage::new("range row", "its key is none"))?;
+        let range = keys::decode_range_row_key(&key)
+            .ok_or_else(|| Corruption::new("range row", "invalid key"))?;
         let RangeRow {
             replica,
             applied,
             span,
             ..
         } = RangeRow::decode(value)?;
-        Ok(Stored {
+        Ok(StoredReplica {
             range,
             replica,
             applied,
@@ -163,8 +183,8 @@ async fn stored(engine: &Engine) -> Result<Vec<Stored>, Error> {
     rows.collect()
 }
 
-/// Whether a replica's log still holds what its data lacks.
-pub(crate) fn fits(
+/// Checks that the replica's log still contains every entry that its data lacks.
+pub(crate) fn check_log_covers_data(
     range: RangeId,
     replica: ReplicaId,
     applied: Option<LogId>,
@@ -175,7 +195,7 @@ pub(crate) fn fits(
         log.purged.map_or(0, |id| id.index),
     );
     if applied < purged {
-        Err(Error::Rewound {
+        Err(Error::DataBehindLog {
             range,
             replica,
             applied,
@@ -186,8 +206,8 @@ pub(crate) fn fits(
     }
 }
 
-fn no_overlap(stored: &[Stored]) -> Result<(), Error> {
-    let mut by_start: Vec<&Stored> = stored.iter().collect();
+fn check_no_overlap(stored: &[StoredReplica]) -> Result<(), Error> {
+    let mut by_start: Vec<&StoredReplica> = stored.iter().collect();
     by_start.sort_unstable_by(|a, b| a.span.start().cmp(b.span.start()));
     match by_start
         .windows(2)
@@ -201,7 +221,7 @@ fn no_overlap(stored: &[Stored]) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use holdfast_common::raft::log::Options as LogOptions;
+    use holdfast_common::raft::log::LogOptions;
     use holdfast_common::raft::types::{StoredMembership, Vote};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Key;
@@ -212,17 +232,17 @@ mod tests {
     use super::*;
     use crate::fsm::range_row;
     use crate::fsm::state::RangeState;
-    use crate::storage::engine::{Batch, Options};
-    use crate::tests::kill::left_behind;
+    use crate::storage::engine::{Options, WriteBatch};
+    use crate::tests::kill::crash_image;
 
-    struct Disks {
+    struct TestStorage {
         engine: Engine,
         log: LogEngine,
-        ledger: Ledger,
+        local_state: LocalState,
         dir: TempDir,
     }
 
-    impl Disks {
+    impl TestStorage {
         fn new() -> Self {
             Self::open(TempDir::new().unwrap())
         }
@@ -230,31 +250,38 @@ mod tests {
         fn open(dir: TempDir) -> Self {
             let engine = Engine::open(&dir.path().join("data"), Options::default()).unwrap();
             let log = LogEngine::open(&dir.path().join("raft"), LogOptions::default()).unwrap();
-            let ledger = Ledger::open(log.clone()).unwrap();
+            let local_state = LocalState::open(log.clone()).unwrap();
             Self {
                 engine,
                 log,
-                ledger,
+                local_state,
                 dir,
             }
         }
 
-        /// A restart after a kill.
-        async fn killed(&self) -> Self {
-            drop(self.engine.view().await.unwrap());
-            Self::open(left_behind(self.dir.path()))
+        /// Reopens a copy of the directory, as if the process had been killed.
+        async fn restart_after_kill(&self) -> Self {
+            drop(self.engine.snapshot().await.unwrap());
+            Self::open(crash_image(self.dir.path()))
         }
 
-        async fn recover(&self) -> Result<Found, Error> {
-            recover(&self.engine, &self.log, &self.ledger).await
+        async fn recover(&self) -> Result<LocalReplicas, Error> {
+            recover(&self.engine, &self.log, &self.local_state).await
         }
 
-        /// Writes a range's row and a record for every key.
-        fn range(&self, range: u64, span: Span, applied: u64, keys: &[&str]) {
-            let mut batch = Batch::default();
+        /// Writes a range row and one record per key.
+        fn write_range(&self, range: u64, span: Span, applied: u64, keys: &[&str]) {
+            let mut batch = WriteBatch::default();
             let applied = LogId::new_term_index(1, applied);
-            let row = range_row::encode(&state(range, span), Some(applied), &StoredMembership::default());
-            batch.put(Bytes::copy_from_slice(&keys::range_row(RangeId(range))), row);
+            let row = range_row::encode(
+                &state(range, span),
+                Some(applied),
+                &StoredMembership::default(),
+            );
+            batch.put(
+                Bytes::copy_from_slice(&keys::range_row(RangeId(range))),
+                row,
+            );
             batch.put(
                 Bytes::copy_from_slice(&keys::outcomes(RangeId(range), 3)),
                 Bytes::from_static(&[1]),
@@ -268,20 +295,34 @@ mod tests {
             self.engine.write(batch);
         }
 
-        async fn vote(&self, range: u64, replica: u64, origin: Option<LogId>) {
+        async fn save_vote(&self, range: u64, replica: u64, origin: Option<LogId>) {
             let mut group = self.log.group(RangeId(range), ReplicaId(replica), origin);
-            group.save_vote(&Vote::new(3, ReplicaId(replica))).await.unwrap();
+            group
+                .save_vote(&Vote::new(3, ReplicaId(replica)))
+                .await
+                .unwrap();
         }
 
         /// Destroys a replica of range 5.
         async fn destroy(&self, replica: ReplicaId) {
-            let destroyed =
-                destroy::destroy(&self.engine, &self.log, &self.ledger, RangeId(5), replica).await;
-            destroyed.unwrap();
+            let result = destroy::destroy(
+                &self.engine,
+                &self.log,
+                &self.local_state,
+                RangeId(5),
+                replica,
+            )
+            .await;
+            result.unwrap();
         }
 
-        async fn rows(&self) -> usize {
-            self.engine.view().await.unwrap().range(b"\x01", b"\xff").count()
+        async fn row_count(&self) -> usize {
+            self.engine
+                .snapshot()
+                .await
+                .unwrap()
+                .range(b"\x01", b"\xff")
+                .count()
         }
     }
 
@@ -304,63 +345,68 @@ mod tests {
     }
 
     fn halves() -> (Span, Span) {
-        Span::everything().split_at(&Key::new("m").unwrap()).unwrap()
+        Span::everything()
+            .split_at(&Key::new("m").unwrap())
+            .unwrap()
     }
 
     #[tokio::test]
-    async fn a_start_finds_its_replicas() {
-        let disks = Disks::new();
+    async fn startup_lists_local_replicas() {
+        let storage = TestStorage::new();
         let (left, right) = halves();
-        disks.range(5, left.clone(), 7, &["a"]);
-        disks.range(6, right.clone(), 9, &["x"]);
-        disks.vote(5, 105, None).await;
-        disks.vote(8, 108, None).await;
-        disks.vote(9, 109, Some(birth_log_id())).await;
-        let found = disks.killed().await.recover().await.unwrap();
-        let stored = |range: u64, applied, span| Stored {
+        storage.write_range(5, left.clone(), 7, &["a"]);
+        storage.write_range(6, right.clone(), 9, &["x"]);
+        storage.save_vote(5, 105, None).await;
+        storage.save_vote(8, 108, None).await;
+        storage.save_vote(9, 109, Some(initial_log_id())).await;
+        let replicas = storage.restart_after_kill().await.recover().await.unwrap();
+        let stored = |range: u64, applied, span| StoredReplica {
             range: RangeId(range),
             replica: replica_of(range),
             applied: Some(LogId::new_term_index(1, applied)),
             span,
         };
-        assert_eq!(found.stored, [stored(5, 7, left), stored(6, 9, right)]);
-        assert_eq!(found.empty, [(RangeId(8), ReplicaId(108))]);
-        assert_eq!(found.unborn, [(RangeId(9), ReplicaId(109))]);
+        assert_eq!(
+            replicas.initialized,
+            [stored(5, 7, left), stored(6, 9, right)]
+        );
+        assert_eq!(replicas.uninitialized, [(RangeId(8), ReplicaId(108))]);
+        assert_eq!(replicas.pending_split, [(RangeId(9), ReplicaId(109))]);
     }
 
     #[tokio::test]
-    async fn data_older_than_the_log_is_not_started() {
-        let disks = Disks::new();
-        disks.range(5, Span::everything(), 7, &[]);
-        let mut group = disks.log.group(RangeId(5), replica_of(5), None);
+    async fn data_behind_purged_log_is_rejected() {
+        let storage = TestStorage::new();
+        storage.write_range(5, Span::everything(), 7, &[]);
+        let mut group = storage.log.group(RangeId(5), replica_of(5), None);
         group.purge(LogId::new_term_index(1, 7)).await.unwrap();
-        disks.vote(5, 105, None).await;
-        disks.recover().await.unwrap();
+        storage.save_vote(5, 105, None).await;
+        storage.recover().await.unwrap();
         group.purge(LogId::new_term_index(1, 8)).await.unwrap();
-        disks.vote(5, 105, None).await;
-        let refused = disks.recover().await.unwrap_err();
+        storage.save_vote(5, 105, None).await;
+        let error = storage.recover().await.unwrap_err();
         assert!(
             matches!(
-                refused,
-                Error::Rewound {
+                error,
+                Error::DataBehindLog {
                     applied: 7,
                     purged: 8,
                     ..
                 }
             ),
-            "{refused}"
+            "{error}"
         );
     }
 
     #[tokio::test]
-    async fn a_log_without_its_data_is_not_started() {
-        let disks = Disks::new();
-        let mut group = disks.log.group(RangeId(5), replica_of(5), None);
+    async fn purged_log_without_data_is_rejected() {
+        let storage = TestStorage::new();
+        let mut group = storage.log.group(RangeId(5), replica_of(5), None);
         group.purge(LogId::new_term_index(1, 7)).await.unwrap();
-        disks.vote(5, 105, None).await;
+        storage.save_vote(5, 105, None).await;
         assert!(matches!(
-            disks.recover().await.unwrap_err(),
-            Error::Rewound {
+            storage.recover().await.unwrap_err(),
+            Error::DataBehindLog {
                 applied: 0,
                 purged: 7,
                 ..
@@ -369,152 +415,215 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn overlapping_ranges_are_not_started() {
-        let disks = Disks::new();
-        disks.range(5, halves().0, 7, &[]);
-        disks.range(6, Span::everything(), 7, &[]);
-        assert!(matches!(disks.recover().await.unwrap_err(), Error::Overlap(_, _)));
+    async fn overlapping_ranges_are_rejected() {
+        let storage = TestStorage::new();
+        storage.write_range(5, halves().0, 7, &[]);
+        storage.write_range(6, Span::everything(), 7, &[]);
+        assert!(matches!(
+            storage.recover().await.unwrap_err(),
+            Error::Overlap(_, _)
+        ));
     }
 
     #[tokio::test]
-    async fn a_destroyed_replica_leaves_its_tombstone() {
-        let disks = Disks::new();
+    async fn destroyed_replica_leaves_tombstone() {
+        let storage = TestStorage::new();
         let (left, right) = halves();
         let keys: Vec<String> = (0..10_000).map(|at| format!("a{at:05}")).collect();
-        disks.range(
+        storage.write_range(
             5,
             left.clone(),
             7,
             &keys.iter().map(String::as_str).collect::<Vec<_>>(),
         );
-        disks.range(6, right, 7, &["x", "y"]);
-        disks.vote(5, 105, None).await;
-        disks.destroy(replica_of(5)).await;
-        assert_eq!(disks.rows().await, 4, "the neighbour's are all that is left");
-        assert!(disks.ledger.buried(replica_of(5)));
-        assert_eq!(disks.ledger.destroying(), []);
-        assert_eq!(disks.ledger.destroying_overlaps(&left), None);
-
-        let again = disks.killed().await;
-        assert!(again.ledger.buried(replica_of(5)) && !again.ledger.buried(replica_of(6)));
-        let found = again.recover().await.unwrap();
-        assert_eq!((found.stored.len(), found.empty), (1, vec![]));
-    }
-
-    #[tokio::test]
-    async fn a_replica_that_never_was_is_buried_too() {
-        let disks = Disks::new();
-        disks.range(5, Span::everything(), 7, &["a"]);
-        disks.destroy(ReplicaId(999)).await;
+        storage.write_range(6, right, 7, &["x", "y"]);
+        storage.save_vote(5, 105, None).await;
+        storage.destroy(replica_of(5)).await;
         assert_eq!(
-            disks.rows().await,
-            3,
-            "the rows of the range's present replica are not touched"
+            storage.row_count().await,
+            4,
+            "only the neighbour's rows remain"
         );
-        assert!(disks.killed().await.ledger.buried(ReplicaId(999)));
+        assert!(storage.local_state.is_tombstoned(replica_of(5)));
+        assert_eq!(storage.local_state.destroy_intents(), []);
+        assert_eq!(storage.local_state.overlapping_intent(&left), None);
+
+        let restarted = storage.restart_after_kill().await;
+        assert!(
+            restarted.local_state.is_tombstoned(replica_of(5))
+                && !restarted.local_state.is_tombstoned(replica_of(6))
+        );
+        let replicas = restarted.recover().await.unwrap();
+        assert_eq!(
+            (replicas.initialized.len(), replicas.uninitialized),
+            (1, vec![])
+        );
     }
 
-    /// Stops at every point of the destruction, restarts, and finds the rest done.
     #[tokio::test]
-    async fn a_destruction_is_resumed_from_wherever_it_stopped() {
-        for stop in 0..4 {
-            let disks = Disks::new();
+    async fn destroying_absent_replica_writes_tombstone() {
+        let storage = TestStorage::new();
+        storage.write_range(5, Span::everything(), 7, &["a"]);
+        storage.destroy(ReplicaId(999)).await;
+        assert_eq!(
+            storage.row_count().await,
+            3,
+            "the rows of the range's current replica must remain"
+        );
+        assert!(
+            storage
+                .restart_after_kill()
+                .await
+                .local_state
+                .is_tombstoned(ReplicaId(999))
+        );
+    }
+
+    /// Crashes after each step of a destruction and checks that the restart completes it.
+    #[tokio::test]
+    async fn destroy_resumes_from_every_crash_point() {
+        for crash_point in 0..4 {
+            let storage = TestStorage::new();
             let (left, right) = halves();
-            disks.range(5, left.clone(), 7, &["a", "b"]);
-            disks.range(6, right, 7, &["x"]);
-            disks.vote(5, 105, None).await;
-            disks
-                .ledger
-                .begin(RangeId(5), replica_of(5), Some(left.clone()))
+            storage.write_range(5, left.clone(), 7, &["a", "b"]);
+            storage.write_range(6, right, 7, &["x"]);
+            storage.save_vote(5, 105, None).await;
+            storage
+                .local_state
+                .begin_destroy(RangeId(5), replica_of(5), Some(left.clone()))
                 .await
                 .unwrap();
-            if stop >= 1 {
-                let mut batch = Batch::default();
+            if crash_point >= 1 {
+                let mut batch = WriteBatch::default();
                 batch.delete(Bytes::copy_from_slice(&keys::range_row(RangeId(5))));
-                disks.engine.write(batch);
+                storage.engine.write(batch);
             }
-            if stop >= 2 {
-                let mut batch = Batch::default();
+            if crash_point >= 2 {
+                let mut batch = WriteBatch::default();
                 batch.delete(Bytes::copy_from_slice(keys::RecordKey::new(b"a").as_ref()));
-                disks.engine.write(batch);
+                storage.engine.write(batch);
             }
-            if stop >= 3 {
-                disks.log.drop_group(RangeId(5), replica_of(5)).await.unwrap();
+            if crash_point >= 3 {
+                storage
+                    .log
+                    .drop_group(RangeId(5), replica_of(5))
+                    .await
+                    .unwrap();
             }
-            let again = disks.killed().await;
+            let restarted = storage.restart_after_kill().await;
             assert_eq!(
-                again.ledger.destroying_overlaps(&left),
+                restarted.local_state.overlapping_intent(&left),
                 Some(RangeId(5)),
-                "stopped at {stop}"
+                "crash point {crash_point}"
             );
-            let found = again.recover().await.unwrap();
+            let replicas = restarted.recover().await.unwrap();
             assert_eq!(
-                found.stored.iter().map(|stored| stored.range).collect::<Vec<_>>(),
+                replicas
+                    .initialized
+                    .iter()
+                    .map(|stored| stored.range)
+                    .collect::<Vec<_>>(),
                 [RangeId(6)]
             );
-            assert_eq!((found.empty, found.unborn), (vec![], vec![]));
-            assert_eq!(again.rows().await, 3, "stopped at {stop}");
-            assert_eq!(again.ledger.destroying(), []);
-            assert!(again.killed().await.ledger.buried(replica_of(5)));
+            assert_eq!(
+                (replicas.uninitialized, replicas.pending_split),
+                (vec![], vec![])
+            );
+            assert_eq!(restarted.row_count().await, 3, "crash point {crash_point}");
+            assert_eq!(restarted.local_state.destroy_intents(), []);
+            assert!(
+                restarted
+                    .restart_after_kill()
+                    .await
+                    .local_state
+                    .is_tombstoned(replica_of(5))
+            );
         }
     }
 
     #[tokio::test]
-    async fn rows_of_a_buried_replica_that_came_back_go_again() {
-        let disks = Disks::new();
-        disks.destroy(replica_of(5)).await;
-        disks.range(5, Span::everything(), 7, &["a"]);
-        assert_eq!(disks.killed().await.recover().await.unwrap(), Found::default());
+    async fn resurrected_rows_of_tombstoned_replica_are_deleted() {
+        let storage = TestStorage::new();
+        storage.destroy(replica_of(5)).await;
+        storage.write_range(5, Span::everything(), 7, &["a"]);
+        assert_eq!(
+            storage.restart_after_kill().await.recover().await.unwrap(),
+            LocalReplicas::default()
+        );
     }
 
-    /// The takeover of range 6 by range 5 was begun; `written` tells whether the batch that carries it out is there.
-    async fn begun_takeover(written: bool, tombstone: bool) -> Disks {
-        let disks = Disks::new();
+    /// Crashes while range 5 subsumes range 6. `written` selects whether the merge batch was
+    /// written, and `tombstone` whether the source replica was already tombstoned.
+    async fn crash_during_subsume(written: bool, tombstone: bool) -> TestStorage {
+        let storage = TestStorage::new();
         let (left, right) = halves();
-        disks.range(5, left, 7, &["a"]);
-        disks.range(6, right, 9, &["x"]);
-        disks.vote(6, 106, Some(birth_log_id())).await;
-        disks.engine.persist().await.unwrap();
-        disks
-            .ledger
-            .begin_takeover(RangeId(6), replica_of(6))
+        storage.write_range(5, left, 7, &["a"]);
+        storage.write_range(6, right, 9, &["x"]);
+        storage.save_vote(6, 106, Some(initial_log_id())).await;
+        storage.engine.persist().await.unwrap();
+        storage
+            .local_state
+            .begin_subsume(RangeId(6), replica_of(6))
             .await
             .unwrap();
         if written {
-            let mut batch = Batch::default();
-            for key in [&keys::range_row(RangeId(6))[..], &keys::outcomes(RangeId(6), 3)] {
+            let mut batch = WriteBatch::default();
+            for key in [
+                &keys::range_row(RangeId(6))[..],
+                &keys::outcomes(RangeId(6), 3),
+            ] {
                 batch.delete(Bytes::copy_from_slice(key));
             }
-            disks.engine.write(batch);
-            disks.range(5, Span::everything(), 8, &[]);
+            storage.engine.write(batch);
+            storage.write_range(5, Span::everything(), 8, &[]);
         }
         if tombstone {
-            let begun = disks.ledger.begin(RangeId(6), replica_of(6), None).await;
-            begun.unwrap();
+            let result = storage
+                .local_state
+                .begin_destroy(RangeId(6), replica_of(6), None)
+                .await;
+            result.unwrap();
         }
-        disks.killed().await
+        storage.restart_after_kill().await
     }
 
     #[tokio::test]
-    async fn a_takeover_whose_batch_is_lost_leaves_the_range_as_it_was() {
-        let again = begun_takeover(false, false).await;
-        let found = again.recover().await.unwrap();
-        let ranges: Vec<_> = found.stored.iter().map(|stored| stored.range).collect();
+    async fn subsume_with_lost_batch_keeps_source_range() {
+        let restarted = crash_during_subsume(false, false).await;
+        let replicas = restarted.recover().await.unwrap();
+        let ranges: Vec<_> = replicas
+            .initialized
+            .iter()
+            .map(|stored| stored.range)
+            .collect();
         assert_eq!(ranges, [RangeId(5), RangeId(6)]);
-        assert_eq!(again.ledger.takeovers(), []);
-        assert!(!again.ledger.buried(replica_of(6)));
+        assert_eq!(restarted.local_state.subsume_intents(), []);
+        assert!(!restarted.local_state.is_tombstoned(replica_of(6)));
     }
 
     #[tokio::test]
-    async fn a_takeover_whose_batch_is_there_is_finished() {
+    async fn subsume_with_durable_batch_is_completed() {
         for tombstone in [false, true] {
-            let again = begun_takeover(true, tombstone).await;
-            let found = again.recover().await.unwrap();
-            let ranges: Vec<_> = found.stored.iter().map(|stored| stored.range).collect();
+            let restarted = crash_during_subsume(true, tombstone).await;
+            let replicas = restarted.recover().await.unwrap();
+            let ranges: Vec<_> = replicas
+                .initialized
+                .iter()
+                .map(|stored| stored.range)
+                .collect();
             assert_eq!(ranges, [RangeId(5)], "tombstone: {tombstone}");
-            assert_eq!((found.empty, found.unborn), (vec![], vec![]));
-            assert_eq!(again.ledger.takeovers(), []);
-            assert!(again.killed().await.ledger.buried(replica_of(6)));
+            assert_eq!(
+                (replicas.uninitialized, replicas.pending_split),
+                (vec![], vec![])
+            );
+            assert_eq!(restarted.local_state.subsume_intents(), []);
+            assert!(
+                restarted
+                    .restart_after_kill()
+                    .await
+                    .local_state
+                    .is_tombstoned(replica_of(6))
+            );
         }
     }
 }

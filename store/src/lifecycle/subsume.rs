@@ -1,12 +1,16 @@
-//! A replica ends because its range was taken over by its left neighbour (`docs/internals/split-merge.md`).
+//! Subsumption: removal of the source replica after its range was merged into its left neighbour
+//! (`docs/internals/split-merge.md`).
 //!
-//! The order makes it safe to stop anywhere. The neighbour's replica waits until the source's group has ended here, its log
-//! is applied up to the freeze and synced, and the intent is recorded; then one batch makes the source's rows its own. A
-//! start that finds the intent and no row of the source knows that this batch is durable, and finishes the burial; one that
-//! finds the row knows that it was lost, and the entry is applied again.
+//! The order of steps makes a crash safe at any point. The target replica waits until the source's
+//! Raft group has stopped on this store, the source's log is applied up to the freeze and synced,
+//! and the subsume intent is recorded. One write batch then transfers the source's rows to the
+//! target. If startup finds the intent but no range row for the source, that batch is durable and
+//! startup finishes destroying the source. If it finds the row, the batch was lost and the entry is
+//! applied again.
 //!
-//! A neighbour that has missed the takeover may get it by snapshot. Then what is here of the source [gives way](give_way), in the same
-//! order: the snapshot is the batch.
+//! A target replica that missed the merge may receive its result in a snapshot. The snapshot then
+//! [displaces](prepare_displace) the local source replica with the same steps, taking the place of
+//! the batch.
 
 use std::io;
 use std::sync::Arc;
@@ -18,104 +22,113 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 
 use super::destroy;
-use super::local_state::Ledger;
-use crate::fsm::command::Absorb;
+use super::local_state::LocalState;
+use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::{Identity, RangeState};
-use crate::fsm::state_machine::{RangeHost, RangeMachine};
+use crate::fsm::state::{RangeState, ReplicaIdentity};
+use crate::fsm::state_machine::{RangeHost, RangeStateMachine};
 use crate::storage::engine::Engine;
 use crate::storage::keys;
 
-/// Where the source's replica lies.
-pub(crate) struct Site<'a> {
+/// The storage that holds the source replica.
+pub(crate) struct SubsumeContext<'a> {
     pub engine: &'a Engine,
     pub log: &'a LogEngine,
-    pub ledger: &'a Ledger,
+    pub local_state: &'a LocalState,
     pub store: StoreId,
 }
 
-/// Brings the source's replica, whose group has been shut down, to where it froze, and records that its rows are about to
-/// become its neighbour's.
+/// Replays the source replica's log up to the freeze and records the subsume intent. The source's
+/// Raft group must be shut down.
 ///
 /// # Errors
-/// It has no data here, or its log ends too early: only a bug can bring either about.
-pub(crate) async fn conclude(
-    site: Site<'_>,
+/// Fails if the source has no data on this store or its log ends before the freeze. Either
+/// indicates a bug.
+pub(crate) async fn prepare_subsume(
+    ctx: SubsumeContext<'_>,
     host: Arc<dyn RangeHost>,
-    absorb: &Absorb,
+    commit_merge: &CommitMerge,
 ) -> io::Result<RangeState> {
-    let range = absorb.source;
-    let row = site.engine.view().await?.get(&keys::range_row(range))?;
-    let none = || no_data(range);
-    let replica = RangeRow::decode(row.ok_or_else(none)?)?.replica;
-    let identity = Identity {
+    let range = commit_merge.source;
+    let row = ctx.engine.snapshot().await?.get(&keys::range_row(range))?;
+    let missing = || no_data(range);
+    let replica = RangeRow::decode(row.ok_or_else(missing)?)?.replica;
+    let identity = ReplicaIdentity {
         range,
         replica,
-        store: site.store,
+        store: ctx.store,
     };
-    // Opening syncs what was applied: from here on a missing row means that it was taken over.
-    let machine = RangeMachine::open(identity, site.engine.clone(), host).await;
+    // Opening syncs the applied state. From here on, a missing range row means that the source was
+    // subsumed.
+    let machine = RangeStateMachine::open(identity, ctx.engine.clone(), host).await;
     let mut machine = machine.map_err(io::Error::other)?;
-    let mut log = site.log.group(range, replica, None);
-    machine.replay(&mut log, absorb.frozen).await?;
-    let state = machine.into_state().ok_or_else(none)?;
-    site.ledger.begin_takeover(range, replica).await?;
-    failpoint::reached(Step::TakeoverBegun);
+    let mut log = ctx.log.group(range, replica, None);
+    machine.replay(&mut log, commit_merge.freeze_index).await?;
+    let state = machine.into_state().ok_or_else(missing)?;
+    ctx.local_state.begin_subsume(range, replica).await?;
+    failpoint::reached(Step::MergeCleanupStarted);
     Ok(state)
 }
 
-/// Records that what is here of a range, whose group has been shut down, is about to give way to a snapshot: the replica and what it holds.
+/// Records that a snapshot is about to displace the local replica of `range`, whose Raft group must
+/// be shut down. Returns the replica's ID and span.
 ///
 /// # Errors
-/// A database failed, or the range has no data here.
-pub(crate) async fn give_way(
+/// Fails if a database fails or the range has no data on this store.
+pub(crate) async fn prepare_displace(
     engine: &Engine,
-    ledger: &Ledger,
+    local_state: &LocalState,
     range: RangeId,
 ) -> io::Result<(ReplicaId, Span)> {
-    // From here on a missing row means that the snapshot is there.
+    // After this sync, a missing range row means that the snapshot was installed.
     engine.persist().await?;
-    let row = engine.view().await?.get(&keys::range_row(range))?;
+    let row = engine.snapshot().await?.get(&keys::range_row(range))?;
     let row = RangeRow::decode(row.ok_or_else(|| no_data(range))?)?;
-    ledger.begin_takeover(range, row.replica).await?;
-    failpoint::reached(Step::TakeoverBegun);
+    local_state.begin_subsume(range, row.replica).await?;
+    failpoint::reached(Step::MergeCleanupStarted);
     Ok((row.replica, row.span))
 }
 
 fn no_data(range: RangeId) -> io::Error {
     io::Error::other(format!(
-        "range {range}, to be taken over, has no data on this store"
+        "cannot subsume range {range}: it has no data on this store"
     ))
 }
 
-/// Buries a replica whose rows are its neighbour's.
+/// Destroys and tombstones a replica whose rows now belong to its neighbour.
 ///
 /// # Errors
-/// The process must exit: the intent is recorded, and the next start resumes.
-pub(crate) async fn bury(
+/// On failure the process must exit; the next start resumes from the recorded intent.
+pub(crate) async fn destroy_subsumed(
     engine: &Engine,
     log: &LogEngine,
-    ledger: &Ledger,
+    local_state: &LocalState,
     range: RangeId,
     replica: ReplicaId,
 ) -> Result<(), destroy::Error> {
     engine.persist().await?;
-    failpoint::reached(Step::Burying);
-    destroy::destroy(engine, log, ledger, range, replica).await?;
-    Ok(ledger.end_takeover(range, replica).await?)
+    failpoint::reached(Step::MergeSourceDestroying);
+    destroy::destroy(engine, log, local_state, range, replica).await?;
+    Ok(local_state.finish_subsume(range, replica).await?)
 }
 
-/// Finishes what a crash interrupted. To be called at start, before any replica runs. A range that was being taken over has
-/// its row yet if the takeover was lost: then it runs, and is taken over again. Otherwise all that is left of it is its log.
-pub(crate) async fn resume(engine: &Engine, log: &LogEngine, ledger: &Ledger) -> Result<(), destroy::Error> {
-    for (range, replica) in ledger.takeovers() {
-        let row = engine.view().await?.get(&keys::range_row(range))?;
-        let there = row.map(RangeRow::decode).transpose()?;
-        if there.is_none_or(|row| row.replica != replica) {
-            tracing::info!(%range, %replica, "burying a replica whose range was taken over");
-            destroy::destroy(engine, log, ledger, range, replica).await?;
+/// Completes subsumptions that a crash interrupted. Call at startup, before any replica runs.
+///
+/// If the merge batch was lost, the source still has its range row, so it is started and subsumed
+/// again. Otherwise only its log is left to delete.
+pub(crate) async fn resume(
+    engine: &Engine,
+    log: &LogEngine,
+    local_state: &LocalState,
+) -> Result<(), destroy::Error> {
+    for (range, replica) in local_state.subsume_intents() {
+        let row = engine.snapshot().await?.get(&keys::range_row(range))?;
+        let row = row.map(RangeRow::decode).transpose()?;
+        if row.is_none_or(|row| row.replica != replica) {
+            tracing::info!(%range, %replica, "destroying subsumed replica after restart");
+            destroy::destroy(engine, log, local_state, range, replica).await?;
         }
-        ledger.end_takeover(range, replica).await?;
+        local_state.finish_subsume(range, replica).await?;
     }
     Ok(())
 }

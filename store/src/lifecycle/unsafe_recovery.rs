@@ -1,10 +1,18 @@
-//! Going on with one replica alone, after its group has lost its majority for good (`docs/operations/unsafe-recovery.md`).
+//! Unsafe recovery: continues a range from a single replica after its Raft group has permanently
+//! lost its quorum (`docs/operations/unsafe-recovery.md`).
 //!
-//! The survivor is not made to vote for itself: it ends, and another replica takes its place, born as the child of a split
-//! is. First, durably, its tombstone and the intent: from here on nothing can bring the old group back on this store. Then
-//! everything that its log holds is applied, committed or not, for any of it may have been acknowledged. Then, in one synced
-//! step, the range's row becomes that of its successor: the only voter, behind a log position in a generation of its own. Last
-//! the old log goes, and the intent. A start that finds the intent does what is left of it.
+//! The survivor is not forced to elect itself. It is stopped and replaced by a new replica, which
+//! is initialized like the child of a split:
+//!
+//! 1. Durably write the survivor's tombstone and the recovery intent. From here on, the old group
+//!    cannot come back on this store.
+//! 2. Apply the survivor's entire log, committed or not, because any entry may have been
+//!    acknowledged.
+//! 3. In one synced write, reassign the range row to the successor. The successor is the only voter
+//!    and starts at a log position in a new generation.
+//! 4. Delete the old log, then the intent.
+//!
+//! Startup completes the remaining steps for every intent it finds.
 
 use std::io;
 use std::sync::Arc;
@@ -22,116 +30,125 @@ use holdfast_common::types::revision::Revision;
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 
-use super::local_state::{Ledger, Succession};
-use super::subsume::Site;
+use super::local_state::{LocalState, RecoveryIntent};
+use super::subsume::SubsumeContext;
 use super::{local_state, subsume};
-use crate::fsm::apply::ChildSeed;
-use crate::fsm::command::Absorb;
+use crate::fsm::apply::SplitChild;
+use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row;
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::{Identity, RangeState};
-use crate::fsm::state_machine::{OpenError, RangeHost, RangeMachine};
-use crate::fsm::transactions::Mark;
-use crate::host::Births;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::{Batch, Engine, Replacement};
+use crate::fsm::state::{RangeState, ReplicaIdentity};
+use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine};
+use crate::fsm::transactions::TxnWatermarks;
+use crate::host::CreatedReplicas;
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{Engine, IngestRequest, WriteBatch};
 use crate::storage::{engine, keys, split_check};
 
-/// Why a succession could not be carried out. The process must exit: the intent is recorded and the next start resumes.
+/// Failure of an unsafe recovery. The process must exit; the next start resumes from the recorded
+/// intent.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The data database failed.
+    /// The data engine failed.
     #[error(transparent)]
     Engine(#[from] engine::Error),
-    /// The log's database failed.
+    /// The Raft log engine failed.
     #[error(transparent)]
     Log(#[from] holdfast_common::raft::log::Error),
-    /// The store's records failed.
+    /// The store's local state could not be read or written.
     #[error(transparent)]
-    Ledger(#[from] local_state::Error),
-    /// The range's row does not decode, or is another's.
+    LocalState(#[from] local_state::Error),
+    /// The range row cannot be decoded or does not match the intent.
     #[error(transparent)]
-    Damaged(#[from] Damage),
-    /// The survivor's state machine does not open.
+    Corrupt(#[from] Corruption),
+    /// The survivor's state machine cannot be opened.
     #[error(transparent)]
     Machine(#[from] OpenError),
     /// An entry of the survivor's log could not be read or applied.
-    #[error("applying the survivor's log: {0}")]
+    #[error("failed to apply the survivor's log: {0}")]
     Apply(#[from] io::Error),
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Engine(error) => error.is_damage(),
-            Self::Log(error) => error.is_damage(),
-            Self::Ledger(error) => error.is_damage(),
-            Self::Machine(error) => error.is_damage(),
-            Self::Damaged(_) => true,
+            Self::Engine(error) => error.is_corruption(),
+            Self::Log(error) => error.is_corruption(),
+            Self::LocalState(error) => error.is_corruption(),
+            Self::Machine(error) => error.is_corruption(),
+            Self::Corrupt(_) => true,
             Self::Apply(_) => false,
         }
     }
 }
 
-/// Where a range begins that is brought back: no leader ever wrote there.
-fn rebirth(succession: &Succession) -> LogId {
-    LogId::new_term_index(0, succession.epoch.membership)
+/// Returns the log position at which a recovered range starts. No leader ever wrote an entry there.
+fn recovered_log_id(intent: &RecoveryIntent) -> LogId {
+    LogId::new_term_index(0, intent.epoch.membership)
 }
 
-/// Finishes what a crash interrupted. To be called at start, before any replica runs.
-pub async fn resume(engine: &Engine, log: &LogEngine, ledger: &Ledger, store: StoreId) -> Result<(), Error> {
-    for (range, succession) in ledger.recovering() {
-        tracing::warn!(%range, from = %succession.from, to = %succession.to, "finishing an unsafe recovery");
-        let host = Arc::new(Unstarted {
+/// Completes recoveries that a crash interrupted. Call at startup, before any replica runs.
+pub async fn resume(
+    engine: &Engine,
+    log: &LogEngine,
+    local_state: &LocalState,
+    store: StoreId,
+) -> Result<(), Error> {
+    for (range, intent) in local_state.recovery_intents() {
+        tracing::warn!(%range, from = %intent.from, to = %intent.to, "resuming interrupted unsafe \
+            recovery");
+        let host = Arc::new(StartupHost {
             engine: engine.clone(),
             log: log.clone(),
-            ledger: ledger.clone(),
+            ledger: local_state.clone(),
             store,
         });
-        carry_out(engine, log, ledger, store, host, range, &succession).await?;
+        replace_survivor(engine, log, local_state, store, host, range, &intent).await?;
     }
     Ok(())
 }
 
-/// Puts the successor in its predecessor's place, whose group has been shut down. The intent must have been recorded.
-pub(crate) async fn carry_out(
+/// Replaces the survivor with its successor. The survivor's Raft group must be shut down and the
+/// intent must be recorded.
+pub(crate) async fn replace_survivor(
     engine: &Engine,
     log: &LogEngine,
-    ledger: &Ledger,
+    local_state: &LocalState,
     store: StoreId,
     host: Arc<dyn RangeHost>,
     range: RangeId,
-    succession: &Succession,
+    intent: &RecoveryIntent,
 ) -> Result<(), Error> {
-    let is_taken_over = |replica| ledger.is_taken_over(replica);
-    match row(engine, range).await? {
-        Some(row) if row.replica == succession.to => {}
+    let is_subsumed = |replica| local_state.is_subsumed(replica);
+    match read_range_row(engine, range).await? {
+        Some(row) if row.replica == intent.to => {}
         Some(_) => {
-            let survivor = Identity {
+            let survivor = ReplicaIdentity {
                 range,
-                replica: succession.from,
+                replica: intent.from,
                 store,
             };
-            apply_all(engine, log, host, survivor).await?;
-            succeed(engine, store, range, succession).await?;
+            apply_remaining_log(engine, log, host, survivor).await?;
+            write_successor_row(engine, store, range, intent).await?;
         }
-        // Its left neighbour was being brought back, too, and the end of that one's log took it over. It is buried with all such.
-        None if is_taken_over(succession.from) || is_taken_over(succession.to) => {}
-        None => return Err(lost(range).into()),
+        // The left neighbour was also being recovered, and the tail of its log merged this range.
+        // The replica is tombstoned with the other subsumed replicas.
+        None if is_subsumed(intent.from) || is_subsumed(intent.to) => {}
+        None => return Err(missing_row(range).into()),
     }
-    log.drop_group(range, succession.from).await?;
-    Ok(ledger.finish_recovery(range).await?)
+    log.drop_group(range, intent.from).await?;
+    Ok(local_state.finish_recovery(range).await?)
 }
 
-/// Applies what a replica's log holds beyond what was applied.
-async fn apply_all(
+/// Applies all of the survivor's log entries that are not yet applied.
+async fn apply_remaining_log(
     engine: &Engine,
     log: &LogEngine,
     host: Arc<dyn RangeHost>,
-    survivor: Identity,
+    survivor: ReplicaIdentity,
 ) -> Result<(), Error> {
-    let mut machine = RangeMachine::open(survivor, engine.clone(), host).await?;
+    let mut machine = RangeStateMachine::open(survivor, engine.clone(), host).await?;
     let end = log.log_bounds(survivor.range, survivor.replica)?.last;
     let mut reader = log.group(survivor.range, survivor.replica, None);
     loop {
@@ -142,87 +159,100 @@ async fn apply_all(
         };
         let entries = reader.try_get_log_entries(next..=end.index).await?;
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {
-            return Err(Damage::new("survivor's log", format!("entry {next} is missing")).into());
+            return Err(
+                Corruption::new("survivor's log", format!("entry {next} is missing")).into(),
+            );
         }
         machine
-            .apply(stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
+            .apply(stream::iter(
+                entries.into_iter().map(|entry| Ok((entry, None))),
+            ))
             .await?;
     }
 }
 
-/// Makes the range's row that of the successor.
-async fn succeed(
+/// Reassigns the range row to the successor, and deletes any data outside the span that it keeps.
+async fn write_successor_row(
     engine: &Engine,
     store: StoreId,
     range: RangeId,
-    succession: &Succession,
+    intent: &RecoveryIntent,
 ) -> Result<(), Error> {
-    let survivor = row(engine, range).await?.ok_or_else(|| lost(range))?;
-    let outside = || Damage::new("range row", "nothing of its span is to be kept");
-    let (span, bounds) = inherited(&survivor.span, survivor.bounds, succession).ok_or_else(outside)?;
-    let alone = Replica {
-        id: succession.to,
+    let survivor = read_range_row(engine, range)
+        .await?
+        .ok_or_else(|| missing_row(range))?;
+    let no_overlap =
+        || Corruption::new("range row", "its span does not overlap the span to recover");
+    let (span, bounds) =
+        inherited_span(&survivor.span, survivor.bounds, intent).ok_or_else(no_overlap)?;
+    let sole_voter = Replica {
+        id: intent.to,
         store,
         role: Role::Voter,
     };
-    let born = rebirth(succession);
-    // Whoever watches may have been told of changes that went with the others: all that was told until now is forgotten. And they may have
-    // given transactions up, which must not commit here: none does that began by now.
-    let now = survivor.last_revision.max(Revision::at_millis(clock::wall_ms()));
-    let mark = survivor.given_up;
-    let cut = beyond(&survivor.span, &span);
-    let (size_cut, keys_cut) = held(engine, cut.clone()).await?;
+    let initial = recovered_log_id(intent);
+    // Watchers may have received changes that were lost with the other replicas, so all earlier
+    // change history is invalidated. Those replicas may also have aborted transactions, which must
+    // not commit here, so every transaction that began until now is treated as aborted.
+    let now = survivor
+        .last_revision
+        .max(Revision::at_millis(clock::wall_ms()));
+    let mark = survivor.txn_watermarks;
+    let dropped = span_difference(&survivor.span, &span);
+    let (dropped_bytes, dropped_keys) = span_totals(engine, dropped.clone()).await?;
     let successor = RangeRow {
-        replica: succession.to,
-        applied: Some(born),
-        membership: StoredMembership::new(Some(born), range_row::membership_of(&[alone])),
+        replica: intent.to,
+        applied: Some(initial),
+        membership: StoredMembership::new(Some(initial), range_row::membership_of(&[sole_voter])),
         bounds,
         span,
-        size_bytes: survivor.size_bytes.saturating_sub(size_cut),
-        keys: survivor.keys.saturating_sub(keys_cut),
+        size_bytes: survivor.size_bytes.saturating_sub(dropped_bytes),
+        keys: survivor.keys.saturating_sub(dropped_keys),
         last_revision: now,
-        given_up: Mark {
-            floor: mark.floor.max(now),
+        txn_watermarks: TxnWatermarks {
+            abort_floor: mark.abort_floor.max(now),
             ..mark
         },
         ..survivor
     };
     let key = Bytes::copy_from_slice(&keys::range_row(range));
-    if cut.is_empty() {
-        let mut batch = Batch::with_capacity(1);
+    if dropped.is_empty() {
+        let mut batch = WriteBatch::with_capacity(1);
         batch.put(key, successor.encode());
         engine.write(batch);
         return Ok(engine.persist().await?);
     }
     let mut intervals = vec![keys::range_row_interval(range)];
-    intervals.extend(cut.iter().map(keys::records));
-    intervals.extend(cut.iter().map(keys::tokens));
-    intervals.extend(cut.iter().map(keys::locks));
-    intervals.extend(cut.iter().map(keys::decisions));
+    intervals.extend(dropped.iter().map(keys::records));
+    intervals.extend(dropped.iter().map(keys::idempotency_keys));
+    intervals.extend(dropped.iter().map(keys::locks));
+    intervals.extend(dropped.iter().map(keys::decisions));
     let rows = Box::new(std::iter::once(Ok((key, successor.encode()))));
-    Ok(engine.replace(Replacement { intervals, rows }).await?)
+    Ok(engine.ingest(IngestRequest { intervals, rows }).await?)
 }
 
-/// What the successor has of its predecessor's span, and under which version of its bounds; nothing if that is nothing.
+/// Returns the span that the successor inherits and its bounds version, or `None` if that span is
+/// empty.
 ///
-/// The log may have ended in splits and merges that nobody had told the placement driver of when it said what to keep. Then the range itself
-/// knows better: what it has just taken over is nowhere else, and may have had larger bounds than the driver reckoned with.
-fn inherited(held: &Span, bounds: u64, succession: &Succession) -> Option<(Span, u64)> {
-    let told = succession.epoch;
-    let reached = Epoch { bounds, ..told }.after_loss();
-    if reached.bounds > told.bounds {
-        return Some((held.clone(), reached.bounds));
+/// The log may end in splits and merges that the placement driver had not heard of when it chose
+/// the span to keep. In that case the range's own span wins: data that it has just merged in exists
+/// nowhere else, and its bounds version may be higher than the placement driver assumed.
+fn inherited_span(current: &Span, bounds: u64, intent: &RecoveryIntent) -> Option<(Span, u64)> {
+    let ordered = intent.epoch;
+    let actual = Epoch { bounds, ..ordered }.after_unsafe_recovery();
+    if actual.bounds > ordered.bounds {
+        return Some((current.clone(), actual.bounds));
     }
-    Some((held.intersection(&succession.span)?, told.bounds))
+    Some((current.intersection(&intent.span)?, ordered.bounds))
 }
 
-/// What some spans hold: bytes and rows.
-async fn held(engine: &Engine, spans: Vec<Span>) -> Result<(u64, u64), engine::Error> {
-    let view = engine.view().await?;
+/// Returns the total bytes and rows in `spans`.
+async fn span_totals(engine: &Engine, spans: Vec<Span>) -> Result<(u64, u64), engine::Error> {
+    let view = engine.snapshot().await?;
     let read = blocking::run(move || -> Result<(u64, u64), engine::Error> {
         let (mut size, mut keys) = (0, 0);
         for span in &spans {
-            let (bytes, rows) = split_check::total(&view, span)?;
+            let (bytes, rows) = split_check::span_size(&view, span)?;
             (size, keys) = (size + bytes, keys + rows);
         }
         Ok((size, keys))
@@ -230,40 +260,44 @@ async fn held(engine: &Engine, spans: Vec<Span>) -> Result<(u64, u64), engine::E
     read.await.unwrap_or(Err(engine::Error::Closed))
 }
 
-/// What of `whole` lies outside of `kept`, in order.
-fn beyond(whole: &Span, kept: &Span) -> Vec<Span> {
+/// Returns the parts of `whole` that are outside `kept`, in key order.
+fn span_difference(whole: &Span, kept: &Span) -> Vec<Span> {
     let before = Span::new(whole.start().clone(), kept.start().clone()).ok();
     let before = before.filter(|_| whole.start() < kept.start());
     let ends_early = !kept.end().is_empty() && kept.end() != whole.end();
     let after = Span::new(kept.end().clone(), whole.end().clone()).ok();
-    before.into_iter().chain(after.filter(|_| ends_early)).collect()
+    before
+        .into_iter()
+        .chain(after.filter(|_| ends_early))
+        .collect()
 }
 
-async fn row(engine: &Engine, range: RangeId) -> Result<Option<RangeRow>, Error> {
-    let stored = engine.view().await?.get(&keys::range_row(range))?;
-    Ok(stored.map(RangeRow::decode).transpose()?)
+async fn read_range_row(engine: &Engine, range: RangeId) -> Result<Option<RangeRow>, Error> {
+    let encoded = engine.snapshot().await?.get(&keys::range_row(range))?;
+    Ok(encoded.map(RangeRow::decode).transpose()?)
 }
 
-fn lost(range: RangeId) -> Damage {
-    Damage::new("range row", format!("there is none of range {range}"))
+fn missing_row(range: RangeId) -> Corruption {
+    Corruption::new("range row", format!("missing for range {range}"))
 }
 
-/// The store before its replicas run: what a survivor's log gives birth to is started with all others, what it took over
-/// is buried after this.
+/// The [`RangeHost`] used at startup, before any replica runs. Split children created by the
+/// survivor's log are started later with all other replicas, and the replicas it subsumes are
+/// tombstoned afterwards.
 #[derive(Clone)]
-struct Unstarted {
+struct StartupHost {
     engine: Engine,
     log: LogEngine,
-    ledger: Ledger,
+    ledger: LocalState,
     store: StoreId,
 }
 
-impl RangeHost for Unstarted {
-    fn before_split<'a>(&'a self, child: &'a ChildSeed) -> BoxFuture<'a, io::Result<bool>> {
-        let births = Births::new(self.log.clone());
+impl RangeHost for StartupHost {
+    fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
+        let created = CreatedReplicas::new(self.log.clone());
         let has_later = child
             .replica()
-            .map(|replica| births.has_later(child.descriptor.id, replica));
+            .map(|replica| created.has_newer(child.descriptor.id, replica));
         async move {
             let has_later = has_later.transpose().map_err(io::Error::other)?;
             Ok(has_later != Some(true))
@@ -271,33 +305,36 @@ impl RangeHost for Unstarted {
         .boxed()
     }
 
-    fn after_split(&self, _: ChildSeed) {}
+    fn after_split(&self, _: SplitChild) {}
 
-    fn take_over<'a>(&'a self, absorb: &'a Absorb) -> BoxFuture<'a, io::Result<RangeState>> {
+    fn before_merge<'a>(
+        &'a self,
+        absorb: &'a CommitMerge,
+    ) -> BoxFuture<'a, io::Result<RangeState>> {
         let host = Arc::new(self.clone());
         async move {
-            let site = Site {
+            let ctx = SubsumeContext {
                 engine: &self.engine,
                 log: &self.log,
-                ledger: &self.ledger,
+                local_state: &self.ledger,
                 store: self.store,
             };
-            subsume::conclude(site, host, absorb).await
+            subsume::prepare_subsume(ctx, host, absorb).await
         }
         .boxed()
     }
 
-    fn taken_over(&self, _: RangeId) {}
+    fn after_merge(&self, _: RangeId) {}
 
-    fn buried(&self, replica: ReplicaId) -> bool {
-        self.ledger.buried(replica)
+    fn is_tombstoned(&self, replica: ReplicaId) -> bool {
+        self.ledger.is_tombstoned(replica)
     }
 
-    fn overlaps(&self, _: ReplicaId, span: &Span) -> Option<RangeId> {
-        self.ledger.destroying_overlaps(span)
+    fn find_overlap(&self, _: ReplicaId, span: &Span) -> Option<RangeId> {
+        self.ledger.overlapping_intent(span)
     }
 
-    fn changed(&self, _: RangeId) {}
+    fn descriptor_changed(&self, _: RangeId) {}
 }
 
 #[cfg(test)]
@@ -309,34 +346,48 @@ mod tests {
     }
 
     #[test]
-    fn what_the_placement_driver_had_not_heard_of_is_kept() {
-        let known = Epoch {
+    fn unreported_bounds_change_is_kept() {
+        let epoch = Epoch {
             bounds: 7,
             membership: 30,
         };
-        let succession = Succession {
+        let intent = RecoveryIntent {
             from: ReplicaId(1),
             to: ReplicaId(2),
-            epoch: known.after_loss(),
+            epoch: epoch.after_unsafe_recovery(),
             span: span("b", "m"),
         };
-        let told = succession.epoch.bounds;
-        let inherited = |held, bounds| inherited(&held, bounds, &succession);
-        assert_eq!(inherited(span("b", "x"), 7), Some((span("b", "m"), told)));
-        assert_eq!(inherited(span("b", "x"), 8), Some((span("b", "x"), told + 1)));
-        assert_eq!(inherited(span("m", "x"), 7), None);
+        let ordered_bounds = intent.epoch.bounds;
+        let inherited_span = |current, bounds| inherited_span(&current, bounds, &intent);
+        assert_eq!(
+            inherited_span(span("b", "x"), 7),
+            Some((span("b", "m"), ordered_bounds))
+        );
+        assert_eq!(
+            inherited_span(span("b", "x"), 8),
+            Some((span("b", "x"), ordered_bounds + 1))
+        );
+        assert_eq!(inherited_span(span("m", "x"), 7), None);
     }
 
     #[test]
-    fn what_is_not_kept_is_cut_off_at_either_end() {
-        for (whole, kept, cut) in [
+    fn span_difference_covers_both_ends() {
+        for (whole, kept, dropped) in [
             (span("", ""), span("", ""), vec![]),
             (span("b", "f"), span("b", "f"), vec![]),
             (span("b", "f"), span("b", "d"), vec![span("d", "f")]),
             (span("b", ""), span("c", ""), vec![span("b", "c")]),
-            (span("", ""), span("c", "d"), vec![span("", "c"), span("d", "")]),
+            (
+                span("", ""),
+                span("c", "d"),
+                vec![span("", "c"), span("d", "")],
+            ),
         ] {
-            assert_eq!(beyond(&whole, &kept), cut, "{whole} and {kept}");
+            assert_eq!(
+                span_difference(&whole, &kept),
+                dropped,
+                "{whole} and {kept}"
+            );
         }
     }
 }

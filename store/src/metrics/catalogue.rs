@@ -1,128 +1,147 @@
-//! What a store measures, beside the Raft log and network: see [`holdfast_common::raft::metrics`].
+//! Names, labels and help text of the store's metrics. For the Raft log and transport, see
+//! [`holdfast_common::raft::metrics`].
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
-use super::consistency_check::CHECKS;
-use super::hibernation::{CAUSES, SLEEPERS};
-use super::{CACHES, ELECTIONS, MERGES, OPS, OUTCOMES, PATHS, PROPOSALS, ROLES, SPLITS, STALLS, STATES};
+use super::consistency_check::CHECK_RESULTS;
+use super::hibernation::{HIBERNATION_ROLES, WAKE_CAUSES};
+use super::{
+    CACHES, ELECTIONS, MERGES, OP_RESULTS, OPS, PATHS, PROPOSALS, ROLES, SPLITS, STALLS, STATES,
+};
 
-const PEER: Label = Label::each("peer_store", "the peer's id; `other` for all beyond the first 64");
+const PEER: Label = Label::dynamic(
+    "peer_store",
+    "peer store ID; `other` for all peers after the first 64",
+);
 
-/// The metrics.
+/// All store metrics.
 pub const METRICS: &[Metric] = &[
     Metric::counter(
         "holdfast_store_ops_total",
-        &[Label::one_of("op", &OPS), Label::one_of("result", &OUTCOMES)],
-        "Operations that ended. `redirected`: sent to another store or range; `refused`: too much waits, not ready, disk full, \
-         not valid; `unknown`: a write whose fate is not known.",
+        &[
+            Label::one_of("op", &OPS),
+            Label::one_of("result", &OP_RESULTS),
+        ],
+        "Completed operations. `redirected`: belongs to another store or range; `rejected`: \
+         overloaded, not ready, disk full or invalid; `unknown`: a write whose outcome is unknown.",
     ),
     Metric::histogram(
         "holdfast_store_op_duration_seconds",
         &[Label::one_of("op", &OPS)],
-        "Time from the arrival of an operation to its answer; of those that are answered together, the slowest.",
+        "Operation latency from arrival to response. A batch records only its slowest operation.",
     ),
     Metric::counter(
         "holdfast_raft_state_changes_total",
         &[Label::one_of("to", &ROLES)],
-        "Replicas of this store that became leader, candidate, follower or learner.",
+        "Raft role changes of this store's replicas, by new role.",
     ),
     Metric::counter(
         "holdfast_raft_elections_total",
         &[Label::one_of("result", &ELECTIONS)],
-        "Elections that a replica of this store stood in. `timed_out`: nobody won, and it stood again.",
+        "Elections in which a replica of this store campaigned. `timed_out`: no candidate won, and \
+         the replica campaigned again.",
     ),
     Metric::gauge(
         "holdfast_raft_groups",
         &[Label::one_of("state", &STATES)],
-        "Replicas of this store by what they are in their groups. `no_leader`: they know of none.",
+        "Replicas on this store by Raft state. `no_leader`: the replica knows of no leader.",
     ),
     Metric::gauge(
         "holdfast_raft_hibernating",
-        &[Label::one_of("role", &SLEEPERS)],
-        "Replicas of this store whose timers are stopped; they work on without. `leader` and `follower` in `holdfast_raft_groups` count \
-         them, too. Learners are counted as followers.",
+        &[Label::one_of("role", &HIBERNATION_ROLES)],
+        "Hibernated replicas on this store: their timers are stopped, but they still serve \
+         requests. They are also included in `holdfast_raft_groups`. Learners count as followers.",
     ),
     Metric::counter(
-        "holdfast_raft_sleeps_total",
-        &[Label::one_of("role", &SLEEPERS)],
-        "Replicas of this store that fell asleep.",
+        "holdfast_raft_hibernations_total",
+        &[Label::one_of("role", &HIBERNATION_ROLES)],
+        "Times that a replica on this store hibernated.",
     ),
     Metric::counter(
         "holdfast_raft_wakes_total",
-        &[Label::one_of("cause", &CAUSES)],
-        "Replicas of this store that woke. `unanswered`: what was asked did not get on; `read`: a stale read of a leader; `message`: of \
-         their group, but not of the leader that they sleep under; `step`: the range was to be changed; `asked`: another replica \
-         woke, or was read from; `leader_lost`: the leader's store did not answer; `store_back`: a store was started again, or can be \
-         reached again; `changed`: the group has another leader; `refused`: the group did not fall asleep after all.",
+        &[Label::one_of("cause", &WAKE_CAUSES)],
+        "Times that a hibernated replica on this store woke. `stalled_request`: a request made no \
+         progress; `read`: a stale read on the leader; `message`: a Raft message from a replica \
+         other than its leader; `step`: an operator step; `peer_request`: another replica woke or \
+         served a read; `leader_lost`: the leader's store stopped responding; `store_back`: a \
+         store restarted or became reachable again; `leader_changed`: the leader or term changed; \
+         `hibernate_rejected`: the group failed to hibernate.",
     ),
     Metric::counter(
         "holdfast_raft_proposals_total",
         &[Label::one_of("result", &PROPOSALS)],
-        "Entries with writes that this store proposed. `refused`: never appended; `unknown`: appended, and its fate not known.",
+        "Write entries proposed by this store. `rejected`: never appended; `unknown`: appended, \
+         but the outcome is unknown.",
     ),
     Metric::histogram(
         "holdfast_raft_proposal_entries",
         &[],
-        "Writes in a proposed entry.",
+        "Number of writes batched into one proposed entry.",
     ),
     Metric::histogram(
         "holdfast_raft_propose_wait_seconds",
         &[],
-        "Time from the arrival of an entry's first write to its proposal. The first stage of a write.",
+        "Time from the arrival of an entry's first write until the entry is proposed. First stage \
+         of a write.",
     ),
     Metric::histogram(
         "holdfast_raft_log_commit_seconds",
         &[],
-        "Time from the proposal of an entry until its leader knows that a majority has it. The third stage of a write; the append \
-         to the leader's own log is within it.",
+        "Time from proposing an entry until the leader knows that a quorum has it, including the \
+         append to the leader's own log. Third stage of a write.",
     ),
     Metric::histogram(
         "holdfast_raft_apply_wait_seconds",
         &[],
-        "Time that a committed entry waits at its leader until applying it begins. The fourth stage of a write.",
+        "Time that a committed entry waits on the leader before apply starts. Fourth stage of a \
+         write.",
     ),
     Metric::histogram(
         "holdfast_raft_apply_seconds",
         &[],
-        "Time of applying an entry, or the small ones that a follower applies together, on whatever replica, the wait for room in memory and for rows \
-         that it reads included. The last stage of a write.",
+        "Time to apply one entry, or one batch of small entries on a follower, on any replica. \
+         Includes waiting for memory and for row reads. Last stage of a write.",
     ),
     Metric::histogram(
         "holdfast_raft_replication_lag_entries",
         &[],
-        "Entries that a follower of a range led here lacks: each follower of each range, every two seconds.",
+        "Follower lag in log entries, sampled every two seconds for each follower of each range \
+         that this store leads.",
     ),
     Metric::gauge(
         "holdfast_raft_replication_lag_max_entries",
         &[PEER],
-        "Entries that the slowest follower on a peer lacks, of all ranges led here.",
+        "Maximum follower lag in log entries on each peer store, over all ranges that this store \
+         leads.",
     ),
     Metric::histogram(
         "holdfast_raft_read_seconds",
         &[Label::one_of("path", &PATHS)],
-        "Time until reads that came together were sure to be as fresh as asked, and for `lease` answered too: by the leader's \
-         lease, by asking a majority, or not at all.",
+        "Time to confirm the freshness of a batch of reads: by leader lease, by a ReadIndex quorum \
+         round, or not at all (`stale`). For `lease`, includes serving the reads.",
     ),
     Metric::counter(
         "holdfast_engine_write_stalls_total",
         &[Label::one_of("cause", &STALLS)],
-        "Times that all writes began to wait, or to be turned away, because the engine was far behind: too many bytes not committed \
-         (`overlay`), memtables not written out, or tables not merged.",
+        "Write stalls, in which all writes are delayed or rejected because the engine is far \
+         behind. `overlay`: too many uncommitted bytes; `memtables`: flush backlog; `ssts`: \
+         compaction backlog.",
     ),
     Metric::gauge(
         "holdfast_engine_pending_compaction_bytes",
         &[],
-        "Bytes of tables that are to be merged, about.",
+        "Estimated bytes of SSTs awaiting compaction.",
     ),
     Metric::gauge(
-        "holdfast_engine_waiting_runs",
+        "holdfast_engine_l0_runs",
         &[],
-        "Runs of tables that wait for their first merge. From 8 on writes are paced, with 26 they are turned away.",
+        "L0 sorted runs awaiting compaction. Writes are throttled from 8 runs and rejected at 26.",
     ),
     Metric::histogram(
         "holdfast_engine_write_delay_seconds",
         &[],
-        "Time that a write waited for its turn while the engine was behind; of those that waited.",
+        "Time that flow control delayed a write while the engine was behind. Counts only delayed \
+         writes.",
     ),
     Metric::counter(
         "holdfast_engine_cache_requests_total",
@@ -130,86 +149,90 @@ pub const METRICS: &[Metric] = &[
             Label::one_of("cache", &CACHES),
             Label::one_of("result", &["hit", "miss"]),
         ],
-        "Looks into a cache: for a row, among those written lately, and for a block of a table.",
+        "Lookups in the cache of recently written rows and in the SST block cache.",
     ),
     Metric::counter(
-        "holdfast_engine_rows_fetched_total",
+        "holdfast_engine_read_pool_rows_total",
         &[],
-        "Rows that were fetched before they were read, because tables have been slow to answer: more is read than fits into \
-         memory.",
+        "Rows fetched by the read pool because SST reads have been slow, which indicates that the \
+         working set does not fit in memory.",
     ),
     Metric::gauge(
         "holdfast_store_capacity_bytes",
         &[Label::one_of("kind", &["total", "used", "available"])],
-        "What this store may fill, by the file system and its own limits; what it takes of that, and what is left. Nothing is left \
-         while it refuses puts.",
+        "Disk capacity of this store, given the file system and the configured limits. `available` \
+         is 0 while the store rejects puts.",
     ),
     Metric::counter(
         "holdfast_range_splits_total",
         &[Label::one_of("reason", &SPLITS)],
-        "Ranges led here that were split: by the placement driver's order, or by the store alone when no order came.",
+        "Splits of ranges that this store leads. `placement`: requested by the placement driver; \
+         `emergency`: started by the store while the placement driver was unreachable.",
     ),
     Metric::counter(
         "holdfast_range_merges_total",
         &[Label::one_of("reason", &MERGES)],
-        "Merges of ranges led here: `absorbed` its right neighbour, or `thawed` because it was called off.",
+        "Merges of ranges that this store leads. `committed`: the range subsumed its right \
+         neighbour; `rolled_back`: the merge was cancelled.",
     ),
     Metric::counter(
         "holdfast_store_checks_total",
-        &[Label::one_of("result", &CHECKS)],
-        "Comparisons of the replicas of ranges led here. `open`: of a replica it is not known what it holds, and the others agree; \
-         `failed`: they were not compared.",
+        &[Label::one_of("result", &CHECK_RESULTS)],
+        "Consistency checks of ranges that this store leads. `open`: one replica's checksum is \
+         missing and the others agree; `failed`: the check could not run.",
     ),
     Metric::counter(
         "holdfast_store_check_bytes_total",
         &[],
-        "Bytes of keys and values of replicas here that were read to compare them with others.",
+        "Bytes of keys and values read on this store for consistency checks.",
     ),
     Metric::counter(
         "holdfast_store_divergence_total",
         &[],
-        "Times that a check found different data in the replicas of a range that has one here. Never above 0 in a cluster that is sound.",
+        "Consistency checks that found diverged replicas in a range with a replica on this store. \
+         Always 0 in a healthy cluster.",
     ),
     Metric::gauge(
         "holdfast_store_divergent_ranges",
         &[],
-        "Ranges with a replica here whose replicas hold different data, as far as is known.",
+        "Ranges with a replica on this store whose replicas are known to have diverged.",
     ),
     Metric::counter(
         "holdfast_store_expired_records_total",
         &[],
-        "Records of ranges led here that were removed from disk because their time to live was over. Those that were overwritten or deleted \
-         before do not count.",
+        "Expired records that TTL GC deleted from ranges that this store leads. Excludes records \
+         that were overwritten or deleted first.",
     ),
     Metric::gauge(
         "holdfast_store_feed_bytes",
         &[],
-        "What replicas here remember of the changes of ranges that are watched.",
+        "Bytes of change feed events that this store buffers for watched ranges.",
     ),
     Metric::gauge(
         "holdfast_store_feed_streams",
         &[],
-        "Streams that tell routers what changes in ranges led here: one for each range of each watch.",
+        "Open change feed streams from this store to routers: one per range per watch.",
     ),
     Metric::counter(
         "holdfast_store_feed_changes_total",
         &[],
-        "Changes that were told, each as often as somebody was told of it.",
+        "Change feed events sent, counted once per stream.",
     ),
     Metric::counter(
-        "holdfast_store_feed_too_late_total",
+        "holdfast_store_watch_compacted_total",
         &[],
-        "Times that a watch asked for changes, or was slow to read them, that were not remembered any more: it has to begin anew.",
+        "Times that a watch requested, or was too slow to read, events that had already been \
+         evicted. The watch must restart.",
     ),
     Metric::counter(
-        "holdfast_store_forgotten_total",
+        "holdfast_store_unknown_to_placement_total",
         &[],
-        "Times that the placement driver answered that it does not know this store, though it was never removed: the driver has lost its state. \
-         The store serves on.",
+        "Responses in which the placement driver did not recognize this store although it was \
+         never removed, meaning that the placement driver lost its state. The store keeps serving.",
     ),
     Metric::histogram(
         "holdfast_range_size_bytes",
         &[],
-        "Sizes of the ranges led here: each, every ten seconds.",
+        "Sizes of the ranges that this store leads, sampled every ten seconds.",
     ),
 ];

@@ -1,11 +1,11 @@
-//! Comparisons of replicas.
+//! Consistency check metrics.
 
 use std::sync::LazyLock;
 
-use holdfast_common::proto::consistency_check::Verdict;
+use holdfast_common::proto::consistency_check::CheckOutcome;
 use metrics::{Counter, Gauge, counter, gauge};
 
-pub(super) const CHECKS: [&str; 4] = ["agree", "open", "differ", "failed"];
+pub(super) const CHECK_RESULTS: [&str; 4] = ["agree", "open", "differ", "failed"];
 
 struct Handles {
     checks: [Counter; 4],
@@ -15,7 +15,7 @@ struct Handles {
 }
 
 static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
-    checks: CHECKS.map(|result| counter!("holdfast_store_checks_total", "result" => result)),
+    checks: CHECK_RESULTS.map(|result| counter!("holdfast_store_checks_total", "result" => result)),
     bytes: counter!("holdfast_store_check_bytes_total"),
     divergence: counter!("holdfast_store_divergence_total"),
     divergent: gauge!("holdfast_store_divergent_ranges"),
@@ -25,28 +25,29 @@ pub(super) fn init() {
     LazyLock::force(&HANDLES);
 }
 
-/// The replicas of a range led here were compared, or could not be.
-pub(crate) fn checked(verdict: Option<&Verdict>) {
+/// Counts a consistency check of a range that this store leads. `None` means that the check failed
+/// to run.
+pub(crate) fn record_consistency_check(verdict: Option<&CheckOutcome>) {
     let result = match verdict {
-        Some(Verdict::Agree) => 0,
-        Some(Verdict::Open) => 1,
-        Some(Verdict::Differ { .. }) => 2,
+        Some(CheckOutcome::Consistent) => 0,
+        Some(CheckOutcome::Inconclusive) => 1,
+        Some(CheckOutcome::Diverged { .. }) => 2,
         None => 3,
     };
     HANDLES.checks[result].increment(1);
 }
 
-/// So many bytes of a replica were read to compare it.
-pub(crate) fn summed_up(bytes: u64) {
+/// Counts bytes read to compute a replica's checksum.
+pub(crate) fn record_checksum_bytes(bytes: u64) {
     HANDLES.bytes.increment(bytes);
 }
 
-/// A check found that replicas of a range that has one here hold different data.
-pub(crate) fn diverged() {
+/// Counts a check that found diverged replicas in a range with a replica on this store.
+pub(crate) fn record_divergence() {
     HANDLES.divergence.increment(1);
 }
 
-/// So many ranges here have replicas that differ.
-pub(crate) fn differing(ranges: usize) {
+/// Sets the number of local ranges whose replicas have diverged.
+pub(crate) fn set_divergent_ranges(ranges: usize) {
     HANDLES.divergent.set(ranges as f64);
 }

@@ -1,73 +1,74 @@
-//! Who sleeps, and what wakes them.
+//! Hibernation metrics.
 
 use std::sync::LazyLock;
 
 use metrics::{Counter, Gauge, counter, gauge};
 
-/// What made a replica wake.
+/// Reason that a hibernated replica woke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
-    /// What was asked of it does not get on.
-    Unanswered,
-    /// It leads, and is read from, whatever it has.
+pub(crate) enum WakeCause {
+    /// A request is making no progress.
+    StalledRequest,
+    /// The replica is the leader and received a stale read.
     Read,
-    /// A Raft message came that is not of the leader that it sleeps under.
+    /// A Raft message arrived from a replica other than the leader that it hibernated under.
     Message,
-    /// Something is to be changed about the range.
+    /// An operator step is about to change the range.
     Step,
-    /// Another replica of the group has woken, or is read from.
-    Asked,
-    /// The store of its leader does not answer.
+    /// Another replica of the group woke or is serving a read.
+    PeerRequest,
+    /// The leader's store stopped responding.
     LeaderLost,
-    /// A store that it relied on was started again, or one that was left behind is back.
+    /// A store that the replica relied on restarted, or an unreachable store came back.
     StoreBack,
-    /// Its group has another leader, or another term.
-    Changed,
-    /// The group did not fall asleep after all.
-    Refused,
+    /// The group's leader or term changed.
+    LeaderChanged,
+    /// The group failed to hibernate.
+    HibernateRejected,
 }
 
-pub(super) const CAUSES: [&str; 9] = [
-    "unanswered",
+pub(super) const WAKE_CAUSES: [&str; 9] = [
+    "stalled_request",
     "read",
     "message",
     "step",
-    "asked",
+    "peer_request",
     "leader_lost",
     "store_back",
-    "changed",
-    "refused",
+    "leader_changed",
+    "hibernate_rejected",
 ];
-pub(super) const SLEEPERS: [&str; 2] = ["leader", "follower"];
+pub(super) const HIBERNATION_ROLES: [&str; 2] = ["leader", "follower"];
 
 struct Handles {
-    asleep: [Gauge; 2],
-    slept: [Counter; 2],
-    woke: [Counter; 9],
+    hibernating: [Gauge; 2],
+    hibernations: [Counter; 2],
+    wakes: [Counter; 9],
 }
 
 static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
-    asleep: SLEEPERS.map(|role| gauge!("holdfast_raft_hibernating", "role" => role)),
-    slept: SLEEPERS.map(|role| counter!("holdfast_raft_sleeps_total", "role" => role)),
-    woke: CAUSES.map(|cause| counter!("holdfast_raft_wakes_total", "cause" => cause)),
+    hibernating: HIBERNATION_ROLES.map(|role| gauge!("holdfast_raft_hibernating", "role" => role)),
+    hibernations: HIBERNATION_ROLES
+        .map(|role| counter!("holdfast_raft_hibernations_total", "role" => role)),
+    wakes: WAKE_CAUSES.map(|cause| counter!("holdfast_raft_wakes_total", "cause" => cause)),
 });
 
 pub(super) fn init() {
     LazyLock::force(&HANDLES);
 }
 
-/// So many replicas sleep that lead, and so many that do not.
-pub(crate) fn asleep(leaders: usize, followers: usize) {
-    HANDLES.asleep[0].set(leaders as f64);
-    HANDLES.asleep[1].set(followers as f64);
+/// Sets the number of hibernated leaders and non-leaders.
+pub(crate) fn set_hibernating(leaders: usize, followers: usize) {
+    HANDLES.hibernating[0].set(leaders as f64);
+    HANDLES.hibernating[1].set(followers as f64);
 }
 
-/// A replica fell asleep.
-pub(crate) fn slept(leads: bool) {
-    HANDLES.slept[usize::from(!leads)].increment(1);
+/// Counts a replica entering hibernation.
+pub(crate) fn record_hibernation(is_leader: bool) {
+    HANDLES.hibernations[usize::from(!is_leader)].increment(1);
 }
 
-/// A replica woke.
-pub(crate) fn woke(cause: Cause) {
-    HANDLES.woke[cause as usize].increment(1);
+/// Counts a replica waking.
+pub(crate) fn record_wake(cause: WakeCause) {
+    HANDLES.wakes[cause as usize].increment(1);
 }

@@ -1,5 +1,5 @@
-//! The metrics of the host, one function for each thing that happens. Handles are made once: a macro with labels costs
-//! more than answering a read.
+//! Store metrics, with one function per event. Handles are created once, because a labelled metrics
+//! macro costs more than serving a read.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use holdfast_common::telemetry::catalogue::describe;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 
-use crate::storage::engine::Pressure;
+use crate::storage::engine::EnginePressure;
 
 mod catalogue;
 mod consistency_check;
@@ -19,125 +19,127 @@ mod feed;
 mod hibernation;
 
 pub use catalogue::METRICS;
-pub(crate) use consistency_check::{checked, differing, diverged, summed_up};
-pub(crate) use feed::{came_too_late, feeds, told};
-pub(crate) use hibernation::{Cause, asleep, slept, woke};
+pub(crate) use consistency_check::{
+    record_checksum_bytes, record_consistency_check, record_divergence, set_divergent_ranges,
+};
+pub(crate) use feed::{record_feed_events, record_watch_compacted, set_feed_usage};
+pub(crate) use hibernation::{WakeCause, record_hibernation, record_wake, set_hibernating};
 
-/// How an operation ended, as `store_ops_total` counts it.
+/// The `result` label of `holdfast_store_ops_total`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Answered as asked.
+pub(crate) enum OpResult {
+    /// The operation completed.
     Ok,
-    /// Sent elsewhere: not the leader, or another range.
+    /// The request belongs to another leader or range.
     Redirected,
-    /// Refused: too busy, not ready, disk full, invalid.
-    Refused,
-    /// A write whose fate is not known.
+    /// The request was rejected: overloaded, not ready, disk full or invalid.
+    Rejected,
+    /// The write may or may not have been applied.
     Unknown,
 }
 
-/// What was asked.
+/// Type of a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     /// A point read.
     Get,
     /// A write.
     Write,
-    /// A page of a scan.
+    /// One page of a scan.
     Scan,
 }
 
-/// How a read was made sure of.
+/// Mechanism that ensured the freshness of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadPath {
-    /// By the leader's lease.
+    /// The leader lease.
     Lease,
-    /// By asking a quorum.
+    /// A ReadIndex quorum round.
     ReadIndex,
-    /// Not at all.
+    /// None: a stale read.
     Stale,
 }
 
-/// What became of a proposal.
+/// Result of a Raft proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Proposed {
-    /// Applied.
+pub(crate) enum ProposalResult {
+    /// The entry was applied.
     Applied,
-    /// Never appended.
-    Refused,
-    /// Appended, and its fate not known.
+    /// The entry was never appended.
+    Rejected,
+    /// The entry was appended, but its outcome is unknown.
     Unknown,
 }
 
-/// What a replica is in its group, as `raft_state_changes_total` counts it.
+/// Raft role, the `to` label of `holdfast_raft_state_changes_total`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Leading.
+    /// Leader of its group.
     Leader,
-    /// Standing for election.
+    /// Campaigning in an election.
     Candidate,
-    /// Following.
+    /// Voting follower.
     Follower,
-    /// Not voting.
+    /// Non-voting replica.
     Learner,
 }
 
-/// How an election ended for one who stood in it.
+/// Result of an election for a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Election {
-    /// It leads.
+pub(crate) enum ElectionResult {
+    /// The candidate became leader.
     Won,
-    /// Another leads, or a later term began.
+    /// Another replica became leader, or a later term began.
     Lost,
-    /// Nobody won.
+    /// No candidate won in time.
     TimedOut,
 }
 
-/// Why the engine holds writes up.
+/// Cause of a write stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stall {
-    /// Too much is visible and not committed.
+pub(crate) enum StallCause {
+    /// Too much data in the overlay is visible but not yet committed to the engine.
     Overlay,
-    /// Memtables wait to be written out.
+    /// Too many memtables are waiting to be flushed.
     Memtables,
-    /// Tables wait to be merged.
-    Tables,
+    /// Too many SSTs are waiting for compaction.
+    Ssts,
 }
 
-/// A cache of the engine.
+/// An engine cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cache {
-    /// Rows written lately.
+    /// Cache of recently written rows.
     Rows,
-    /// Blocks of tables.
+    /// SST block cache.
     Blocks,
 }
 
-/// Replicas of this store by what they are in their groups.
+/// Number of local replicas in each Raft state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Groups {
-    /// Leading.
+pub(crate) struct GroupCounts {
+    /// Leaders.
     pub leader: usize,
-    /// Following a leader.
+    /// Followers with a known leader.
     pub follower: usize,
-    /// Not voting.
+    /// Learners with a known leader.
     pub learner: usize,
-    /// Without a leader.
+    /// Replicas with no known leader.
     pub no_leader: usize,
 }
 
 const OPS: [&str; 3] = ["get", "write", "scan"];
-const OUTCOMES: [&str; 4] = ["ok", "redirected", "refused", "unknown"];
+const OP_RESULTS: [&str; 4] = ["ok", "redirected", "rejected", "unknown"];
 const PATHS: [&str; 3] = ["lease", "read_index", "stale"];
-const PROPOSALS: [&str; 3] = ["applied", "refused", "unknown"];
+const PROPOSALS: [&str; 3] = ["applied", "rejected", "unknown"];
 const STATES: [&str; 4] = ["leader", "follower", "learner", "no_leader"];
 const ROLES: [&str; 4] = ["leader", "candidate", "follower", "learner"];
 const ELECTIONS: [&str; 3] = ["won", "lost", "timed_out"];
-const STALLS: [&str; 3] = ["overlay", "memtables", "tables"];
+const STALLS: [&str; 3] = ["overlay", "memtables", "ssts"];
 const CACHES: [&str; 2] = ["rows", "blocks"];
-/// What became of a merge.
-const MERGES: [&str; 2] = ["absorbed", "thawed"];
-const SPLITS: [&str; 2] = ["driver", "alone"];
+/// Outcomes of a range merge.
+const MERGES: [&str; 2] = ["committed", "rolled_back"];
+const SPLITS: [&str; 2] = ["placement", "emergency"];
 
 struct Handles {
     ops: [[Counter; 4]; 3],
@@ -156,23 +158,24 @@ struct Handles {
     splits: [Counter; 2],
     merges: [Counter; 2],
     lag: Histogram,
-    /// By the label of the peer.
+    /// Keyed by the peer's label value.
     lag_max: Mutex<BTreeMap<String, Gauge>>,
     stalls: [Counter; 3],
     pending_compaction: Gauge,
-    waiting_runs: Gauge,
-    paced: Histogram,
-    /// By cache; hits first.
+    l0_runs: Gauge,
+    write_delay: Histogram,
+    /// Indexed by cache, then hit (0) or miss (1).
     cache_requests: [[Counter; 2]; 2],
-    rows_fetched: Counter,
+    read_pool_rows: Counter,
     range_size: Histogram,
     expired: Counter,
-    forgotten: Counter,
+    unknown_to_placement: Counter,
 }
 
-static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
+static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
+    Handles {
     ops: OPS.map(|op| {
-        OUTCOMES.map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
+        OP_RESULTS.map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
     }),
     durations: OPS.map(|op| histogram!("holdfast_store_op_duration_seconds", "op" => op)),
     reads: PATHS.map(|path| histogram!("holdfast_raft_read_seconds", "path" => path)),
@@ -193,9 +196,9 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     lag_max: Mutex::default(),
     stalls: STALLS.map(|cause| counter!("holdfast_engine_write_stalls_total", "cause" => cause)),
     pending_compaction: gauge!("holdfast_engine_pending_compaction_bytes"),
-    waiting_runs: gauge!("holdfast_engine_waiting_runs"),
-    paced: histogram!("holdfast_engine_write_delay_seconds"),
-    rows_fetched: counter!("holdfast_engine_rows_fetched_total"),
+    l0_runs: gauge!("holdfast_engine_l0_runs"),
+    write_delay: histogram!("holdfast_engine_write_delay_seconds"),
+    read_pool_rows: counter!("holdfast_engine_read_pool_rows_total"),
     cache_requests: CACHES.map(|cache| {
         ["hit", "miss"].map(
             |result| counter!("holdfast_engine_cache_requests_total", "cache" => cache, "result" => result),
@@ -203,10 +206,11 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     }),
     range_size: histogram!("holdfast_range_size_bytes"),
     expired: counter!("holdfast_store_expired_records_total"),
-    forgotten: counter!("holdfast_store_forgotten_total"),
+    unknown_to_placement: counter!("holdfast_store_unknown_to_placement_total"),
+}
 });
 
-/// Describes every metric, and makes each series exist, at zero.
+/// Describes all metrics and initializes every series to zero.
 pub(crate) fn init() {
     describe(METRICS);
     raft::metrics::init();
@@ -216,64 +220,65 @@ pub(crate) fn init() {
     feed::init();
 }
 
-/// `count` operations ended.
-pub(crate) fn ops(op: Op, outcome: Outcome, count: usize) {
-    HANDLES.ops[op as usize][outcome as usize].increment(count as u64);
+/// Counts `count` completed operations.
+pub(crate) fn record_ops(op: Op, result: OpResult, count: usize) {
+    HANDLES.ops[op as usize][result as usize].increment(count as u64);
 }
 
-/// An operation took this long; of those that are answered together, the slowest.
-pub(crate) fn op_took(op: Op, took: Duration) {
-    HANDLES.durations[op as usize].record(took);
+/// Records the latency of an operation. For a batch, pass the latency of its slowest operation.
+pub(crate) fn record_op_duration(op: Op, duration: Duration) {
+    HANDLES.durations[op as usize].record(duration);
 }
 
-/// Reads that were made sure of together took this long.
-pub(crate) fn read_took(path: ReadPath, took: Duration) {
-    HANDLES.reads[path as usize].record(took);
+/// Records the latency of a batch of reads that shared one freshness check.
+pub(crate) fn record_read_duration(path: ReadPath, duration: Duration) {
+    HANDLES.reads[path as usize].record(duration);
 }
 
-/// An entry with this many writes was proposed; the first of them had waited this long.
-pub(crate) fn proposed(writes: usize, waited: Duration) {
+/// Records the number of writes in a proposed entry and how long the first of them waited.
+pub(crate) fn record_proposal(writes: usize, wait: Duration) {
     HANDLES.entry_writes.record(writes as f64);
-    HANDLES.propose_wait.record(waited);
+    HANDLES.propose_wait.record(wait);
 }
 
-/// A proposal ended.
-pub(crate) fn proposal_ended(how: Proposed) {
-    HANDLES.proposals[how as usize].increment(1);
+/// Counts a completed proposal.
+pub(crate) fn record_proposal_result(result: ProposalResult) {
+    HANDLES.proposals[result as usize].increment(1);
 }
 
-/// An entry that was proposed here was committed after this long.
-pub(crate) fn committed(took: Duration) {
-    HANDLES.commit.record(took);
+/// Records the time from proposing an entry on this store to its commit.
+pub(crate) fn record_commit_duration(duration: Duration) {
+    HANDLES.commit.record(duration);
 }
 
-/// An entry that was proposed here waited this long to be applied once it was committed.
-pub(crate) fn apply_waited(waited: Duration) {
-    HANDLES.apply_wait.record(waited);
+/// Records the time from committing a locally proposed entry to the start of its apply.
+pub(crate) fn record_apply_wait(wait: Duration) {
+    HANDLES.apply_wait.record(wait);
 }
 
-/// An entry was applied.
-pub(crate) fn applied(took: Duration) {
-    HANDLES.apply.record(took);
+/// Records the time taken to apply an entry.
+pub(crate) fn record_apply_duration(duration: Duration) {
+    HANDLES.apply.record(duration);
 }
 
-/// A replica of this store became something else in its group.
-pub(crate) fn became(role: Role) {
+/// Counts a Raft role change of a local replica.
+pub(crate) fn record_role_change(role: Role) {
     HANDLES.roles[role as usize].increment(1);
 }
 
-/// An election ended in which a replica of this store stood.
-pub(crate) fn elected(how: Election) {
-    HANDLES.elections[how as usize].increment(1);
+/// Counts a finished election in which a local replica campaigned.
+pub(crate) fn record_election(result: ElectionResult) {
+    HANDLES.elections[result as usize].increment(1);
 }
 
-/// A follower of a range led here lacks so many entries.
-pub(crate) fn lags(entries: u64) {
+/// Records the lag, in entries, of one follower of a range that this store leads.
+pub(crate) fn record_replication_lag(entries: u64) {
     HANDLES.lag.record(entries as f64);
 }
 
-/// How far the slowest follower on each peer is behind. One that is not named has none any more.
-pub(crate) fn slowest(by_peer: &BTreeMap<String, u64>) {
+/// Sets the maximum follower lag for each peer store. Peers missing from `by_peer` are reset to
+/// zero.
+pub(crate) fn set_max_replication_lag(by_peer: &BTreeMap<String, u64>) {
     let mut gauges = HANDLES.lag_max.lock();
     gauges
         .iter()
@@ -287,44 +292,46 @@ pub(crate) fn slowest(by_peer: &BTreeMap<String, u64>) {
     }
 }
 
-/// A range led here has this size.
-pub(crate) fn range_size(bytes: u64) {
+/// Records the size of a range that this store leads.
+pub(crate) fn record_range_size(bytes: u64) {
     HANDLES.range_size.record(bytes as f64);
 }
 
-/// So many records of a range led here were removed because they had expired.
-pub(crate) fn expired(records: usize) {
+/// Counts records that TTL GC deleted from a range that this store leads.
+pub(crate) fn record_expired(records: usize) {
     HANDLES.expired.increment(records as u64);
 }
 
-/// The placement driver does not know this store any more.
-pub(crate) fn forgotten() {
-    HANDLES.forgotten.increment(1);
+/// Counts a response in which the placement driver did not recognize this store.
+pub(crate) fn record_unknown_to_placement() {
+    HANDLES.unknown_to_placement.increment(1);
 }
 
-/// The engine began to hold writes up.
-pub(crate) fn stalled(cause: Stall) {
+/// Counts the start of a write stall.
+pub(crate) fn record_write_stall(cause: StallCause) {
     HANDLES.stalls[cause as usize].increment(1);
 }
 
-/// So many rows were fetched before they were read.
-pub(crate) fn fetched(rows: usize) {
-    HANDLES.rows_fetched.increment(rows as u64);
+/// Counts rows that the read pool fetched ahead of a read.
+pub(crate) fn record_read_pool_rows(rows: usize) {
+    HANDLES.read_pool_rows.increment(rows as u64);
 }
 
-/// The engine is so far behind with merging tables.
-pub(crate) fn behind(pressure: &Pressure) {
-    HANDLES.pending_compaction.set(pressure.backlog.due_bytes as f64);
-    HANDLES.waiting_runs.set(pressure.l0_runs as f64);
+/// Sets the pending compaction bytes and the number of L0 runs.
+pub(crate) fn set_compaction_backlog(pressure: &EnginePressure) {
+    HANDLES
+        .pending_compaction
+        .set(pressure.backlog.pending_bytes as f64);
+    HANDLES.l0_runs.set(pressure.l0_runs as f64);
 }
 
-/// A write waits so long for its turn.
-pub(crate) fn paced(wait: Duration) {
-    HANDLES.paced.record(wait);
+/// Records how long flow control delays a write.
+pub(crate) fn record_write_delay(wait: Duration) {
+    HANDLES.write_delay.record(wait);
 }
 
-/// A cache was asked, and had what was asked for or not.
-pub(crate) fn cache(cache: Cache, hits: u64, misses: u64) {
+/// Counts cache hits and misses.
+pub(crate) fn record_cache_requests(cache: Cache, hits: u64, misses: u64) {
     let [hit, miss] = &HANDLES.cache_requests[cache as usize];
     if hits > 0 {
         hit.increment(hits);
@@ -334,55 +341,64 @@ pub(crate) fn cache(cache: Cache, hits: u64, misses: u64) {
     }
 }
 
-/// What the replicas are.
-pub(crate) fn groups(groups: Groups) {
-    let counts = [groups.leader, groups.follower, groups.learner, groups.no_leader];
+/// Sets the number of replicas in each Raft state.
+pub(crate) fn set_group_counts(groups: GroupCounts) {
+    let counts = [
+        groups.leader,
+        groups.follower,
+        groups.learner,
+        groups.no_leader,
+    ];
     for (gauge, count) in HANDLES.groups.iter().zip(counts) {
         gauge.set(count as f64);
     }
 }
 
-/// What the disk guard offers to others: alerts go by what the store may fill.
-pub(crate) fn capacity(capacity: Capacity) {
+/// Sets the capacity gauges from the disk guard's view, so that alerts use the space that the store
+/// may actually fill.
+pub(crate) fn set_capacity(capacity: Capacity) {
     let bytes = [capacity.total, capacity.used, capacity.available];
     for (gauge, bytes) in HANDLES.capacity.iter().zip(bytes) {
         gauge.set(bytes as f64);
     }
 }
 
-/// A range led here took over its right neighbour.
-pub(crate) fn merged() {
+/// Counts a merge in which a range that this store leads subsumed its right neighbour.
+pub(crate) fn record_merge_commit() {
     HANDLES.merges[0].increment(1);
 }
 
-/// A range led here was frozen for a merge, and thawed.
-pub(crate) fn thawed() {
+/// Counts a merge rollback, in which a frozen range that this store leads was unfrozen.
+pub(crate) fn record_merge_rollback() {
     HANDLES.merges[1].increment(1);
 }
 
-/// A range led here was split: by the driver's order, or by the valve.
-pub(crate) fn split(alone: bool) {
-    HANDLES.splits[usize::from(alone)].increment(1);
+/// Counts a split of a range that this store leads, either an emergency split or one requested by
+/// the placement driver.
+pub(crate) fn record_split(is_emergency: bool) {
+    HANDLES.splits[usize::from(is_emergency)].increment(1);
 }
 
-impl Outcome {
-    /// What to count for an error.
-    pub(crate) fn of(error: &holdfast_common::proto::kv::Error) -> Self {
+impl OpResult {
+    /// Returns the result label for a failed operation.
+    pub(crate) fn from_error(error: &holdfast_common::proto::kv::Error) -> Self {
         use holdfast_common::proto::kv::Error;
         match error {
-            Error::NotLeader { .. } | Error::StaleEpoch { .. } | Error::NoSuchRange => Self::Redirected,
+            Error::NotLeader { .. } | Error::StaleEpoch { .. } | Error::NoSuchRange => {
+                Self::Redirected
+            }
             Error::OutcomeUnknown => Self::Unknown,
             Error::Busy { .. }
             | Error::DiskFull
             | Error::NotReady(_)
-            | Error::Retired
+            | Error::SequenceRetired
             | Error::Invalid(_)
-            | Error::TokenReused
+            | Error::IdempotencyKeyReused
             | Error::CrossRange
-            | Error::AnswerTooLarge
+            | Error::ResponseTooLarge
             | Error::ReadsLost
             | Error::Locked(_)
-            | Error::GivenUp { .. } => Self::Refused,
+            | Error::TxnAborted { .. } => Self::Rejected,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The link to the placement driver: registration, the map, heartbeats. A store that is known works on without it.
+//! Communication with the placement driver: registration, heartbeats and the cluster map stream. A
+//! registered store keeps working while the placement driver is unavailable.
 
 use std::time::Duration;
 
@@ -6,97 +7,121 @@ use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
 use holdfast_common::proto::method;
-use holdfast_common::proto::placement::{Error as Refusal, Register, Registered};
+use holdfast_common::proto::placement::{
+    Error as PlacementError, RegisterRequest, RegisterResponse,
+};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use tokio_util::sync::CancellationToken;
 
-use super::heartbeat::Heart;
+use super::heartbeat::Heartbeater;
 use crate::metrics;
 use crate::server::config::Config;
 use crate::server::identity::DataDir;
 use crate::server::node::Store;
 
-/// How long one call may try before it is told of in the log; then the next begins.
-const ROUND: Duration = Duration::from_secs(10);
+/// Timeout of one registration call. A timeout is logged and the call is retried.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a store says of itself when it registers.
-pub(crate) fn introduction(config: &Config, dir: &DataDir) -> Register {
-    Register {
+/// Builds this store's registration request.
+pub(crate) fn register_request(config: &Config, dir: &DataDir) -> RegisterRequest {
+    RegisterRequest {
         name: config.name.clone(),
-        known: dir.known(),
-        directory: dir.nonce(),
-        rpc_address: config.advertise.clone().unwrap_or_else(|| config.rpc.clone()),
-        http_address: config.advertise_http.as_ref().unwrap_or(&config.http).clone(),
+        identity: dir.ids(),
+        directory_id: dir.nonce(),
+        rpc_address: config
+            .advertise
+            .clone()
+            .unwrap_or_else(|| config.rpc.clone()),
+        http_address: config
+            .advertise_http
+            .as_ref()
+            .unwrap_or(&config.http)
+            .clone(),
         labels: config.labels.clone(),
     }
 }
 
-/// Registers, trying until a leading member answers that knows this store, if it is known to belong to the cluster.
+/// Registers the store, retrying until the placement leader responds. A store that already belongs
+/// to the cluster also retries while the placement driver does not recognize it.
 ///
 /// # Errors
-/// It refuses.
+/// Fails if the placement driver rejects the store.
 pub(crate) async fn register(
     placement: &PlacementClient,
-    introduction: &Register,
+    registration: &RegisterRequest,
 ) -> Result<(ClusterId, StoreId), Error> {
     loop {
-        let deadline = clock::now() + ROUND;
+        let deadline = clock::now() + CALL_TIMEOUT;
         match placement
-            .call::<_, Registered>(method::PLACEMENT_REGISTER, introduction, deadline)
+            .call::<_, RegisterResponse>(method::PLACEMENT_REGISTER, registration, deadline)
             .await
         {
-            Ok(Registered { cluster, store }) => return Ok((cluster, store)),
-            Err(Error::GaveUp { last }) => tracing::warn!(last, "waiting for the placement driver"),
-            // Its state may be brought back; what this store has is served meanwhile.
-            Err(Error::Refused(forgetful @ Refusal::Stranger(_))) => {
-                metrics::forgotten();
-                tracing::error!(%forgetful, "this store is not known any more; it goes on serving");
-                clock::sleep(ROUND).await;
+            Ok(RegisterResponse { cluster, store }) => return Ok((cluster, store)),
+            Err(Error::DeadlineExceeded { last_error: last }) => {
+                tracing::warn!(last, "waiting for the placement driver")
             }
-            Err(refused) => return Err(refused),
+            // The placement driver's state may yet be restored. Keep serving in the meantime.
+            Err(Error::Rejected(error @ PlacementError::StateLost(_))) => {
+                metrics::record_unknown_to_placement();
+                tracing::error!(%error, "the placement driver does not recognize this store; \
+                    continuing to serve");
+                clock::sleep(CALL_TIMEOUT).await;
+            }
+            Err(error) => return Err(error),
         }
     }
 }
 
-/// Keeps in touch until `shutdown`: registers unless that `is_registered`, which tells the driver where a known store is now, then sends
-/// heartbeats; and follows the map all along.
+/// Sends heartbeats and watches the cluster map until `shutdown` is cancelled. Unless
+/// `is_registered` is set, registers first, which reports the current addresses of a restarted
+/// store.
 ///
 /// # Errors
-/// The driver does not take the store.
-pub(crate) async fn keep(
+/// Fails if the placement driver rejects the store.
+pub(crate) async fn run(
     store: &Store,
     placement: PlacementClient,
-    (introduction, is_registered): (Register, bool),
-    split_alone_after: Duration,
+    (registration, is_registered): (RegisterRequest, bool),
+    emergency_split_after: Duration,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let heart = Heart::new(
+    let heartbeater = Heartbeater::new(
         store.host.clone(),
         placement.clone(),
-        introduction.clone(),
-        split_alone_after,
+        registration.clone(),
+        emergency_split_after,
     );
-    let voice = async {
+    let heartbeats = async {
         if !is_registered {
-            register(&placement, &introduction).await?;
+            register(&placement, &registration).await?;
         }
-        heart.beat().await;
+        heartbeater.run().await;
         Ok(())
     };
     tokio::select! {
         biased;
         () = shutdown.cancelled() => Ok(()),
-        ended = voice => ended,
-        () = follow_map(store, &placement) => Ok(()),
+        result = heartbeats => result,
+        () = watch_store_addresses(store, &placement) => Ok(()),
     }
 }
 
-/// Learns from the map where the other stores are; never ends.
-async fn follow_map(store: &Store, placement: &PlacementClient) {
+/// Updates the addresses of other stores from the cluster map. Never returns.
+async fn watch_store_addresses(store: &Store, placement: &PlacementClient) {
     let mut map = placement.watch_map();
     while let Some(event) = map.next().await {
-        if let Err(error) = store.host.site.addresses.learn(&store.log, event.stores).await {
-            store.host.site.alarm.raise(format!("the log: {error}"));
+        if let Err(error) = store
+            .host
+            .ctx
+            .addresses
+            .update(&store.log, event.stores)
+            .await
+        {
+            store
+                .host
+                .ctx
+                .fatal
+                .raise(format!("Raft log engine: {error}"));
         }
     }
 }

@@ -1,56 +1,65 @@
-//! Whether a request may go on at this replica: pure checks of what it names against what the replica holds.
+//! Request admission: checks a request's epoch and keys against the range descriptor. Performs no
+//! I/O.
 
-use holdfast_common::proto::kv::Target;
+use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use crate::fsm::transactions::Locks;
+use crate::fsm::transactions::LockTable;
 
-/// What a request for a key has to know of the range when it goes on.
+/// Range state that an admitted single-key request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Admitted {
-    /// When the last write was, in milliseconds since the Unix epoch.
+pub(crate) struct AdmittedKey {
+    /// Time of the last write, in milliseconds since the Unix epoch.
     pub last_revision_ms: u64,
-    /// Who holds the range's keys, if any is locked.
-    pub locks: Option<Locks>,
+    /// The range's locks, if any key is locked.
+    pub locks: Option<LockTable>,
 }
 
-/// Why a request is turned away.
+/// Reason for rejecting a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// The range has other bounds than the sender believes: it should look again.
+pub(crate) enum AdmissionError {
+    /// The request's bounds version does not match. The sender should refresh its routing.
     StaleEpoch,
-    /// The sender believes in the right bounds and asks for something outside them.
+    /// The bounds version matches, but the request is outside the range.
     OutOfRange,
-    /// The key is beyond a split that is under way; who will own it is not decided.
+    /// The key is at or after the key of a pending split, so its owner is undecided.
     Splitting,
 }
 
-/// Whether `key` may be read or written at the range described.
-pub(crate) fn key(descriptor: &Descriptor, target: Target, key: &[u8]) -> Result<(), Refusal> {
-    bounds(descriptor, target)?;
+/// Checks that the range may serve a read or write of `key`.
+pub(crate) fn check_key(
+    descriptor: &Descriptor,
+    target: TargetRange,
+    key: &[u8],
+) -> Result<(), AdmissionError> {
+    check_epoch(descriptor, target)?;
     if descriptor.span.contains(key) {
         Ok(())
     } else {
-        Err(Refusal::OutOfRange)
+        Err(AdmissionError::OutOfRange)
     }
 }
 
-/// Whether `span` may be scanned at the range described.
-pub(crate) fn span(descriptor: &Descriptor, target: Target, span: &Span) -> Result<(), Refusal> {
-    bounds(descriptor, target)?;
+/// Checks that the range may serve a scan of `span`.
+pub(crate) fn check_span(
+    descriptor: &Descriptor,
+    target: TargetRange,
+    span: &Span,
+) -> Result<(), AdmissionError> {
+    check_epoch(descriptor, target)?;
     if descriptor.span.covers(span) {
         Ok(())
     } else {
-        Err(Refusal::OutOfRange)
+        Err(AdmissionError::OutOfRange)
     }
 }
 
-fn bounds(descriptor: &Descriptor, target: Target) -> Result<(), Refusal> {
+fn check_epoch(descriptor: &Descriptor, target: TargetRange) -> Result<(), AdmissionError> {
     if descriptor.epoch.bounds == target.bounds {
         Ok(())
     } else {
-        Err(Refusal::StaleEpoch)
+        Err(AdmissionError::StaleEpoch)
     }
 }
 
@@ -73,38 +82,53 @@ mod tests {
         }
     }
 
-    fn target(bounds: u64) -> Target {
-        Target {
+    fn target(bounds: u64) -> TargetRange {
+        TargetRange {
             range: RangeId(1),
             bounds,
         }
     }
 
     #[test]
-    fn other_bounds_are_stale_whatever_the_key() {
+    fn stale_epoch_is_rejected_for_any_key() {
         for bounds in [0, 3, 5] {
-            assert_eq!(key(&range(), target(bounds), b"c"), Err(Refusal::StaleEpoch));
-            assert_eq!(key(&range(), target(bounds), b"z"), Err(Refusal::StaleEpoch));
+            assert_eq!(
+                check_key(&range(), target(bounds), b"c"),
+                Err(AdmissionError::StaleEpoch)
+            );
+            assert_eq!(
+                check_key(&range(), target(bounds), b"z"),
+                Err(AdmissionError::StaleEpoch)
+            );
         }
     }
 
     #[test]
-    fn a_key_outside_is_never_served() {
-        assert_eq!(key(&range(), target(4), b"b"), Ok(()));
-        assert_eq!(key(&range(), target(4), b"a"), Err(Refusal::OutOfRange));
-        assert_eq!(key(&range(), target(4), b"m"), Err(Refusal::OutOfRange));
+    fn key_outside_range_is_rejected() {
+        assert_eq!(check_key(&range(), target(4), b"b"), Ok(()));
+        assert_eq!(
+            check_key(&range(), target(4), b"a"),
+            Err(AdmissionError::OutOfRange)
+        );
+        assert_eq!(
+            check_key(&range(), target(4), b"m"),
+            Err(AdmissionError::OutOfRange)
+        );
     }
 
     #[test]
-    fn a_scan_must_lie_within() {
-        assert_eq!(span(&range(), target(4), &Span::new("b", "m").unwrap()), Ok(()));
+    fn scan_must_be_within_range() {
         assert_eq!(
-            span(&range(), target(4), &Span::new("b", "n").unwrap()),
-            Err(Refusal::OutOfRange)
+            check_span(&range(), target(4), &Span::new("b", "m").unwrap()),
+            Ok(())
         );
         assert_eq!(
-            span(&range(), target(4), &Span::everything()),
-            Err(Refusal::OutOfRange)
+            check_span(&range(), target(4), &Span::new("b", "n").unwrap()),
+            Err(AdmissionError::OutOfRange)
+        );
+        assert_eq!(
+            check_span(&range(), target(4), &Span::everything()),
+            Err(AdmissionError::OutOfRange)
         );
     }
 }

@@ -1,7 +1,9 @@
-//! Whether a replica campaigns when its election timeout is over.
+//! Campaign gate: controls whether a replica's election timer may fire.
 //!
-//! It does not while it may be bound by a promise that it does not remember (`host::grace`), and it holds back in a [crowd], where whoever has to
-//! [stands](super::failover) in turn. Only the first is about safety.
+//! The timer is disabled during the vote embargo after a restart, when the replica may be bound by
+//! a lease that it has forgotten. It is also suppressed under [overload](overload), where replicas
+//! campaign through [fast failover](super::failover) instead. Only the first rule is needed for
+//! safety.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,69 +14,81 @@ use parking_lot::Mutex;
 use super::Replica;
 use crate::hibernate::overload;
 
-/// See the module.
+/// Suppresses a replica's election timer under overload.
 #[derive(Default)]
-pub(super) struct Restraint {
-    /// A leader was heard from since the last look.
-    heard: AtomicBool,
-    state: Mutex<State>,
+pub(super) struct CampaignGate {
+    /// True if a message from a leader arrived since the last update.
+    leader_contact: AtomicBool,
+    state: Mutex<CampaignGateState>,
 }
 
 #[derive(Default)]
-struct State {
-    holds_back: bool,
-    /// The last look in a crowd that found that a leader was heard from.
-    content: Option<Instant>,
+struct CampaignGateState {
+    suppressed: bool,
+    /// Time of the last update under overload that found leader contact.
+    last_contact: Option<Instant>,
 }
 
-impl Restraint {
-    /// Entries or a heartbeat have come.
-    pub(super) fn hear(&self) {
-        self.heard.store(true, Ordering::Relaxed);
+impl CampaignGate {
+    /// Records an append or heartbeat from a leader.
+    pub(super) fn on_leader_contact(&self) {
+        self.leader_contact.store(true, Ordering::Relaxed);
     }
 }
 
 impl Replica {
-    /// Lets it campaign, unless it holds back: it is bound by nothing.
+    /// Enables the election timer unless overload suppresses it. The caller guarantees that no vote
+    /// embargo applies.
     pub(crate) fn allow_elections(&self) {
-        let mut state = self.restraint.state.lock();
-        state.holds_back = self.holds_back(&state);
-        self.set_ticks(|ticks| ticks.campaigns = !state.holds_back);
+        let mut state = self.campaign_gate.state.lock();
+        state.suppressed = self.should_suppress_campaign(&state);
+        self.update_timers(|timers| timers.can_campaign = !state.suppressed);
     }
 
-    /// Has it hold back, or no longer. To be called regularly; in a crowd, once a heartbeat interval.
-    pub(crate) fn mind_restraint(&self, now: Instant) {
-        let mut state = self.restraint.state.lock();
-        let holds_back = self.holds_back(&state);
-        if holds_back && self.restraint.heard.swap(false, Ordering::Relaxed) {
-            state.content = Some(now);
+    /// Starts or stops suppressing the election timer. Call periodically, and once per heartbeat
+    /// interval under overload.
+    pub(crate) fn update_campaign_gate(&self, now: Instant) {
+        let mut state = self.campaign_gate.state.lock();
+        let suppressed = self.should_suppress_campaign(&state);
+        if suppressed
+            && self
+                .campaign_gate
+                .leader_contact
+                .swap(false, Ordering::Relaxed)
+        {
+            state.last_contact = Some(now);
         }
-        if std::mem::replace(&mut state.holds_back, holds_back) != holds_back {
-            // The present, not the beginning of the look: it may have been allowed to since.
-            let may = !holds_back && !self.is_bound(clock::now());
-            self.set_ticks(|ticks| ticks.campaigns = may);
+        if std::mem::replace(&mut state.suppressed, suppressed) != suppressed {
+            // Read the clock again, because the embargo may have been lifted since the pass began.
+            let can_campaign = !suppressed && !self.in_vote_embargo(clock::now());
+            self.update_timers(|timers| timers.can_campaign = can_campaign);
         }
     }
 
-    /// Whether it holds back, and has been awake without a word from a leader for longer than it [bears](overload::bears).
-    pub(crate) fn is_forsaken(&self, now: Instant) -> bool {
-        let state = self.restraint.state.lock();
-        let is_too_long_ago = |content| !overload::bears(now.saturating_duration_since(content));
-        state.holds_back
-            && !self.restraint.heard.load(Ordering::Relaxed)
-            && state.content.is_none_or(is_too_long_ago)
-            && !overload::bears(self.up_for(now))
+    /// Returns true if the election timer is suppressed and this active replica has had no leader
+    /// contact for longer than it [tolerates](overload::tolerates_silence).
+    pub(crate) fn is_leader_silent_too_long(&self, now: Instant) -> bool {
+        let state = self.campaign_gate.state.lock();
+        let is_too_long_ago = |last_contact| {
+            !overload::tolerates_silence(now.saturating_duration_since(last_contact))
+        };
+        state.suppressed
+            && !self.campaign_gate.leader_contact.load(Ordering::Relaxed)
+            && state.last_contact.is_none_or(is_too_long_ago)
+            && !overload::tolerates_silence(self.active_for(now))
     }
 
-    fn holds_back(&self, state: &State) -> bool {
-        if !self.site.dormitory.crowd.is_there() {
+    fn should_suppress_campaign(&self, state: &CampaignGateState) -> bool {
+        if !self.ctx.hibernation.active_replicas.is_overloaded() {
             return false;
         }
-        // Nothing changes for it until it wakes, and there may be thousands.
-        if state.holds_back && self.is_still() {
+        // Fast path: nothing changes until the replica wakes, and there may be thousands.
+        if state.suppressed && self.is_hibernated() {
             return true;
         }
-        // Nobody else is ever roused, so all others keep their timers.
-        self.leading_store().is_some_and(|store| store != self.site.store) || self.is_leaderless()
+        // The wake queue only handles these two cases, so all other replicas keep their timers.
+        self.leader_store()
+            .is_some_and(|store| store != self.ctx.store)
+            || self.is_leaderless()
     }
 }

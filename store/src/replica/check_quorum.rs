@@ -1,12 +1,16 @@
-//! When a leader without a majority keeps silent.
+//! CheckQuorum substitute: a leader without a quorum periodically suppresses its heartbeats.
 //!
-//! A leader whose messages arrive but whose answers do not would keep its followers loyal for ever, and nobody could take
-//! a write. So it falls silent for a while, and speaks for a while, in turns: in the silence those who can reach each other
-//! elect another. openraft has this, too, but counts from the last acknowledgement alone: a leader that slept for an hour
-//! would as likely as not wake into a silence. Here a leader that has just woken, or was just elected, counts from that.
+//! A leader that can send but not receive would keep its followers from campaigning forever, and no
+//! replica could accept writes. So it alternates between suppressing and sending heartbeats. While
+//! they are suppressed, the replicas that can reach each other elect a new leader. openraft has the
+//! same mechanism but measures only from the last acknowledgement, so a leader that had hibernated
+//! for an hour would wake into a suppressed phase half of the time. Here, a leader that just woke
+//! or was just elected measures from that time.
 //!
-//! One whose log hangs does the same: others may answer its heartbeats for ever, and what it leads is better off elsewhere. It takes no
-//! writes either. The others would acknowledge each, which commits it without the disk here, and stay loyal for as long as anybody writes.
+//! A leader whose log is stalled does the same, because followers might acknowledge its heartbeats
+//! forever while the range would be better off elsewhere. It also rejects writes. The followers
+//! would acknowledge each one, committing it without the leader's disk, and would not campaign as
+//! long as writes continued.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,43 +18,48 @@ use std::time::Duration;
 use holdfast_common::env::clock::Instant;
 
 use super::Replica;
-use super::read::lease::{Standing, Voting};
+use super::read::lease::{LeaderStatus, VoterStatus};
 
 impl Replica {
-    /// Holds its heartbeats back, or lets them go. To be called a few times in a lease. Who sleeps sends none but those that
-    /// requests wait for, which are held back only if the log hangs.
-    pub(crate) fn mind_silence(&self, now: Instant) {
-        let hangs = self.site.dormitory.hangs_for(now);
-        if hangs.is_none() && self.is_still() {
-            return self.hush.set(false);
+    /// Suppresses or allows heartbeats. Call a few times per lease. A hibernated leader only sends
+    /// heartbeats that requests wait for, and suppresses them only if its log is stalled.
+    pub(crate) fn update_heartbeat_gate(&self, now: Instant) {
+        let log_stall = self.ctx.hibernation.log_stalled_for(now);
+        if log_stall.is_none() && self.is_hibernated() {
+            return self.heartbeat_gate.set_suppressed(false);
         }
-        let standing = self.standing();
-        let up = self.up_for(now);
-        let without = standing.quorum_acked.map_or(up, |age| age.min(up));
-        let without = hangs.unwrap_or(without);
-        let keeps_silent = is_replaceable(&standing) && is_silent(without, self.site.terms.lease);
-        self.hush.set(keeps_silent);
+        let status = self.leader_status();
+        let active_for = self.active_for(now);
+        let without_quorum = status
+            .quorum_ack_age
+            .map_or(active_for, |age| age.min(active_for));
+        let without_quorum = log_stall.unwrap_or(without_quorum);
+        let suppress = is_replaceable(&status)
+            && should_suppress(without_quorum, self.ctx.lease_config.duration);
+        self.heartbeat_gate.set_suppressed(suppress);
     }
 
-    /// Whether it takes no writes, so that another comes to lead: the log hangs, as of the last look.
-    pub(super) fn leaves_writes_to_others(&self) -> bool {
-        self.site.dormitory.hung.load(Ordering::Relaxed) && is_replaceable(&self.standing())
+    /// Returns true if this leader rejects writes so that another replica takes over, because its
+    /// log was stalled at the last check.
+    pub(super) fn rejects_writes_for_log_stall(&self) -> bool {
+        self.ctx.hibernation.log_stalled.load(Ordering::Relaxed)
+            && is_replaceable(&self.leader_status())
     }
 }
 
-/// Whether it leads, and another could.
-fn is_replaceable(standing: &Standing) -> bool {
-    standing.leads && standing.voting != Voting::Alone
+/// Returns true if this replica is the leader and another could be elected.
+fn is_replaceable(status: &LeaderStatus) -> bool {
+    status.is_leader && status.voter_status != VoterStatus::Sole
 }
 
-/// Whether a leader keeps silent that has been without a majority for this long. A silence lasts for a lease and the longest
-/// election timeout, which are equal.
-fn is_silent(without: Duration, lease: Duration) -> bool {
-    let Some(beyond) = without.checked_sub(lease) else {
+/// Returns true if a leader that has had no quorum for this long suppresses heartbeats. Each phase
+/// lasts one lease plus the maximum election timeout, which are equal.
+fn should_suppress(without_quorum: Duration, lease: Duration) -> bool {
+    let Some(overdue) = without_quorum.checked_sub(lease) else {
         return false;
     };
-    let turn = (2 * lease).as_nanos().max(1);
-    (beyond.as_nanos() / turn).is_multiple_of(2)
+    let phase = (2 * lease).as_nanos().max(1);
+    (overdue.as_nanos() / phase).is_multiple_of(2)
 }
 
 #[cfg(test)]
@@ -58,9 +67,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_without_a_majority_is_silent_and_speaks_in_turns() {
+    fn leader_without_quorum_alternates_suppression() {
         let lease = Duration::from_millis(750);
-        let turns = [
+        let cases = [
             (0, false),
             (749, false),
             (750, true),
@@ -69,8 +78,12 @@ mod tests {
             (3_749, false),
             (3_750, true),
         ];
-        for (ms, silent) in turns {
-            assert_eq!(is_silent(Duration::from_millis(ms), lease), silent, "{ms} ms");
+        for (ms, suppressed) in cases {
+            assert_eq!(
+                should_suppress(Duration::from_millis(ms), lease),
+                suppressed,
+                "{ms} ms"
+            );
         }
     }
 }

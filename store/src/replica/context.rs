@@ -1,115 +1,118 @@
-//! What all replicas of a store share.
+//! Store context: state shared by all replicas of a store (like TiKV's `PollContext`).
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::raft::network::Staging;
-use holdfast_common::rpc::{Client, Leases};
+use holdfast_common::raft::network::SnapshotStaging;
+use holdfast_common::rpc::{Client, PeerLeases};
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::Addresses;
-use super::flow::Flow;
-use super::lock_conflicts::Meetings;
-use super::proposal_queue::Bounds;
-use super::range_index::Ranges;
-use super::read::lease::Terms;
-use crate::feed::Feeds;
+use super::addresses::StoreAddresses;
+use super::flow::FlowControl;
+use super::lock_conflicts::LockConflictCache;
+use super::proposal_queue::QueueLimits;
+use super::range_index::RangeIndex;
+use super::read::lease::LeaseConfig;
+use crate::feed::FeedManager;
 use crate::health::disk_guard::DiskGuard;
-use crate::health::peer_status::Complaints;
+use crate::health::peer_status::PeerStatus;
 use crate::health::slow_disk::SlowDisks;
-use crate::hibernate::Dormitory;
-use crate::placement::heartbeat::dirty_set::News;
-use crate::server::memory::Room;
+use crate::hibernate::HibernateContext;
+use crate::placement::heartbeat::dirty_set::DirtySet;
+use crate::server::memory::MemoryQuota;
 use crate::storage::engine::Engine;
-use crate::worker::consistency_check::Checks;
-use crate::worker::export_snapshot::Cuts;
+use crate::worker::consistency_check::ConsistencyChecker;
+use crate::worker::export_snapshot::ExportSnapshots;
 
-/// The store, as its replicas see it.
-pub(crate) struct Site {
-    /// Its id.
+/// Store-wide state and services that every replica can access.
+pub(crate) struct StoreContext {
+    /// ID of this store.
     pub store: StoreId,
-    /// Where everything applied lies.
+    /// Storage engine that holds the applied data of all replicas.
     pub engine: Engine,
-    /// How long replicas here keep their promises.
-    pub terms: Terms,
-    /// How long those of other stores do.
-    pub leases: Leases,
-    /// For how long after the start of the process its replicas may be bound by promises of the last one.
-    pub grace: Duration,
-    /// Calls other stores.
+    /// Lease duration that this store's replicas grant to their leaders.
+    pub lease_config: LeaseConfig,
+    /// Lease durations that the other stores grant.
+    pub peer_leases: PeerLeases,
+    /// Time after process start during which replicas may still be bound by leases that the
+    /// previous process granted, and so don't vote.
+    pub vote_embargo: Duration,
+    /// RPC client for calls to other stores.
     pub client: Client,
-    /// Where the other stores are.
-    pub addresses: Arc<Addresses>,
-    /// Which parts of the key space lie here.
-    pub ranges: Ranges,
-    /// Snapshots on their way, and the limits on them.
-    pub staging: Arc<Staging>,
-    /// Refuses puts when the disk is nearly full.
+    /// Addresses of the other stores.
+    pub addresses: Arc<StoreAddresses>,
+    /// Key spans owned by local replicas.
+    pub ranges: RangeIndex,
+    /// Raft snapshots in transfer, and their limits.
+    pub staging: Arc<SnapshotStaging>,
+    /// Rejects puts when the disk is nearly full.
     pub disk: Arc<DiskGuard>,
-    /// Which of the other stores run short of room.
-    pub shortages: Complaints,
-    /// Which of them are about to stop.
-    pub leaving: Complaints,
-    /// Whose disks do not keep up.
+    /// Peer stores whose disks are almost full.
+    pub almost_full_stores: PeerStatus,
+    /// Peer stores that are shutting down.
+    pub stopping_stores: PeerStatus,
+    /// Slow-disk status of this store and its peers.
     pub slow_disks: SlowDisks,
-    /// What the placement driver should hear of soon.
-    pub news: News,
-    /// Bounds on what waits at one replica.
-    pub waiting: Bounds,
-    /// Room for the writes that wait, or are under way, at all of them.
-    pub room: Room,
-    /// Which of them have met a lock.
-    pub meetings: Meetings,
-    /// Ends the process when its state can't be trusted any more.
-    pub alarm: Alarm,
-    /// The store was removed from its cluster: nothing is served any more.
+    /// Ranges to report to the placement driver early.
+    pub dirty_ranges: DirtySet,
+    /// Limits on the pending requests of one replica.
+    pub queue_limits: QueueLimits,
+    /// Memory budget for pending and in-flight writes, across all replicas.
+    pub write_budget: MemoryQuota,
+    /// Writes that recently hit a transaction lock.
+    pub lock_conflicts: LockConflictCache,
+    /// Stops the process when its state can no longer be trusted.
+    pub fatal: FatalSignal,
+    /// Cancelled when the store is removed from the cluster and must stop serving.
     pub removed: CancellationToken,
-    /// Paces writes while the engine is behind.
-    pub flow: Flow,
-    /// Who of its replicas sleeps, and on what.
-    pub dormitory: Dormitory,
-    /// What is known of whether replicas hold the same.
-    pub checks: Checks,
-    /// What is kept for backups of one moment.
-    pub cuts: Cuts,
-    /// What is remembered of changes, for those who watch.
-    pub feeds: Feeds,
-    /// When the process started.
+    /// Rate-limits writes while flushes or compactions fall behind.
+    pub flow: FlowControl,
+    /// Hibernation and failure detection state.
+    pub hibernation: HibernateContext,
+    /// State of replica consistency checks.
+    pub consistency_checks: ConsistencyChecker,
+    /// Engine snapshots held for consistent exports.
+    pub export_snapshots: ExportSnapshots,
+    /// Change feeds that serve watches.
+    pub feeds: FeedManager,
+    /// Start time of the process.
     pub started: Instant,
 }
 
-impl Site {
-    /// What leaders here may count on.
-    pub(crate) fn lease_terms(&self) -> Terms {
-        self.terms.within(self.leases.shortest())
+impl StoreContext {
+    /// Returns the lease duration that local leaders may rely on: the shortest that this store or
+    /// any peer grants.
+    pub(crate) fn effective_lease_config(&self) -> LeaseConfig {
+        self.lease_config.capped_at(self.peer_leases.shortest())
     }
 
-    /// What is "now" for expiry: the wall clock, but never before the last write's time.
+    /// Returns the current time for TTL expiry: the wall clock, but never earlier than the last
+    /// write.
     pub(crate) fn expiry_now_ms(last_revision_ms: u64) -> u64 {
         clock::wall_ms().max(last_revision_ms)
     }
 }
 
-/// Says once that the process must exit, and why.
+/// One-shot signal that the process must exit, with the reason.
 #[derive(Debug, Default)]
-pub(crate) struct Alarm {
+pub(crate) struct FatalSignal {
     raised: CancellationToken,
     reason: OnceLock<String>,
 }
 
-impl Alarm {
-    /// Raises it; the first reason stays.
+impl FatalSignal {
+    /// Signals a fatal error. Only the first reason is kept.
     pub(crate) fn raise(&self, reason: String) {
-        tracing::error!(reason, "fatal: this store must stop");
+        tracing::error!(reason, "fatal error, stopping the store");
         let _ = self.reason.set(reason);
         self.raised.cancel();
     }
 
-    /// Waits until it is raised.
-    pub(crate) async fn raised(&self) -> String {
+    /// Waits for a fatal error and returns its reason.
+    pub(crate) async fn wait(&self) -> String {
         self.raised.cancelled().await;
         self.reason.get().cloned().unwrap_or_default()
     }

@@ -1,25 +1,27 @@
-//! Where requests arrive at a replica: they are let in, by the rules of [`admission`], or told where to go instead.
+//! Request entry point of a replica: applies the [`admission`] checks and builds `NotLeader`
+//! redirects.
 
-use holdfast_common::proto::kv::{self, LeaderHint, Target};
+use holdfast_common::proto::kv::{self, LeaderHint, TargetRange};
 use holdfast_common::types::key::Span;
 
 use super::Replica;
-use super::admission::{self, Admitted, Refusal};
+use super::admission::{self, AdmissionError, AdmittedKey};
 use crate::failpoint;
-use crate::fsm::state::Merge;
+use crate::fsm::state::MergeState;
 use crate::hibernate::wake_queue;
 
 impl Replica {
-    /// The answer to a client that has come for the leader. Should that be lost, this range has another elected before those that nobody asks for.
-    pub(crate) fn refer(&self) -> kv::Error {
-        wake_queue::for_a_client(self);
+    /// Returns the `NotLeader` error for a client that needs the leader. If the leader has failed,
+    /// also moves this range's election ahead of ranges with no waiting clients.
+    pub(crate) fn redirect(&self) -> kv::Error {
+        wake_queue::expedite(self);
         self.not_leader()
     }
 
-    /// Where to go instead, with what this replica knows of the range.
+    /// Builds a `NotLeader` error with the leader hint and the range descriptor.
     pub(crate) fn not_leader(&self) -> kv::Error {
         let Some(descriptor) = self.descriptor() else {
-            return kv::Error::NotReady("the replica waits for its first snapshot".to_owned());
+            return kv::Error::NotReady("the replica is waiting for its first snapshot".to_owned());
         };
         let leader = self
             .leader()
@@ -29,7 +31,11 @@ impl Replica {
                 Some(LeaderHint {
                     replica: leader,
                     store,
-                    address: self.site.addresses.get(store).map(|address| address.to_string()),
+                    address: self
+                        .ctx
+                        .addresses
+                        .get(store)
+                        .map(|address| address.to_string()),
                 })
             });
         kv::Error::NotLeader {
@@ -38,69 +44,76 @@ impl Replica {
         }
     }
 
-    /// Checks that `key` may be read or written here now.
-    pub(crate) fn admit_key(&self, target: Target, key: &[u8]) -> Result<Admitted, kv::Error> {
-        // Before the bounds are looked at: when it is lowered, they have changed.
-        let is_hidden = self.fence.hides(key, || self.applied_term());
+    /// Checks that this replica may serve a read or write of `key` now.
+    pub(crate) fn admit_key(
+        &self,
+        target: TargetRange,
+        key: &[u8],
+    ) -> Result<AdmittedKey, kv::Error> {
+        // Check the fence before the bounds. By the time it is lowered, the bounds have changed.
+        let is_fenced = self.split_fence.blocks_key(key, || self.applied_term());
         let admitted = {
             let view = self.shared.read();
             let Some(descriptor) = &view.descriptor else {
                 return Err(kv::Error::NoSuchRange);
             };
-            // Bounds that are stale are refused as such, whatever the range is in the middle of.
-            if view.merge != Merge::No
+            // A stale epoch is reported as such, even during a merge.
+            if view.merge != MergeState::Normal
                 && target.bounds == descriptor.epoch.bounds
                 && !failpoint::merge_fence_is_ignored()
             {
-                return Err(being_merged());
+                return Err(merging_error());
             }
-            let admitted = Admitted {
+            let admitted = AdmittedKey {
                 last_revision_ms: view.last_revision.millis(),
-                locks: view.is_locked.then(|| view.locks.clone()),
+                locks: view.has_locks.then(|| view.locks.clone()),
             };
             if failpoint::bounds_are_unchecked() {
                 return Ok(admitted);
             }
-            admission::key(descriptor, target, key).map(|()| admitted)
+            admission::check_key(descriptor, target, key).map(|()| admitted)
         };
         match admitted {
-            Ok(_) if is_hidden => Err(self.refused(Refusal::Splitting, key)),
+            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, key)),
             Ok(admitted) => Ok(admitted),
-            Err(refusal) => Err(self.refused(refusal, key)),
+            Err(error) => Err(self.to_kv_error(error, key)),
         }
     }
 
-    /// Checks that `span` may be scanned here now. With it comes the time of the last write.
-    pub(crate) fn admit_span(&self, target: Target, span: &Span) -> Result<u64, kv::Error> {
-        let is_cut = self.fence.cuts(span, || self.applied_term());
+    /// Checks that this replica may serve a scan of `span` now. Returns the time of the last write,
+    /// in milliseconds since the Unix epoch.
+    pub(crate) fn admit_span(&self, target: TargetRange, span: &Span) -> Result<u64, kv::Error> {
+        let is_fenced = self.split_fence.blocks_span(span, || self.applied_term());
         let admitted = {
             let view = self.shared.read();
             let Some(descriptor) = &view.descriptor else {
                 return Err(kv::Error::NoSuchRange);
             };
-            if view.merge != Merge::No && !failpoint::merge_fence_is_ignored() {
-                return Err(being_merged());
+            if view.merge != MergeState::Normal && !failpoint::merge_fence_is_ignored() {
+                return Err(merging_error());
             }
-            admission::span(descriptor, target, span).map(|()| view.last_revision.millis())
+            admission::check_span(descriptor, target, span).map(|()| view.last_revision.millis())
         };
         match admitted {
-            Ok(_) if is_cut => Err(self.refused(Refusal::Splitting, span.start())),
+            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, span.start())),
             Ok(last_revision_ms) => Ok(last_revision_ms),
-            Err(refusal) => Err(self.refused(refusal, span.start())),
+            Err(error) => Err(self.to_kv_error(error, span.start())),
         }
     }
 
-    fn refused(&self, refusal: Refusal, key: &[u8]) -> kv::Error {
-        match refusal {
-            Refusal::StaleEpoch => kv::Error::StaleEpoch {
-                current: self.site.ranges.around(self.range, key),
+    fn to_kv_error(&self, error: AdmissionError, key: &[u8]) -> kv::Error {
+        match error {
+            AdmissionError::StaleEpoch => kv::Error::StaleEpoch {
+                current: self.ctx.ranges.descriptors_for(self.range, key),
             },
-            Refusal::OutOfRange => kv::Error::Invalid("outside the range whose bounds it names".to_owned()),
-            Refusal::Splitting => kv::Error::NotReady("the range is being split".to_owned()),
+            AdmissionError::OutOfRange => kv::Error::Invalid(
+                "the request is outside the bounds of the target range".to_owned(),
+            ),
+            AdmissionError::Splitting => kv::Error::NotReady("the range is being split".to_owned()),
         }
     }
 }
 
-fn being_merged() -> kv::Error {
+fn merging_error() -> kv::Error {
     kv::Error::NotReady("the range is being merged".to_owned())
 }

@@ -1,13 +1,14 @@
-//! Whether a replica's bounds are those that its range has now: it has applied every split and merge.
+//! Checks that a replica's bounds are current, meaning that it has applied every split and merge of
+//! its range.
 //!
-//! Each of them raises the version of the bounds. So a leader that answers a linearizable read under the version that this
-//! replica has says that it has missed none. One that says that they are stale answers just as late: once it holds a lease, or a majority has
-//! answered it.
+//! Each split or merge increments the bounds version. So if the leader serves a linearizable read
+//! at this replica's version, the replica has missed none. A `StaleEpoch` response is equally
+//! authoritative, because the leader sends it only with a valid lease or after ReadIndex.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{self, Consistency, GetAnswer, GetRequest, Target};
+use holdfast_common::proto::kv::{self, Consistency, GetRequest, GetResponse, TargetRange};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::client::Lane;
 use holdfast_common::types::key::Key;
@@ -15,60 +16,63 @@ use holdfast_common::types::key::Key;
 use super::Replica;
 
 impl Replica {
-    /// Whether this replica has applied every split and merge of its range that was done before the call. None when that can't be learnt
-    /// within `patience`.
-    pub(crate) async fn bounds_are_current(&self, patience: Duration) -> Option<bool> {
-        let held = self.descriptor()?;
-        let bounds = held.epoch.bounds;
-        if self.leads() {
-            let confirmed = clock::timeout(patience, self.confirm()).await;
-            let now = self.descriptor().map(|now| now.epoch.bounds);
-            return matches!(confirmed, Ok(Ok(()))).then_some(now == Some(bounds));
+    /// Checks if this replica has applied every split and merge that completed before the call.
+    /// Returns `None` if that cannot be determined within `timeout`.
+    pub(crate) async fn bounds_are_current(&self, timeout: Duration) -> Option<bool> {
+        let descriptor = self.descriptor()?;
+        let bounds = descriptor.epoch.bounds;
+        if self.is_leader() {
+            let confirmed = clock::timeout(timeout, self.read_index()).await;
+            let current = self.descriptor().map(|current| current.epoch.bounds);
+            return matches!(confirmed, Ok(Ok(()))).then_some(current == Some(bounds));
         }
-        let (range, start) = (self.range, held.span.start());
+        let (range, start) = (self.range, descriptor.span.start());
         let first = if start.is_empty() { &[0] } else { &start[..] };
         let request = GetRequest {
-            target: Target { range, bounds },
+            target: TargetRange { range, bounds },
             consistency: Consistency::Linearizable,
             key: Key::new(first.to_vec()).ok()?,
         };
-        match self.ask_leader(&request, patience).await? {
-            // Who finds the key held has looked at the bounds before.
+        match self.get_from_leader(&request, timeout).await? {
+            // The leader checks the bounds before it checks locks.
             Ok(_) | Err(kv::Error::Locked(_)) => Some(true),
             Err(kv::Error::StaleEpoch { .. }) => Some(false),
             Err(_) => None,
         }
     }
 
-    /// Whether a majority answers the range's leader, which is another replica. It is asked under bounds that no range has: in the middle
-    /// of whatever, it says that they are stale, and only once it holds a lease, or a majority has answered it.
-    pub(crate) async fn leader_has_majority(&self, patience: Duration) -> bool {
+    /// Returns true if the leader, which must be another replica, can reach a quorum. The probe
+    /// uses an impossible bounds version. The leader returns `StaleEpoch` for it even during a
+    /// split or merge, but only with a valid lease or after ReadIndex.
+    pub(crate) async fn leader_has_quorum(&self, timeout: Duration) -> bool {
         let Ok(key) = Key::new(vec![0]) else {
             return false;
         };
         let request = GetRequest {
-            target: Target {
+            target: TargetRange {
                 range: self.range,
                 bounds: u64::MAX,
             },
             consistency: Consistency::Linearizable,
             key,
         };
-        let answer = self.ask_leader(&request, patience).await;
-        matches!(answer, Some(Err(kv::Error::StaleEpoch { .. })))
+        let response = self.get_from_leader(&request, timeout).await;
+        matches!(response, Some(Err(kv::Error::StaleEpoch { .. })))
     }
 
-    /// What the leader answers to a read.
-    async fn ask_leader(
+    /// Sends a read to the leader and returns its response.
+    async fn get_from_leader(
         &self,
         request: &GetRequest,
-        patience: Duration,
-    ) -> Option<Result<GetAnswer, kv::Error>> {
+        timeout: Duration,
+    ) -> Option<Result<GetResponse, kv::Error>> {
         let leader = self.leader().filter(|leader| *leader != self.id)?;
-        let address = self.site.addresses.get(self.store_of(leader)?)?;
-        let deadline = clock::now() + patience;
-        let peer = self.site.client.peer(&address, Lane::Bulk);
-        let answer = peer.call(method::KV_GET, proto::encode(request), deadline).await;
-        proto::decode(&answer.ok()?).ok()
+        let address = self.ctx.addresses.get(self.store_of(leader)?)?;
+        let deadline = clock::now() + timeout;
+        let peer = self.ctx.client.peer(&address, Lane::Bulk);
+        let response = peer
+            .call(method::KV_GET, proto::encode(request), deadline)
+            .await;
+        proto::decode(&response.ok()?).ok()
     }
 }

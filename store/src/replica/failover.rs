@@ -1,215 +1,246 @@
-//! Standing for election as soon as the leader's store is known to be lost.
+//! Fast failover: followers campaign in rank order as soon as the leader's store is known to have
+//! failed.
 //!
-//! openraft's followers wait for the lease to run out and then for an election timeout besides, each for a time drawn by
-//! lot, so that they seldom stand at once. A store knows more: it asks the others whether they live, once for all ranges,
-//! and the voters of a range have an order of succession. So the first heir stands when the lease is over, the second a
-//! moment later, and what openraft would do by itself remains for whatever this does not see. In a crowd its timers are
-//! [held back](super::campaign_gate), and whoever has no leader, or a silent one, stands this way, too.
+//! openraft's followers wait for the lease to expire and then for a randomized election timeout, so
+//! that they rarely campaign together. A store knows more: it pings its peers once for all ranges,
+//! and each range's voters have a fixed order of preferred successors. So the first successor
+//! campaigns when the lease expires and the second shortly after. openraft's timers remain as a
+//! fallback. Under overload they are [suppressed](super::campaign_gate), and replicas with no
+//! leader or a silent one also campaign this way.
 //!
-//! It is safe at any time: the candidate asks first whether it would be voted for, and neither it nor whoever it asks agrees
-//! before the lease that it gave the leader has run out by its own clock.
+//! Campaigning is safe at any time. The candidate runs a PreVote first, and neither it nor any
+//! voter agrees before the lease that it granted to the leader has expired by its own clock.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::AreYouThere;
+use holdfast_common::proto::hibernation::PingRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Replica;
-use super::read::lease::Voting;
+use super::read::lease::VoterStatus;
 use crate::hibernate;
 use crate::hibernate::policy;
 
-/// Whom a replica follows, if anybody, and in which term.
-pub(super) type Allegiance = (Option<ReplicaId>, u64);
+/// The leader that a replica knows, if any, and its current term.
+pub(super) type LeaderAndTerm = (Option<ReplicaId>, u64);
 
-/// What a follower remembers of its time under one leader, or under none.
+/// Failover state of a replica under one leader, or under none. Reset when the leader or term
+/// changes.
 #[derive(Debug)]
-pub(super) struct Succession {
-    /// Which that is; not known at first.
-    under: Option<Allegiance>,
-    /// When it came to follow that one, in this term.
+pub(super) struct FailoverState {
+    /// The leader and term. `None` until first observed.
+    leader_and_term: Option<LeaderAndTerm>,
+    /// Time at which this leader and term were first observed.
     since: Instant,
-    /// When it may next be roused for a client, once one has asked for a leader that is lost.
-    called_on: Option<Instant>,
-    /// How often it has stood to succeed that one.
-    stood: u32,
-    /// When it last did.
-    last_stood: Instant,
+    /// Earliest time at which a client request may next expedite a campaign. Set by the first
+    /// request after the leader failed.
+    next_expedite: Option<Instant>,
+    /// Number of campaigns to replace this leader.
+    attempts: u32,
+    /// Time of the last campaign.
+    last_attempt: Instant,
 }
 
-impl Succession {
-    /// Under a new leader.
-    pub(super) fn begin(since: Instant) -> Self {
+impl FailoverState {
+    /// Creates the state for a new leader or term.
+    pub(super) fn new(since: Instant) -> Self {
         Self {
-            under: None,
+            leader_and_term: None,
             since,
-            called_on: None,
-            stood: 0,
-            last_stood: since,
+            next_expedite: None,
+            attempts: 0,
+            last_attempt: since,
         }
     }
 
-    /// A client asks for the leader, who is lost: whether this heir is roused for that. Clients ask one replica after the other, so its rank counts
-    /// from the first question; and they ask again and again, while an election takes its time.
-    fn is_called_on(&mut self, rank: u32, stagger: Duration, now: Instant) -> bool {
-        let is_due = now >= *self.called_on.get_or_insert(now + stagger * rank);
+    /// Returns true if a client request for the failed leader should expedite this replica's
+    /// campaign. Clients try replicas one at a time, so the rank delay runs from the first request.
+    /// They also keep retrying during an election, so this returns true at most once per `stagger`.
+    fn try_expedite(&mut self, rank: u32, stagger: Duration, now: Instant) -> bool {
+        let is_due = now >= *self.next_expedite.get_or_insert(now + stagger * rank);
         if is_due {
-            self.called_on = Some(now + stagger);
+            self.next_expedite = Some(now + stagger);
         }
         is_due
     }
 }
 
 impl Replica {
-    /// The store of the leader that it follows, and its place among the heirs; nothing for who leads or follows nobody.
-    pub(crate) fn follows(&self) -> Option<(StoreId, u32)> {
+    /// Returns the leader's store and this replica's failover rank. Returns `None` if this replica
+    /// is the leader or knows of none.
+    pub(crate) fn leader_store_and_rank(&self) -> Option<(StoreId, u32)> {
         let leader = self.leader().filter(|leader| *leader != self.id)?;
-        Some((self.store_of(leader)?, self.rank(leader)))
+        Some((self.store_of(leader)?, self.failover_rank(leader)))
     }
 
-    /// Since when it follows the leader that it follows.
+    /// Returns the time since which this replica has known its current leader.
     pub(crate) fn leader_since(&self) -> Instant {
-        self.succession.lock().since
+        self.failover.lock().since
     }
 
-    /// Whom it follows now. With another leader, or the same in another term, another time begins.
-    pub(super) fn note_leader(&self, under: Allegiance) {
-        let mut succession = self.succession.lock();
-        if succession.under.is_some_and(|before| before != under) {
-            *succession = Succession::begin(clock::now());
+    /// Records the current leader and term, and resets the failover state if either has changed.
+    pub(super) fn observe_leader(&self, leader_and_term: LeaderAndTerm) {
+        let mut failover = self.failover.lock();
+        if failover
+            .leader_and_term
+            .is_some_and(|before| before != leader_and_term)
+        {
+            *failover = FailoverState::new(clock::now());
         }
-        succession.under = Some(under);
+        failover.leader_and_term = Some(leader_and_term);
     }
 
-    /// Whether it is one of several voters, and neither leads nor knows who does: it led before its store was started, or there is an election.
+    /// Returns true if this replica is one of several voters, is not the leader and knows of none.
+    /// Either it was the leader before a restart, or an election is in progress.
     pub(super) fn is_leaderless(&self) -> bool {
-        let standing = self.standing();
-        standing.voting == Voting::OneOfMany
-            && !standing.leads
+        let status = self.leader_status();
+        status.voter_status == VoterStatus::OneOfMany
+            && !status.is_leader
             && self.leader().is_none_or(|leader| leader == self.id)
     }
 
-    /// For how long it has been [leaderless](Self::is_leaderless) in its term.
+    /// Returns how long it has been [leaderless](Self::is_leaderless) in the current term.
     pub(crate) fn leaderless_for(&self, now: Instant) -> Option<Duration> {
-        let present = self.is_leaderless().then(|| (self.leader(), self.term()))?;
-        let succession = self.succession.lock();
-        // A change is noted a moment after it shows, and an election that has just begun must not pass for an old one.
-        (succession.under == Some(present)).then(|| now.saturating_duration_since(succession.since))
+        let current = self.is_leaderless().then(|| (self.leader(), self.term()))?;
+        let failover = self.failover.lock();
+        // Changes are recorded with a small delay, and a new election must not be mistaken for an
+        // old one.
+        (failover.leader_and_term == Some(current))
+            .then(|| now.saturating_duration_since(failover.since))
     }
 
-    /// How often it has [stood](Self::stand) since it came to follow its leader.
-    pub(crate) fn times_stood(&self) -> u32 {
-        self.succession.lock().stood
+    /// Returns the number of [campaigns](Self::campaign) since the leader or term last changed.
+    pub(crate) fn campaign_attempts(&self) -> u32 {
+        self.failover.lock().attempts
     }
 
-    /// See [`policy::stands_again`].
-    pub(crate) fn may_stand_again(&self, now: Instant) -> bool {
-        let succession = self.succession.lock();
-        let ago = now.saturating_duration_since(succession.last_stood);
-        policy::stands_again(succession.stood, ago, self.site.dormitory.heartbeat)
+    /// Returns true if the campaign backoff has elapsed. See [`policy::can_campaign_again`].
+    pub(crate) fn can_campaign_again(&self, now: Instant) -> bool {
+        let failover = self.failover.lock();
+        let since_last = now.saturating_duration_since(failover.last_attempt);
+        policy::can_campaign_again(
+            failover.attempts,
+            since_last,
+            self.ctx.hibernation.heartbeat_interval,
+        )
     }
 
-    /// See [`Succession::is_called_on`].
-    pub(crate) fn is_called_on(&self, rank: u32, now: Instant) -> bool {
-        let stagger = self.site.dormitory.heartbeat;
-        self.succession.lock().is_called_on(rank, stagger, now)
+    /// See [`FailoverState::try_expedite`].
+    pub(crate) fn try_expedite(&self, rank: u32, now: Instant) -> bool {
+        let stagger = self.ctx.hibernation.heartbeat_interval;
+        self.failover.lock().try_expedite(rank, stagger, now)
     }
 
-    /// Whether another replica's store was, as far as is known, started so lately that it does not vote yet.
-    pub(crate) fn is_just_started(&self, other: ReplicaId) -> bool {
-        let liveness = &self.site.dormitory.liveness;
-        let grace = self.site.terms.grace();
+    /// Returns true if the store of `other` is known to have restarted so recently that it does not
+    /// vote yet.
+    pub(crate) fn is_recently_restarted(&self, other: ReplicaId) -> bool {
+        let liveness = &self.ctx.hibernation.liveness;
+        let embargo = self.ctx.lease_config.vote_embargo();
         let now = clock::now();
         self.store_of(other)
-            .is_some_and(|store| liveness.was_reborn_within(store, grace, now))
+            .is_some_and(|store| liveness.restarted_within(store, embargo, now))
     }
 
-    /// Whether another replica's store says within `patience` that it lives.
-    pub(crate) async fn answers(&self, other: ReplicaId, patience: Duration) -> bool {
+    /// Pings the store of `other` and returns true if it responds within `timeout`.
+    pub(crate) async fn ping(&self, other: ReplicaId, timeout: Duration) -> bool {
         let Some(store) = self.store_of(other) else {
             return false;
         };
-        let Some(address) = self.site.addresses.get(store) else {
+        let Some(address) = self.ctx.addresses.get(store) else {
             return false;
         };
-        let (asked, body) = (clock::now(), proto::encode(&AreYouThere {}));
-        let peer = self.site.client.peer(&address, Lane::Fast);
-        let answer = peer.call(method::STORE_ALIVE, body, asked + patience).await;
-        let incarnation = hibernate::incarnation(store, answer);
+        let (sent_at, body) = (clock::now(), proto::encode(&PingRequest {}));
+        let peer = self.ctx.client.peer(&address, Lane::Fast);
+        let response = peer.call(method::STORE_PING, body, sent_at + timeout).await;
+        let incarnation = hibernate::decode_incarnation(store, response);
         if let Some(incarnation) = incarnation {
-            let liveness = &self.site.dormitory.liveness;
-            liveness.want(store, asked);
-            liveness.heard(store, incarnation, asked);
+            let liveness = &self.ctx.hibernation.liveness;
+            liveness.watch(store, sent_at);
+            liveness.record_alive(store, incarnation, sent_at);
         }
         incarnation.is_some()
     }
 
     /// Waits until `follower` has replicated the current end of the log. Returns false if it has
-    /// not after `patience`. The range accepts no writes during a leadership transfer, so the
-    /// target should catch up before the transfer starts.
-    pub(crate) async fn wait_until_caught_up(&self, follower: ReplicaId, patience: Duration) -> bool {
+    /// not after `timeout`. The range accepts no writes during a leadership transfer, so the target
+    /// should catch up before the transfer starts.
+    pub(crate) async fn wait_until_caught_up(
+        &self,
+        follower: ReplicaId,
+        timeout: Duration,
+    ) -> bool {
         let mut metrics = self.metrics.clone();
         let last = metrics.borrow_watched().last_log_index;
-        let has_it = async {
-            while self.matched(follower) < last {
+        let caught_up = async {
+            while self.match_index(follower) < last {
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
-        clock::timeout(patience, has_it).await.is_ok()
+        clock::timeout(timeout, caught_up).await.is_ok()
     }
 
-    /// The end of what a follower is known to have of this leader's log.
-    pub(crate) fn matched(&self, follower: ReplicaId) -> Option<u64> {
+    /// Returns the index of the last entry known to be replicated to `follower`.
+    pub(crate) fn match_index(&self, follower: ReplicaId) -> Option<u64> {
         let metrics = self.metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
-        replication.get(&follower)?.as_ref().map(|matched| matched.index)
+        replication
+            .get(&follower)?
+            .as_ref()
+            .map(|log_id| log_id.index)
     }
 
-    /// A store is back: what its replica lacks is sent at once, and not after the pause that came of failing for long.
-    pub(crate) fn send_at_once(&self, store: StoreId) {
+    /// Resets the replication backoff for the replica on `store`, which has returned, so that it
+    /// catches up immediately.
+    pub(crate) fn resume_replication_to(&self, store: StoreId) {
         let membership = self.stored_membership();
-        let others = membership.membership().nodes().filter(|(id, _)| **id != self.id);
-        let there: Vec<_> = others
+        let others = membership
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != self.id);
+        let targets: Vec<_> = others
             .filter(|(_, node)| node.store == store)
             .map(|(id, _)| *id)
             .collect();
-        if there.is_empty() || !self.leads() {
+        if targets.is_empty() || !self.is_leader() {
             return;
         }
         let raft = self.raft.clone();
-        // A group that has just ended has nothing to send.
-        tokio::spawn(async move { raft.trigger().reset_backoff(there).await.ok() });
+        // Ignore the error if the group has just stopped.
+        tokio::spawn(async move { raft.trigger().reset_backoff(targets).await.ok() });
     }
 
-    /// The stores of the others of its group.
-    pub(crate) fn fellow_stores(&self) -> Vec<StoreId> {
+    /// Returns the stores of the group's other replicas.
+    pub(crate) fn peer_stores(&self) -> Vec<StoreId> {
         let membership = self.stored_membership();
-        let others = membership.membership().nodes().filter(|(id, _)| **id != self.id);
+        let others = membership
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != self.id);
         others.map(|(_, node)| node.store).collect()
     }
 
-    /// The store whose replica leads, as far as this one knows.
-    pub(crate) fn leading_store(&self) -> Option<StoreId> {
+    /// Returns the leader's store, if known.
+    pub(crate) fn leader_store(&self) -> Option<StoreId> {
         let membership = self.stored_membership();
         Some(membership.membership().get_node(&self.leader()?)?.store)
     }
 
-    /// Stands for election, if a majority would have it. Asked again, it asks them again.
-    pub(crate) fn stand(&self) {
-        tracing::debug!(range = %self.range, replica = %self.id, "it has no leader, and stands for election");
-        let mut succession = self.succession.lock();
-        succession.stood = succession.stood.saturating_add(1);
-        succession.last_stood = clock::now();
-        drop(succession);
+    /// Starts an election with PreVote. Each call starts a new PreVote round.
+    pub(crate) fn campaign(&self) {
+        tracing::debug!(range = %self.range, replica = %self.id, "no leader, starting an election");
+        let mut failover = self.failover.lock();
+        failover.attempts = failover.attempts.saturating_add(1);
+        failover.last_attempt = clock::now();
+        drop(failover);
         let raft = self.raft.clone();
-        // A group that has just ended needs no leader.
+        // Ignore the error if the group has just stopped.
         tokio::spawn(async move { raft.trigger().elect(true).await.ok() });
     }
 }
@@ -219,15 +250,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_call_on_the_first_heir_at_once_on_the_next_later_and_on_neither_all_the_time() {
-        let (begin, ms) = (clock::now(), Duration::from_millis);
-        let called_on = |rank| {
-            let mut heir = Succession::begin(begin);
-            let questions = [1_000, 1_010, 1_149, 1_150, 1_160, 1_300].into_iter();
-            let heeded = questions.filter(|at| heir.is_called_on(rank, ms(150), begin + ms(*at)));
-            heeded.collect::<Vec<_>>()
+    fn expedited_campaigns_are_staggered_and_rate_limited() {
+        let (start, ms) = (clock::now(), Duration::from_millis);
+        let expedited_at = |rank| {
+            let mut state = FailoverState::new(start);
+            let request_times = [1_000, 1_010, 1_149, 1_150, 1_160, 1_300].into_iter();
+            let expedited =
+                request_times.filter(|at| state.try_expedite(rank, ms(150), start + ms(*at)));
+            expedited.collect::<Vec<_>>()
         };
-        assert_eq!(called_on(0), [1_000, 1_150, 1_300]);
-        assert_eq!(called_on(1), [1_150, 1_300]);
+        assert_eq!(expedited_at(0), [1_000, 1_150, 1_300]);
+        assert_eq!(expedited_at(1), [1_150, 1_300]);
     }
 }

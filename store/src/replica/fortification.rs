@@ -1,139 +1,174 @@
-//! Sleeping leaders that serve reads on the word of their followers' stores, and followers that stand by it.
+//! Leader fortification for one replica: a hibernated leader holds its lease while a quorum has
+//! fortified it and their stores renew their support.
 //!
-//! [`pledge`](holdfast_common::raft::fortification) says why that is safe, [`support`](crate::hibernate::store_support) how stores ask each other.
+//! See [fortification](holdfast_common::raft::fortification) for the safety argument and [store
+//! support](crate::hibernate::store_support) for the messages between stores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::Bedtime;
+use holdfast_common::proto::hibernation::ExpectedLeader;
 use holdfast_common::proto::raft::Route;
 use holdfast_common::raft::fortification::Support;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use parking_lot::Mutex;
 
 use super::Replica;
-use super::read::lease::Standing;
-use crate::hibernate::policy::Bed;
+use super::read::lease::LeaderStatus;
+use crate::hibernate::policy::HibernateState;
 
-/// Who stands by a sleeping leader.
+/// The followers that have fortified a hibernated leader.
 #[derive(Debug, Default)]
-pub(super) struct Supporters(Mutex<Known>);
+pub(super) struct Fortifiers(Mutex<FortifiersInner>);
 
 #[derive(Debug, Default)]
-struct Known {
-    /// Followers that do, each in an epoch of its store's word.
-    by: Vec<(ReplicaId, u64)>,
-    /// It has said that it wants some, and was not asked about whom yet.
-    wants: bool,
+struct FortifiersInner {
+    /// Each such follower, with the support epoch of its store.
+    followers: Vec<(ReplicaId, u64)>,
+    /// True while a fortification request for this range is queued.
+    is_requested: bool,
 }
 
 impl Replica {
-    /// How long ago a majority was asked that stands by this replica, in its sleep, as the leader that it is by `standing`. If
-    /// none does, it will be asked.
-    pub(super) fn supported(&self, standing: &Standing) -> Option<Duration> {
-        if !self.is_still() {
+    /// Returns the age of the latest quorum support for this hibernated leader in the term of
+    /// `status`. If there is no valid support, queues a fortification request and returns `None`.
+    pub(super) fn fortified_ack_age(&self, status: &LeaderStatus) -> Option<Duration> {
+        if !self.is_hibernated() {
             return None;
         }
-        let (now, terms) = (clock::now(), self.site.lease_terms());
-        let lasts = |since: &Instant| now.saturating_duration_since(*since) + terms.margin < terms.lease;
-        let noted = self.pledge.backed(standing.term).filter(lasts);
-        let since = noted.or_else(|| {
-            let bed = self.bed()?;
-            let since = self.majority_since(now).filter(lasts)?;
-            let is_noted = self.still_on(&bed, || self.pledge.back(standing.term, since));
-            is_noted.then_some(since)
+        let (now, lease_config) = (clock::now(), self.ctx.effective_lease_config());
+        let is_valid = |since: &Instant| {
+            now.saturating_duration_since(*since) + lease_config.margin < lease_config.duration
+        };
+        let cached = self
+            .fortification
+            .quorum_supported_since(status.term)
+            .filter(is_valid);
+        let since = cached.or_else(|| {
+            let state = self.hibernate_state()?;
+            let since = self.quorum_support_since(now).filter(is_valid)?;
+            let is_recorded = self.if_still_hibernated(&state, || {
+                self.fortification.record_quorum_support(status.term, since)
+            });
+            is_recorded.then_some(since)
         });
         if since.is_none() {
-            let is_news = !std::mem::replace(&mut self.supporters.0.lock().wants, true);
-            if is_news {
-                self.site.dormitory.supports.want(self.range);
+            let is_first = !std::mem::replace(&mut self.fortifiers.0.lock().is_requested, true);
+            if is_first {
+                self.ctx
+                    .hibernation
+                    .support
+                    .request_fortification(self.range);
             }
         }
         Some(now.saturating_duration_since(since?))
     }
 
-    /// When the last of the stores was asked whose replicas are, with this one, a majority that stands by it.
-    pub(crate) fn majority_since(&self, now: Instant) -> Option<Instant> {
+    /// Returns the time from which support by a quorum runs: the oldest request time among the most
+    /// recently renewed fortifying voters that form a quorum with this leader.
+    pub(crate) fn quorum_support_since(&self, now: Instant) -> Option<Instant> {
         let membership = self.stored_membership();
-        let known = self.supporters.0.lock();
+        let inner = self.fortifiers.0.lock();
         let [voters] = membership.membership().get_joint_config().as_slice() else {
             return None;
         };
-        let asked = known.by.iter().filter_map(|(id, epoch)| {
+        let request_times = inner.followers.iter().filter_map(|(id, epoch)| {
             let node = membership
                 .membership()
                 .get_node(id)
                 .filter(|_| voters.contains(id))?;
-            self.site.dormitory.supports.since(node.store, *epoch, now)
+            self.ctx
+                .hibernation
+                .support
+                .supported_since(node.store, *epoch, now)
         });
-        let mut asked: Vec<_> = asked.collect();
-        asked.sort_unstable_by(|a, b| b.cmp(a));
-        // With this one they are more than half.
-        asked.get((voters.len() / 2).checked_sub(1)?).copied()
+        let mut request_times: Vec<_> = request_times.collect();
+        request_times.sort_unstable_by(|a, b| b.cmp(a));
+        // Together with the leader, half of the voters (rounded down) form a quorum.
+        request_times
+            .get((voters.len() / 2).checked_sub(1)?)
+            .copied()
     }
 
-    /// Whom to ask to stand by this leader, and where; nobody if it is awake.
-    pub(crate) fn seek_support(&self) -> Vec<(StoreId, Bedtime)> {
-        self.supporters.0.lock().wants = false;
-        let Some(bed) = self.bed().filter(|bed| bed.leads) else {
+    /// Returns a fortification request for each other voter, with its store. Empty unless this is a
+    /// hibernated leader.
+    pub(crate) fn fortification_requests(&self) -> Vec<(StoreId, ExpectedLeader)> {
+        self.fortifiers.0.lock().is_requested = false;
+        let Some(state) = self.hibernate_state().filter(|state| state.is_leader) else {
             return Vec::new();
         };
         let membership = self.stored_membership();
-        let others = membership.membership().voter_ids().filter(|id| *id != self.id);
-        let asked = others.filter_map(|to| {
+        let others = membership
+            .membership()
+            .voter_ids()
+            .filter(|id| *id != self.id);
+        let requests = others.filter_map(|to| {
             let route = Route {
                 range: self.range,
                 from: self.id,
                 to,
             };
-            let bedtime = Bedtime {
+            let request = ExpectedLeader {
                 route,
-                term: bed.term,
+                term: state.term,
             };
-            Some((membership.membership().get_node(&to)?.store, bedtime))
+            Some((membership.membership().get_node(&to)?.store, request))
         });
-        asked.collect()
+        requests.collect()
     }
 
-    /// The follower that was asked stands by this leader, in an epoch of its store's word. Too late if it does not sleep any more in the
-    /// term for which it asked.
-    pub(crate) fn note_supporter(&self, bedtime: &Bedtime, epoch: u64) {
-        let Some(bed) = self.bed().filter(|bed| bed.leads && bed.term == bedtime.term) else {
+    /// Records that the follower addressed by `request` fortified this leader in its store's
+    /// support `epoch`. Ignored unless the leader is still hibernated in the request's term.
+    pub(crate) fn record_fortifier(&self, request: &ExpectedLeader, epoch: u64) {
+        let Some(state) = self
+            .hibernate_state()
+            .filter(|state| state.is_leader && state.term == request.term)
+        else {
             return;
         };
-        let follower = bedtime.route.to;
-        self.still_on(&bed, || {
-            let mut known = self.supporters.0.lock();
-            known.by.retain(|(known, _)| *known != follower);
-            known.by.push((follower, epoch));
+        let follower = request.route.to;
+        self.if_still_hibernated(&state, || {
+            let mut known = self.fortifiers.0.lock();
+            known.followers.retain(|(known, _)| *known != follower);
+            known.followers.push((follower, epoch));
             true
         });
     }
 
-    /// Has this follower stand by the leader that it sleeps under, which is on `store`; whether it does.
-    pub(crate) fn stand_by(&self, bedtime: &Bedtime, store: StoreId, support: &Arc<Support>) -> bool {
-        let sleeps_under =
-            |bed: &Arc<Bed>| !bed.leads && (bed.leader, bed.term) == (bedtime.route.from, bedtime.term);
-        let Some(bed) = self.bed().filter(sleeps_under) else {
+    /// Fortifies the leader that this follower hibernated under, which must be on `store`. Returns
+    /// true on success.
+    pub(crate) fn fortify_leader(
+        &self,
+        request: &ExpectedLeader,
+        store: StoreId,
+        support: &Arc<Support>,
+    ) -> bool {
+        let is_own_leader = |state: &Arc<HibernateState>| {
+            !state.is_leader && (state.leader, state.term) == (request.route.from, request.term)
+        };
+        let Some(state) = self.hibernate_state().filter(is_own_leader) else {
             return false;
         };
-        let is_there = self.store_of(bed.leader) == Some(store);
-        is_there && self.still_on(&bed, || self.pledge.give(bed.term, support))
+        let is_leader_store = self.store_of(state.leader) == Some(store);
+        is_leader_store
+            && self.if_still_hibernated(&state, || self.fortification.fortify(state.term, support))
     }
 
-    /// It wakes: it stands by nobody, nor anybody by it.
-    pub(super) fn part(&self) {
-        self.pledge.take_back();
-        self.supporters.0.lock().by.clear();
+    /// Withdraws the fortification that this replica gave and discards those it received. Called
+    /// when it wakes or stops.
+    pub(super) fn withdraw_fortification(&self) {
+        self.fortification.withdraw();
+        self.fortifiers.0.lock().followers.clear();
     }
 
-    /// Whether it may vote soon enough for a candidate to wait. Leaders up to the term `given_up` have asked for another, and hold it to nothing.
-    pub(crate) fn is_free_to_vote(&self, given_up: Option<u64>) -> bool {
-        if let Some(term) = given_up {
-            self.pledge.forgive(term);
+    /// Returns true if this replica can vote soon enough for a candidate to wait. Leaders up to
+    /// `released_term` have requested a transfer, which releases their fortification.
+    pub(crate) fn can_vote_soon(&self, released_term: Option<u64>) -> bool {
+        if let Some(term) = released_term {
+            self.fortification.release(term);
         }
-        self.pledge.binds_for(clock::now()) <= self.site.dormitory.heartbeat
+        self.fortification.vote_blocked_for(clock::now()) <= self.ctx.hibernation.heartbeat_interval
     }
 }

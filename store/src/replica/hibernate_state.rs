@@ -1,11 +1,14 @@
-//! Whether a replica is awake, and how it falls asleep and wakes (`hibernate` says when).
+//! Hibernation state of one replica and its transitions. The [hibernate](crate::hibernate) module
+//! decides when they happen.
 //!
-//! A replica that *sleeps* has its group's timers stopped: no ticks, no heartbeats, no elections. It goes on with whatever it
-//! is asked for that needs none of them: reads, writes, and what the leader that it sleeps under sends. Whatever does need
-//! them [wakes](Replica::wake) it first, which costs a look at a flag while it is awake.
+//! A *hibernated* replica has its Raft timers stopped: no ticks, heartbeats or elections. It still
+//! handles everything that needs no timer: reads, writes and messages from the leader it hibernated
+//! under. Anything that needs timers [wakes](Replica::wake) it first, which costs one atomic load
+//! if it is already active.
 //!
-//! **Order.** Who lays a replica down sets the flag before it looks whether anything is being changed; who begins to change
-//! something takes note of that before it looks at the flag. So one of the two sees the other.
+//! **Ordering.** A task that hibernates a replica sets the flag and then checks for changes in
+//! progress. A task that starts a change marks it and then checks the flag. So at least one of the
+//! two sees the other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +16,10 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::{Bedtime, Wake};
+use holdfast_common::proto::hibernation::{ExpectedLeader, WakeRequest};
 use holdfast_common::proto::raft::{self, Route};
 use holdfast_common::proto::{self, method};
-use holdfast_common::raft::network::Leader;
+use holdfast_common::raft::network::MessageLeader;
 use holdfast_common::raft::types::LogId;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
@@ -25,227 +28,249 @@ use openraft::vote::RaftLeaderId;
 use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
 
-use super::read::lease::Voting;
-use super::{Replica, voting};
-use crate::fsm::state::Merge;
-use crate::hibernate::activity::{Activity, Need, Trace};
-use crate::hibernate::liveness::Contact;
-use crate::hibernate::overload::{Awake, Crowd};
+use super::read::lease::VoterStatus;
+use super::{Replica, voter_status};
+use crate::fsm::state::MergeState;
+use crate::hibernate::activity::{ActivitySample, ActivityTracker, LeaderAction};
+use crate::hibernate::liveness::LivenessStatus;
+use crate::hibernate::overload::{ActiveGuard, ActiveReplicas};
 use crate::hibernate::policy;
-use crate::hibernate::policy::{Bed, Following, Leading, Member, Plan};
-use crate::metrics::{self, Cause};
+use crate::hibernate::policy::{
+    FollowerView, HibernatePlan, HibernateState, LeaderView, MemberView,
+};
+use crate::metrics::{self, WakeCause};
 
-/// Longest pause after a group did not fall asleep, before up to as much again at random.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// Maximum backoff after a failed attempt to hibernate. Jitter adds up to the same amount again.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Least time between two requests to a leader to wake.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// Minimum interval between wake requests to the leader.
+const WAKE_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
-pub(super) struct Rest {
-    /// It sleeps.
-    still: AtomicBool,
-    /// It may have something to look after, as of the last look.
-    stirs: AtomicBool,
-    state: Mutex<State>,
+/// Per-replica hibernation state.
+pub(super) struct ReplicaHibernation {
+    /// True while the replica is hibernated.
+    hibernated: AtomicBool,
+    /// True if the replica might need periodic work, as of the last tick.
+    recently_active: AtomicBool,
+    inner: Mutex<HibernationInner>,
 }
 
-struct State {
-    phase: Phase,
-    /// When it last woke, came to lead, or began.
-    roused: Instant,
-    activity: Activity,
-    /// How often in a row the group did not fall asleep.
-    refusals: u32,
-    /// When it last did not, and for how long a leader does not try again.
-    pause: (Instant, Duration),
-    /// When the leader was last asked to wake.
-    asked: Option<Instant>,
+struct HibernationInner {
+    phase: HibernatePhase,
+    /// Time at which the replica last woke, became leader or started.
+    active_since: Instant,
+    activity: ActivityTracker,
+    /// Number of consecutive failed attempts to hibernate.
+    failed_attempts: u32,
+    /// Time of the last failed attempt, and how long the leader waits before the next.
+    backoff: (Instant, Duration),
+    /// Time of the last wake request to the leader.
+    last_wake_request: Option<Instant>,
 }
 
-enum Phase {
-    Awake { _counted: Awake },
-    Asleep(Arc<Bed>),
+enum HibernatePhase {
+    Active { _guard: ActiveGuard },
+    Hibernated(Arc<HibernateState>),
 }
 
-impl Phase {
-    fn awake(crowd: &Crowd) -> Self {
-        Self::Awake {
-            _counted: crowd.join(),
+impl HibernatePhase {
+    fn active(active_replicas: &ActiveReplicas) -> Self {
+        Self::Active {
+            _guard: active_replicas.register(),
         }
     }
 }
 
-impl Rest {
-    /// Of a replica that begins.
-    pub(super) fn awake(crowd: &Crowd) -> Self {
+impl ReplicaHibernation {
+    /// Creates the state of a replica that has just started.
+    pub(super) fn active(active_replicas: &ActiveReplicas) -> Self {
         let now = clock::now();
         Self {
-            still: AtomicBool::new(false),
-            stirs: AtomicBool::new(true),
-            state: Mutex::new(State {
-                phase: Phase::awake(crowd),
-                roused: now,
-                activity: Activity::new(now),
-                refusals: 0,
-                pause: (now, Duration::ZERO),
-                asked: None,
+            hibernated: AtomicBool::new(false),
+            recently_active: AtomicBool::new(true),
+            inner: Mutex::new(HibernationInner {
+                phase: HibernatePhase::active(active_replicas),
+                active_since: now,
+                activity: ActivityTracker::new(now),
+                failed_attempts: 0,
+                backoff: (now, Duration::ZERO),
+                last_wake_request: None,
             }),
         }
     }
 }
 
-impl State {
-    fn bed(&self) -> Option<&Arc<Bed>> {
+impl HibernationInner {
+    fn hibernate_state(&self) -> Option<&Arc<HibernateState>> {
         match &self.phase {
-            Phase::Awake { .. } => None,
-            Phase::Asleep(bed) => Some(bed),
+            HibernatePhase::Active { .. } => None,
+            HibernatePhase::Hibernated(hibernate_state) => Some(hibernate_state),
         }
     }
 
-    fn put_off(&mut self, now: Instant) {
-        self.refusals = self.refusals.saturating_add(1);
-        let pause = Duration::from_secs(1 << self.refusals.min(6)).min(LONGEST_PAUSE);
-        self.pause = (now, clock::jittered(pause));
+    fn back_off(&mut self, now: Instant) {
+        self.failed_attempts = self.failed_attempts.saturating_add(1);
+        let backoff = Duration::from_secs(1 << self.failed_attempts.min(6)).min(MAX_BACKOFF);
+        self.backoff = (now, clock::jittered(backoff));
     }
 }
 
 impl Replica {
-    /// Whether its timers are stopped.
-    pub(crate) fn is_still(&self) -> bool {
-        self.rest.still.load(Ordering::SeqCst)
+    /// Returns true if the replica's timers are stopped.
+    pub(crate) fn is_hibernated(&self) -> bool {
+        self.hibernation.hibernated.load(Ordering::SeqCst)
     }
 
-    /// Starts its timers, if they are stopped. To be called before anything is asked of the group that needs them, and after
-    /// it shows.
-    pub(crate) fn wake(&self, cause: Cause) {
-        if self.is_still() {
+    /// Restarts the timers if they are stopped. Call this before any operation that needs them, and
+    /// after marking that operation as in progress.
+    pub(crate) fn wake(&self, cause: WakeCause) {
+        if self.is_hibernated() {
             self.wake_unless(cause, |_| false);
         }
     }
 
-    /// A Raft message came for it, of entries or a heartbeat if it names a `leader`: it sleeps on if that is the one that it
-    /// sleeps under.
-    pub(crate) fn hear(&self, leader: Option<Leader>) {
+    /// Handles an incoming Raft message. `leader` is set for appends and heartbeats. The replica
+    /// wakes unless the message is from the leader it hibernated under.
+    pub(crate) fn on_raft_message(&self, leader: Option<MessageLeader>) {
         if leader.is_some() {
-            self.restraint.hear();
+            self.campaign_gate.on_leader_contact();
         }
-        if self.is_still() {
-            let is_own = |bed: &Bed| {
-                let own = Leader {
-                    replica: bed.leader,
-                    term: bed.term,
+        if self.is_hibernated() {
+            let is_own_leader = |state: &HibernateState| {
+                let own = MessageLeader {
+                    replica: state.leader,
+                    term: state.term,
                 };
-                !bed.leads && leader == Some(own)
+                !state.is_leader && leader == Some(own)
             };
-            self.wake_unless(Cause::Message, is_own);
+            self.wake_unless(WakeCause::Message, is_own_leader);
         }
     }
 
     #[cold]
-    fn wake_unless(&self, cause: Cause, sleeps_on: impl Fn(&Bed) -> bool) {
-        let mut state = self.rest.state.lock();
-        let stays = |bed: &Bed| sleeps_on(bed) || (bed.leads && self.is_to_be_left(cause));
-        let Some(bed) = state.bed().filter(|bed| !stays(bed)).cloned() else {
+    fn wake_unless(&self, cause: WakeCause, stay_hibernated: impl Fn(&HibernateState) -> bool) {
+        let mut inner = self.hibernation.inner.lock();
+        let stays = |state: &HibernateState| {
+            stay_hibernated(state) || (state.is_leader && self.is_yielding_leadership(cause))
+        };
+        let Some(state) = inner
+            .hibernate_state()
+            .filter(|state| !stays(state))
+            .cloned()
+        else {
             return;
         };
-        self.rouse(&mut state, cause);
-        drop(state);
-        // From now on it campaigns if it does not hear from its leader.
-        if !bed.leads && matches!(cause, Cause::Message | Cause::Step) {
-            self.ask_leader_to_wake(&bed);
+        self.wake_locked(&mut inner, cause);
+        drop(inner);
+        // From now on this follower campaigns unless it gets heartbeats, so the leader must wake
+        // too.
+        if !state.is_leader && matches!(cause, WakeCause::Message | WakeCause::Step) {
+            self.send_wake_to_leader(&state);
         }
     }
 
-    /// Whether a leader sleeps on though others of its group want something: the log here hangs, they are about to elect another, and its
-    /// heartbeats would keep them from it.
-    fn is_to_be_left(&self, cause: Cause) -> bool {
-        matches!(cause, Cause::Message | Cause::Asked) && self.site.dormitory.hangs(clock::now())
+    /// Returns true if a leader should stay hibernated despite a message from its group. Its log is
+    /// stalled, the followers are about to elect a new leader, and its heartbeats would prevent
+    /// that.
+    fn is_yielding_leadership(&self, cause: WakeCause) -> bool {
+        matches!(cause, WakeCause::Message | WakeCause::PeerRequest)
+            && self.ctx.hibernation.is_log_stalled(clock::now())
     }
 
-    fn rouse(&self, state: &mut State, cause: Cause) {
+    fn wake_locked(&self, inner: &mut HibernationInner, cause: WakeCause) {
         let now = clock::now();
-        self.part();
-        state.phase = Phase::awake(&self.site.dormitory.crowd);
-        state.roused = now;
-        if cause == Cause::Refused {
-            state.put_off(now);
+        self.withdraw_fortification();
+        inner.phase = HibernatePhase::active(&self.ctx.hibernation.active_replicas);
+        inner.active_since = now;
+        if cause == WakeCause::HibernateRejected {
+            inner.back_off(now);
         }
-        self.hush.set(false);
-        self.set_ticks(|ticks| ticks.sleeps = false);
-        self.rest.still.store(false, Ordering::SeqCst);
-        metrics::woke(cause);
+        self.heartbeat_gate.set_suppressed(false);
+        self.update_timers(|timers| timers.is_hibernated = false);
+        self.hibernation.hibernated.store(false, Ordering::SeqCst);
+        metrics::record_wake(cause);
     }
 
-    /// Lays it down; false when it is down already. What was being changed before has to be looked for.
-    fn lay_down(&self, bed: Bed) -> bool {
-        let mut state = self.rest.state.lock();
-        if state.bed().is_some() {
+    /// Stops the timers. Returns false if the replica is already hibernated. The caller must then
+    /// check for changes that started earlier.
+    fn enter_hibernation(&self, hibernate_state: HibernateState) -> bool {
+        let mut inner = self.hibernation.inner.lock();
+        if inner.hibernate_state().is_some() {
             return false;
         }
-        state.phase = Phase::Asleep(Arc::new(bed));
-        self.set_ticks(|ticks| ticks.sleeps = true);
-        self.rest.still.store(true, Ordering::SeqCst);
-        self.hush.set(false);
+        inner.phase = HibernatePhase::Hibernated(Arc::new(hibernate_state));
+        self.update_timers(|timers| timers.is_hibernated = true);
+        self.hibernation.hibernated.store(true, Ordering::SeqCst);
+        self.heartbeat_gate.set_suppressed(false);
         true
     }
 
-    /// Whether it was awake, or there was anything to look after, when it was last [tended](Self::tend).
-    pub(crate) fn stirred(&self) -> bool {
-        !self.is_still() || self.rest.stirs.load(Ordering::Relaxed)
+    /// Returns true if the replica is active, or might need periodic work as of the last
+    /// [tick](Self::tick_hibernation).
+    pub(crate) fn is_recently_active(&self) -> bool {
+        !self.is_hibernated() || self.hibernation.recently_active.load(Ordering::Relaxed)
     }
 
-    /// Notes what was asked of it and what came of that, and sees to what it needs in its sleep. Whether there may be anything
-    /// to look after. To be called regularly.
-    pub(crate) fn tend(&self, now: Instant) -> bool {
-        let stirs = self.look_after(now);
-        self.rest.stirs.store(stirs, Ordering::Relaxed);
-        stirs
+    /// Samples the replica's activity. A hibernated leader then sends a heartbeat or wakes if
+    /// necessary. Returns true if the replica might still need periodic work. Call periodically.
+    pub(crate) fn tick_hibernation(&self, now: Instant) -> bool {
+        let recently_active = self.check_activity(now);
+        self.hibernation
+            .recently_active
+            .store(recently_active, Ordering::Relaxed);
+        recently_active
     }
 
-    fn look_after(&self, now: Instant) -> bool {
-        let trace = self.trace();
-        let mut state = self.rest.state.lock();
-        state.activity.note(trace, now);
-        let Some(leads) = state.bed().map(|bed| bed.leads) else {
+    fn check_activity(&self, now: Instant) -> bool {
+        let sample = self.activity_sample();
+        let mut inner = self.hibernation.inner.lock();
+        inner.activity.record(sample, now);
+        let Some(is_leader) = inner.hibernate_state().map(|state| state.is_leader) else {
             return true;
         };
-        if leads {
-            let (patience, all_heard) = (self.site.dormitory.election_min, |since| self.all_heard(since));
-            match state.activity.need(patience, now, all_heard) {
-                Need::Nothing => {}
-                Need::Heartbeat => self.send_heartbeat(),
-                Need::Timers => self.rouse(&mut state, Cause::Unanswered),
+        if is_leader {
+            let (stuck_timeout, all_acked_since) = (self.ctx.hibernation.election_min, |since| {
+                self.all_acked_since(since)
+            });
+            match inner
+                .activity
+                .next_action(stuck_timeout, now, all_acked_since)
+            {
+                LeaderAction::None => {}
+                LeaderAction::Heartbeat => self.send_heartbeat(),
+                LeaderAction::Wake => self.wake_locked(&mut inner, WakeCause::StalledRequest),
             }
         }
-        state.activity.stirs(now)
+        inner.activity.is_recently_active(now)
     }
 
-    fn trace(&self) -> Trace {
+    fn activity_sample(&self) -> ActivitySample {
         let requests = self.load.totals();
-        let waits = !self.writes.lock().is_idle() || !self.rounds.is_idle();
+        let has_pending = !self.writes.lock().is_idle() || !self.read_index_queue.is_idle();
         let metrics = self.metrics.borrow_watched();
-        Trace {
+        ActivitySample {
             reads: requests.reads,
             writes: requests.writes,
             last_index: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
-            acked: metrics
+            quorum_ack_age: metrics
                 .last_quorum_acked
                 .map(|acked| acked.into_inner().elapsed()),
-            waits,
+            has_pending,
         }
     }
 
-    /// Whether each follower has all entries, and has acknowledged something that was sent after `since`.
-    fn all_heard(&self, since: Instant) -> bool {
+    /// Returns true if every follower has the whole log and has acknowledged a message sent after
+    /// `since`.
+    fn all_acked_since(&self, since: Instant) -> bool {
         let metrics = self.metrics.borrow_watched();
-        let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
+        let (Some(replication), Some(heartbeat_acks)) = (&metrics.replication, &metrics.heartbeat)
+        else {
             return true;
         };
         let mut followers = replication.iter().filter(|(id, _)| **id != self.id);
         followers.all(|(id, matched)| {
-            let acked = heartbeat.get(id).copied().flatten();
+            let acked = heartbeat_acks.get(id).copied().flatten();
             matched.map(|id| id.index) == metrics.last_log_index
                 && acked.is_some_and(|acked| acked.elapsed() < since.elapsed())
         })
@@ -253,222 +278,272 @@ impl Replica {
 
     fn send_heartbeat(&self) {
         let raft = self.raft.clone();
-        // A group that has just ended has nothing to tell.
+        // Ignore the error if the group has just stopped.
         tokio::spawn(async move { raft.trigger().heartbeat().await.ok() });
     }
 
-    /// Whether it leads, is awake, and has been undisturbed for `after`; and did not try to sleep just now. In a crowd it does not wait, and pauses briefly.
-    pub(crate) fn is_tired(&self, after: Duration, now: Instant) -> bool {
-        if self.is_still() || !self.leads() {
+    /// Returns true if this is an active leader that has been stable for `hibernate_after` and is
+    /// not backing off. Overload skips the delay and shortens the backoff.
+    pub(crate) fn is_hibernate_candidate(&self, hibernate_after: Duration, now: Instant) -> bool {
+        if self.is_hibernated() || !self.is_leader() {
             return false;
         }
-        let state = self.rest.state.lock();
-        let (dormitory, (refused, pause)) = (&self.site.dormitory, state.pause);
-        let paused = now.saturating_duration_since(refused);
-        if dormitory.crowd.is_there() {
-            return paused >= pause.min(dormitory.election_min);
+        let inner = self.hibernation.inner.lock();
+        let (hibernation, (failed_at, backoff)) = (&self.ctx.hibernation, inner.backoff);
+        let elapsed = now.saturating_duration_since(failed_at);
+        if hibernation.active_replicas.is_overloaded() {
+            return elapsed >= backoff.min(hibernation.election_min);
         }
-        now.saturating_duration_since(state.roused) >= after && paused >= pause
+        now.saturating_duration_since(inner.active_since) >= hibernate_after && elapsed >= backoff
     }
 
-    /// Who has to agree for this leader to sleep, if it may.
-    pub(crate) fn plan_sleep(&self) -> Option<Plan> {
-        policy::may_sleep(&self.leading(clock::now())).ok()
+    /// Returns the followers that must agree, if this leader can hibernate.
+    pub(crate) fn plan_hibernation(&self) -> Option<HibernatePlan> {
+        policy::plan_hibernation(&self.leader_view(clock::now())).ok()
     }
 
-    /// The others of its group sleep, as planned: so does this leader, if nothing has changed.
-    pub(crate) fn lie_down(&self, plan: &Plan, bed: Bed) {
-        if !self.lay_down(bed) {
+    /// Hibernates this leader after all followers in `plan` have agreed, provided that the plan is
+    /// still current.
+    pub(crate) fn hibernate_leader(&self, plan: &HibernatePlan, hibernate_state: HibernateState) {
+        if !self.enter_hibernation(hibernate_state) {
             return;
         }
-        if self.plan_sleep().as_ref() == Some(plan) {
-            self.rest.state.lock().refusals = 0;
-            metrics::slept(true);
+        if self.plan_hibernation().as_ref() == Some(plan) {
+            self.hibernation.inner.lock().failed_attempts = 0;
+            metrics::record_hibernation(true);
         } else {
-            self.wake(Cause::Refused);
+            self.wake(WakeCause::HibernateRejected);
         }
     }
 
-    /// Somebody did not agree: this leader tries again later.
-    pub(crate) fn put_off_sleep(&self) {
-        self.rest.state.lock().put_off(clock::now());
+    /// Backs off after a follower did not agree to hibernate.
+    pub(crate) fn postpone_hibernation(&self) {
+        self.hibernation.inner.lock().back_off(clock::now());
     }
 
-    /// This sleeping leader relies on fewer than it did when it lay on `before`.
-    pub(crate) fn lie_on(&self, bed: Bed, before: &Arc<Bed>) {
-        if let Phase::Asleep(present) = &mut self.rest.state.lock().phase
-            && Arc::ptr_eq(present, before)
+    /// Replaces a hibernated leader's state with one that depends on fewer stores, if the state is
+    /// still `expected`.
+    pub(crate) fn replace_hibernate_state(
+        &self,
+        hibernate_state: HibernateState,
+        expected: &Arc<HibernateState>,
+    ) {
+        if let HibernatePhase::Hibernated(current) = &mut self.hibernation.inner.lock().phase
+            && Arc::ptr_eq(current, expected)
         {
-            *present = Arc::new(bed);
+            *current = Arc::new(hibernate_state);
         }
     }
 
-    /// Puts a follower to sleep if it follows who asks it to; whether it sleeps.
-    pub(crate) fn tuck_in(&self, bedtime: &Bedtime, incarnation: u64) -> bool {
-        let dormitory = &self.site.dormitory;
-        let (Some(after), Some(store)) = (dormitory.after, self.store_of(bedtime.route.from)) else {
+    /// Hibernates this follower if the request comes from its current leader. Returns true if it is
+    /// hibernated.
+    pub(crate) fn hibernate_follower(&self, expected: &ExpectedLeader, incarnation: u64) -> bool {
+        let hibernation = &self.ctx.hibernation;
+        let (Some(hibernate_after), Some(store)) = (
+            hibernation.hibernate_after,
+            self.store_of(expected.route.from),
+        ) else {
             return false;
         };
         let now = clock::now();
-        dormitory.liveness.want(store, now);
-        if dormitory.liveness.contact(store, now) == Contact::Unknown {
-            dormitory.liveness.heard(store, incarnation, now);
+        hibernation.liveness.watch(store, now);
+        if hibernation.liveness.status(store, now) == LivenessStatus::Unknown {
+            hibernation.liveness.record_alive(store, incarnation, now);
         }
-        // Who reads from a follower wants it to hear from its leader.
-        let was_read = self.rest.state.lock().activity.was_read_within(after / 2, now);
-        let agrees = || policy::agrees(&self.following(store, now), bedtime, incarnation);
+        // A follower that serves stale reads needs heartbeats to stay fresh.
+        let was_read = self
+            .hibernation
+            .inner
+            .lock()
+            .activity
+            .was_read_within(hibernate_after / 2, now);
+        let agrees = || {
+            policy::can_follower_hibernate(&self.follower_view(store, now), expected, incarnation)
+        };
         if was_read || !agrees() {
             return false;
         }
-        if let Some(bed) = self.bed() {
-            return !bed.leads && bed.term == bedtime.term && bed.relies_on == [(store, incarnation)];
+        if let Some(state) = self.hibernate_state() {
+            return !state.is_leader
+                && state.term == expected.term
+                && state.depends_on == [(store, incarnation)];
         }
-        let bed = Bed {
-            leads: false,
-            term: bedtime.term,
-            leader: bedtime.route.from,
-            relies_on: vec![(store, incarnation)],
-            left: Vec::new(),
-            rank: self.rank(bedtime.route.from),
+        let state = HibernateState {
+            is_leader: false,
+            term: expected.term,
+            leader: expected.route.from,
+            depends_on: vec![(store, incarnation)],
+            unreachable: Vec::new(),
+            rank: self.failover_rank(expected.route.from),
         };
-        if !self.lay_down(bed) {
+        if !self.enter_hibernation(state) {
             return false;
         }
         if !agrees() {
-            self.wake(Cause::Refused);
+            self.wake(WakeCause::HibernateRejected);
             return false;
         }
-        metrics::slept(false);
+        metrics::record_hibernation(false);
         true
     }
 
-    /// What it sleeps on, if it does.
-    pub(crate) fn bed(&self) -> Option<Arc<Bed>> {
-        if !self.is_still() {
+    /// Returns the hibernate state, or `None` if the replica is active.
+    pub(crate) fn hibernate_state(&self) -> Option<Arc<HibernateState>> {
+        if !self.is_hibernated() {
             return None;
         }
-        self.rest.state.lock().bed().cloned()
+        self.hibernation.inner.lock().hibernate_state().cloned()
     }
 
-    /// What `then` says, said while it certainly sleeps on `bed`; false if it does not.
-    pub(super) fn still_on(&self, bed: &Arc<Bed>, then: impl FnOnce() -> bool) -> bool {
-        let state = self.rest.state.lock();
-        state.bed().is_some_and(|present| Arc::ptr_eq(present, bed)) && then()
+    /// Runs `then` under the lock if the replica is still hibernated in the given state, and
+    /// returns its result. Otherwise returns false.
+    pub(super) fn if_still_hibernated(
+        &self,
+        hibernate_state: &Arc<HibernateState>,
+        then: impl FnOnce() -> bool,
+    ) -> bool {
+        let inner = self.hibernation.inner.lock();
+        inner
+            .hibernate_state()
+            .is_some_and(|current| Arc::ptr_eq(current, hibernate_state))
+            && then()
     }
 
-    /// Wakes it when it is not any more what it went to sleep as.
+    /// Wakes the replica if its term or leader has changed since it hibernated.
     pub(super) fn wake_if_changed(&self) {
-        if self.is_still() {
-            let present = (self.term(), self.leader());
-            self.wake_unless(Cause::Changed, |bed| present == (bed.term, Some(bed.leader)));
+        if self.is_hibernated() {
+            let current = (self.term(), self.leader());
+            self.wake_unless(WakeCause::LeaderChanged, |state| {
+                current == (state.term, Some(state.leader))
+            });
         }
     }
 
-    /// It came to lead: a majority has just voted for it.
-    pub(super) fn note_leadership(&self) {
-        self.rest.state.lock().roused = clock::now();
+    /// Resets the active time, since a quorum has just elected this replica.
+    pub(super) fn on_became_leader(&self) {
+        self.hibernation.inner.lock().active_since = clock::now();
     }
 
-    /// How long ago it woke, came to lead, or began.
-    pub(super) fn up_for(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.rest.state.lock().roused)
+    /// Returns the time since the replica last woke, became leader or started.
+    pub(super) fn active_for(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.hibernation.inner.lock().active_since)
     }
 
-    /// Somebody reads from this replica whatever it has. If it sleeps, its group is to wake, so that it has newer things.
-    pub(crate) fn ask_for_freshness(&self) {
-        match self.bed() {
+    /// Called on a stale read. Wakes the group if this replica is hibernated, so that later reads
+    /// are fresher.
+    pub(crate) fn wake_for_stale_read(&self) {
+        match self.hibernate_state() {
             None => {}
-            Some(bed) if bed.leads => self.wake(Cause::Read),
-            Some(bed) => {
-                self.rest.state.lock().activity.note_read(clock::now());
-                self.ask_leader_to_wake(&bed);
+            Some(state) if state.is_leader => self.wake(WakeCause::Read),
+            Some(state) => {
+                self.hibernation
+                    .inner
+                    .lock()
+                    .activity
+                    .record_read(clock::now());
+                self.send_wake_to_leader(&state);
             }
         }
     }
 
-    fn ask_leader_to_wake(&self, bed: &Bed) {
+    fn send_wake_to_leader(&self, hibernate_state: &HibernateState) {
         let now = clock::now();
         {
-            let mut state = self.rest.state.lock();
-            if state.asked.is_some_and(|asked| now - asked < ASK_AGAIN) {
+            let mut inner = self.hibernation.inner.lock();
+            if inner
+                .last_wake_request
+                .is_some_and(|last_request| now - last_request < WAKE_REQUEST_INTERVAL)
+            {
                 return;
             }
-            state.asked = Some(now);
+            inner.last_wake_request = Some(now);
         }
-        let store = bed.relies_on.first().map(|(store, _)| *store);
-        let store = store.filter(|store| self.store_lives(*store, now));
-        let Some(address) = store.and_then(|store| self.site.addresses.get(store)) else {
+        let store = hibernate_state.depends_on.first().map(|(store, _)| *store);
+        let store = store.filter(|store| self.is_store_alive(*store, now));
+        let Some(address) = store.and_then(|store| self.ctx.addresses.get(store)) else {
             return;
         };
         let route = Route {
             range: self.range,
             from: self.id,
-            to: bed.leader,
+            to: hibernate_state.leader,
         };
-        let peer = self.site.client.peer(&address, Lane::Fast);
-        // Lost, it is sent again for the next who asks.
-        let deadline = now + ASK_AGAIN;
-        peer.call_with(method::STORE_WAKE, proto::encode(&Wake { route }), deadline, drop);
+        let peer = self.ctx.client.peer(&address, Lane::Fast);
+        // If the message is lost, a later request sends it again.
+        let deadline = now + WAKE_REQUEST_INTERVAL;
+        peer.call_with(
+            method::STORE_WAKE,
+            proto::encode(&WakeRequest { route }),
+            deadline,
+            drop,
+        );
     }
 
-    /// Whether the store of another replica answers, as far as sleepers know.
-    pub(super) fn store_lives(&self, store: StoreId, now: Instant) -> bool {
+    /// Returns true if the failure detector considers `store` alive.
+    pub(super) fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
         matches!(
-            self.site.dormitory.liveness.contact(store, now),
-            Contact::Lives(_)
+            self.ctx.hibernation.liveness.status(store, now),
+            LivenessStatus::Alive(_)
         )
     }
 
     pub(crate) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
         let membership = self.stored_membership();
-        membership.membership().get_node(&replica).map(|node| node.store)
+        membership
+            .membership()
+            .get_node(&replica)
+            .map(|node| node.store)
     }
 
-    pub(super) fn rank(&self, leader: ReplicaId) -> u32 {
+    pub(super) fn failover_rank(&self, leader: ReplicaId) -> u32 {
         let voters: Vec<_> = self.membership().voter_ids().collect();
-        policy::rank(self.range, self.id, leader, &voters)
+        policy::failover_rank(self.range, self.id, leader, &voters)
     }
 
-    fn leading(&self, now: Instant) -> Leading {
+    fn leader_view(&self, now: Instant) -> LeaderView {
         let is_busy = self.is_busy();
-        let liveness = &self.site.dormitory.liveness;
+        let liveness = &self.ctx.hibernation.liveness;
         let metrics = self.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters = membership.get_joint_config();
         let others = membership.nodes().filter(|(id, _)| **id != self.id);
         let others = others.map(|(id, node)| {
-            liveness.want(node.store, now);
+            liveness.watch(node.store, now);
             let matched = metrics
                 .replication
                 .as_ref()
                 .and_then(|replication| *replication.get(id)?);
             let acked = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(id)?);
-            Member {
+            MemberView {
                 id: *id,
                 store: node.store,
-                votes: voters.iter().any(|voters| voters.contains(id)),
-                matched: matched.map(|id| position(&id)),
-                has_answered: acked.is_some(),
-                is_suspected: matches!(liveness.contact(node.store, now), Contact::Suspected(_)),
-                is_left_alone: self.leaves_alone(*id),
+                is_voter: voters.iter().any(|voters| voters.contains(id)),
+                matched: matched.map(|id| to_proto_log_id(&id)),
+                has_responded: acked.is_some(),
+                is_suspected: matches!(
+                    liveness.status(node.store, now),
+                    LivenessStatus::Suspected(_)
+                ),
+                is_paused: self.is_replication_paused(*id),
             }
         });
         let others = others.collect();
-        Leading {
-            leads: metrics.state.is_leader() && metrics.current_leader == Some(self.id),
+        LeaderView {
+            is_leader: metrics.state.is_leader() && metrics.current_leader == Some(self.id),
             term: metrics.current_term,
-            applied: metrics.last_applied.as_ref().map(position),
-            is_settled: voters.len() == 1 && voting(membership, self.id) != Voting::No,
+            applied: metrics.last_applied.as_ref().map(to_proto_log_id),
+            has_stable_config: voters.len() == 1
+                && voter_status(membership, self.id) != VoterStatus::NonVoter,
             is_busy,
-            is_in_crowd: self.site.dormitory.crowd.is_there(),
+            is_overloaded: self.ctx.hibernation.active_replicas.is_overloaded(),
             others,
         }
     }
 
-    fn following(&self, leader_store: StoreId, now: Instant) -> Following {
+    fn follower_view(&self, leader_store: StoreId, now: Instant) -> FollowerView {
         let is_busy = self.is_busy();
         let metrics = self.metrics.borrow_watched();
-        Following {
+        FollowerView {
             vote: raft::Vote {
                 term: metrics.vote.leader_id().term,
                 replica: *metrics.vote.leader_id().node_id(),
@@ -476,18 +551,18 @@ impl Replica {
             },
             is_candidate: !matches!(metrics.state, ServerState::Follower | ServerState::Learner),
             is_busy,
-            leader: self.site.dormitory.liveness.contact(leader_store, now),
+            leader_store: self.ctx.hibernation.liveness.status(leader_store, now),
         }
     }
 
     fn is_busy(&self) -> bool {
-        self.stepping.load(Ordering::SeqCst)
-            || self.driving.load(Ordering::SeqCst)
-            || self.shared.merge() != Merge::No
+        self.step_in_progress.load(Ordering::SeqCst)
+            || self.merge_in_progress.load(Ordering::SeqCst)
+            || self.shared.merge_state() != MergeState::Normal
     }
 }
 
-fn position(id: &LogId) -> raft::LogId {
+fn to_proto_log_id(id: &LogId) -> raft::LogId {
     raft::LogId {
         term: id.committed_leader_id().term,
         index: id.index,

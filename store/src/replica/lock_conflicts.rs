@@ -1,10 +1,14 @@
-//! Writes that have met the lock of a transaction. They come again and again until it is gone, and need not go through the log each time:
-//! that a key is held is known without it.
+//! Lock conflict cache: rejects writes that hit a transaction lock without proposing them.
 //!
-//! But a write may have been applied before its key was locked. Then its range knows what became of it, and only the log leads to that. Now a
-//! router gives a write that was refused another number, unless it may have been applied; and a client's name stays. So what comes again
-//! under the same name goes through the log. If it is refused there, too, it need not come back there for as long as the same transaction
-//! holds its key: it can't have been applied since.
+//! Such writes are retried until the lock is released, and the leader knows that a key is locked
+//! without going through the log.
+//!
+//! However, a write may have been applied before its key was locked. The range then has its
+//! outcome, which is only returned through the log. A router gives a rejected write a new sequence
+//! number unless it may have been applied, and a client's idempotency key never changes. So a retry
+//! with the same identity goes through the log. If it is rejected there too, it can be rejected
+//! early for as long as the same transaction holds the lock, because it cannot have been applied
+//! since.
 
 use std::collections::HashMap;
 
@@ -17,74 +21,86 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::fsm::command::Write;
 use crate::storage::keys;
 
-/// Most writes that are remembered for certain. Forgotten, one is taken for another that comes for the first time.
-const MAX_REMEMBERED: usize = 4_096;
+/// Number of most recent writes that are guaranteed to be cached. An evicted write is treated as a
+/// first attempt.
+const GENERATION_SIZE: usize = 4_096;
 
-/// See the module: what a store remembers of them, for all of its ranges.
+/// Writes that recently hit a lock, across all ranges of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Meetings(Mutex<Met>);
+pub(crate) struct LockConflictCache(Mutex<ConflictGenerations>);
 
-/// What a range knows a write by: its session and number, or what the client's name for it comes to.
-type Name = (RangeId, u128);
+/// Identity by which a range deduplicates a write: its session and sequence number, or the hash of
+/// its idempotency key.
+type WriteIdentity = (RangeId, u128);
 
-/// By whose lock each was refused by the log; none if it was only refused before it.
+/// Maps each write to the transaction whose lock rejected it in the log, or to `None` if it was
+/// only rejected early.
 #[derive(Debug, Default)]
-struct Met {
-    recent: HashMap<Name, Option<TxnId>>,
-    /// Those who came before the recent ones.
-    earlier: HashMap<Name, Option<TxnId>>,
+struct ConflictGenerations {
+    recent: HashMap<WriteIdentity, Option<TxnId>>,
+    /// The generation before `recent`.
+    previous: HashMap<WriteIdentity, Option<TxnId>>,
 }
 
-impl Meetings {
-    /// Whether a write that meets a lock of `txn` may be refused at once. Else it has to go through the log.
-    pub(crate) fn may_refuse(&self, range: RangeId, write: &Write, txn: TxnId) -> bool {
-        let Some(name) = name(range, write) else {
+impl LockConflictCache {
+    /// Returns true if a write that hits a lock of `txn` may be rejected immediately. Otherwise it
+    /// must go through the log.
+    pub(crate) fn can_reject_early(&self, range: RangeId, write: &Write, txn: TxnId) -> bool {
+        let Some(identity) = write_identity(range, write) else {
             return true;
         };
-        let mut met = self.0.lock();
-        let known = met.recent.get(&name).or_else(|| met.earlier.get(&name));
-        match known.copied() {
-            Some(refused) => refused == Some(txn),
+        let mut generations = self.0.lock();
+        let entry = generations
+            .recent
+            .get(&identity)
+            .or_else(|| generations.previous.get(&identity));
+        match entry.copied() {
+            Some(rejected_by) => rejected_by == Some(txn),
             None => {
-                met.note(name, None);
+                generations.insert(identity, None);
                 true
             }
         }
     }
 
-    /// Takes note of why a write was refused that went through the log.
-    pub(crate) fn note(&self, range: RangeId, write: &Write, refused: &Error) {
-        if let Error::Locked(holder) = refused
-            && let Some(name) = name(range, write)
+    /// Records that a write was rejected after going through the log.
+    pub(crate) fn record_rejection(&self, range: RangeId, write: &Write, error: &Error) {
+        if let Error::Locked(holder) = error
+            && let Some(identity) = write_identity(range, write)
         {
-            self.0.lock().note(name, Some(holder.txn));
+            self.0.lock().insert(identity, Some(holder.txn));
         }
     }
 }
 
-impl Met {
-    fn note(&mut self, name: Name, refused: Option<TxnId>) {
-        if self.recent.len() >= MAX_REMEMBERED {
-            self.earlier = std::mem::take(&mut self.recent);
+impl ConflictGenerations {
+    fn insert(&mut self, identity: WriteIdentity, rejected_by: Option<TxnId>) {
+        if self.recent.len() >= GENERATION_SIZE {
+            self.previous = std::mem::take(&mut self.recent);
         }
-        self.recent.insert(name, refused);
+        self.recent.insert(identity, rejected_by);
     }
 }
 
-/// None if the range does not remember what becomes of it.
-fn name(range: RangeId, write: &Write) -> Option<Name> {
-    let name = match &write.once {
-        Some(once) => xxh3_128(&keys::token(write.key.as_bytes(), &once.token)),
-        None if write.session.is_some() => u128::from(write.session.0) << 64 | u128::from(write.sequence),
+/// Returns `None` if the range does not deduplicate this write.
+fn write_identity(range: RangeId, write: &Write) -> Option<WriteIdentity> {
+    let identity = match &write.idempotency_key {
+        Some(idempotency_key) => xxh3_128(&keys::idempotency_key(
+            write.key.as_bytes(),
+            &idempotency_key.bytes,
+        )),
+        None if write.session.is_some() => {
+            u128::from(write.session.0) << 64 | u128::from(write.sequence)
+        }
         None => return None,
     };
-    Some((range, name))
+    Some((range, identity))
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::kv::{Condition, Mutation, Once};
-    use holdfast_common::proto::txn::Holder;
+    use holdfast_common::proto::kv::{Condition, IdempotencyKey, Mutation};
+    use holdfast_common::proto::txn::LockInfo;
     use holdfast_common::types::ids::SessionId;
     use holdfast_common::types::key::Key;
     use holdfast_common::types::revision::Revision;
@@ -93,14 +109,14 @@ mod tests {
 
     const RANGE: RangeId = RangeId(1);
 
-    fn txn(begun: u64) -> TxnId {
+    fn txn(started: u64) -> TxnId {
         TxnId {
-            begun: Revision(begun),
+            started_at: Revision(started),
             router: 1,
         }
     }
 
-    fn write(session: u64, sequence: u64, token: Option<&'static str>) -> Write {
+    fn write(session: u64, sequence: u64, idempotency_key: Option<&'static str>) -> Write {
         Write {
             session: SessionId(session),
             sequence,
@@ -108,70 +124,73 @@ mod tests {
             key: Key::new("k").unwrap(),
             condition: Condition::None,
             mutation: Mutation::Delete,
-            once: token.map(|token| Once {
-                token: token.into(),
+            idempotency_key: idempotency_key.map(|idempotency_key| IdempotencyKey {
+                bytes: idempotency_key.into(),
                 window_ms: 1,
-                done: 0,
+                done_below: 0,
             }),
         }
     }
 
-    fn locked(begun: u64) -> Error {
-        Error::Locked(Box::new(Holder {
+    fn locked(started: u64) -> Error {
+        Error::Locked(Box::new(LockInfo {
             key: Key::new("k").unwrap(),
-            txn: txn(begun),
+            txn: txn(started),
             anchor: Key::new("a").unwrap(),
         }))
     }
 
-    /// For each of some writes of the same key, which come one after the other.
-    fn refused(meetings: &Meetings, begun: u64, writes: &[Write]) -> Vec<bool> {
-        let may_refuse = |write| meetings.may_refuse(RANGE, write, txn(begun));
-        writes.iter().map(may_refuse).collect()
+    /// Returns for each of these consecutive writes to one key whether it is rejected early.
+    fn rejected_early(cache: &LockConflictCache, started: u64, writes: &[Write]) -> Vec<bool> {
+        let can_reject_early = |write| cache.can_reject_early(RANGE, write, txn(started));
+        writes.iter().map(can_reject_early).collect()
     }
 
     #[test]
-    fn who_comes_again_under_the_same_name_goes_through_the_log_once_for_each_transaction() {
-        for again in [
+    fn retry_goes_through_log_once_per_transaction() {
+        for attempts in [
             [write(1, 7, None), write(1, 7, None)],
             [write(1, 7, Some("t")), write(2, 9, Some("t"))],
         ] {
-            let meetings = Meetings::default();
-            assert_eq!(refused(&meetings, 5, &again), [true, false]);
-            meetings.note(RANGE, &again[1], &locked(5));
-            assert_eq!(refused(&meetings, 5, &again), [true, true]);
-            assert_eq!(refused(&meetings, 6, &again), [false, false]);
-            meetings.note(RANGE, &again[1], &locked(6));
-            assert_eq!(refused(&meetings, 6, &again), [true, true]);
+            let cache = LockConflictCache::default();
+            assert_eq!(rejected_early(&cache, 5, &attempts), [true, false]);
+            cache.record_rejection(RANGE, &attempts[1], &locked(5));
+            assert_eq!(rejected_early(&cache, 5, &attempts), [true, true]);
+            assert_eq!(rejected_early(&cache, 6, &attempts), [false, false]);
+            cache.record_rejection(RANGE, &attempts[1], &locked(6));
+            assert_eq!(rejected_early(&cache, 6, &attempts), [true, true]);
         }
     }
 
     #[test]
-    fn others_need_not_go_there() {
+    fn first_attempts_are_rejected_early() {
         let others = [
             write(1, 7, None),
             write(1, 8, None),
             write(2, 7, None),
             write(1, 7, Some("t")),
             write(1, 7, Some("u")),
-            // Nobody remembers what became of these.
+            // These writes are not deduplicated.
             write(0, 0, None),
             write(0, 0, None),
         ];
-        assert_eq!(refused(&Meetings::default(), 5, &others), [true; 7]);
+        assert_eq!(
+            rejected_early(&LockConflictCache::default(), 5, &others),
+            [true; 7]
+        );
     }
 
     #[test]
-    fn the_last_ones_are_remembered_and_no_more_than_there_is_room_for() {
-        let meetings = Meetings::default();
-        let all: Vec<_> = (0..10 * MAX_REMEMBERED as u64)
+    fn cache_is_bounded_and_keeps_recent_writes() {
+        let cache = LockConflictCache::default();
+        let all: Vec<_> = (0..10 * GENERATION_SIZE as u64)
             .map(|sequence| write(1, sequence, None))
             .collect();
-        assert!(!refused(&meetings, 5, &all).contains(&false));
-        let met = meetings.0.lock();
-        assert!(met.recent.len() + met.earlier.len() <= 2 * MAX_REMEMBERED);
-        drop(met);
-        let last = &all[all.len() - MAX_REMEMBERED..];
-        assert!(!refused(&meetings, 5, last).contains(&true));
+        assert!(!rejected_early(&cache, 5, &all).contains(&false));
+        let generations = cache.0.lock();
+        assert!(generations.recent.len() + generations.previous.len() <= 2 * GENERATION_SIZE);
+        drop(generations);
+        let last = &all[all.len() - GENERATION_SIZE..];
+        assert!(!rejected_early(&cache, 5, last).contains(&true));
     }
 }

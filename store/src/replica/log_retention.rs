@@ -1,56 +1,67 @@
-//! How much of its log a replica keeps. Pure.
+//! Raft log retention policy: decides when to checkpoint and how far to truncate the log. Performs
+//! no I/O.
 //!
-//! An entry may go once its effects are durable: a *compaction* (what openraft calls building a snapshot; here it syncs
-//! the engine and copies nothing) moves that limit up. Behind it a replica keeps little,
-//! because SST compactions rewrite the entries that it keeps. A leader keeps more for:
+//! An entry can be purged once its effects are durable. A *checkpoint* advances that limit.
+//! openraft calls this building a snapshot, but here it only syncs the engine and copies nothing. A
+//! replica retains few entries before the checkpoint, because SST compactions rewrite whatever it
+//! retains. A leader retains more for:
 //!
-//! * a follower that lags, within bounds; beyond them it gets a snapshot. openraft sends none as long as the follower takes entries, however
-//!   few, and keeps the log for it: beyond a second bound, the [horizon](Retention::horizon), it is sent no more of them;
-//! * a follower that a snapshot is on its way to: the entries written meanwhile must be there when it has arrived, or it
-//!   needs another, and under load never catches up. openraft does not look after that by itself.
+//! * A lagging follower, up to a limit beyond which it gets a snapshot. openraft sends no snapshot
+//!   and keeps the log as long as the follower accepts entries, however slowly. So entries before a
+//!   second limit, the [purge watermark](LogRetention::purge_watermark), are no longer sent.
+//! * A follower with a snapshot in flight. The entries written meanwhile must still exist when the
+//!   snapshot arrives. Otherwise it needs another one and never catches up under load. openraft
+//!   does not handle this.
 //!
-//! Bounds are in entries and in bytes, whichever is reached first: one entry may be a megabyte.
+//! Limits apply to both entries and bytes, whichever is reached first, since one entry can be a
+//! megabyte.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::limits::{LogEntries, log_entries};
+use holdfast_common::types::limits::{LogEntryCount, log_entries};
 use openraft::{Config, SnapshotPolicy};
 
-/// Entries applied since the last compaction that make the next one due.
-const COMPACT_ENTRIES: LogEntries = log_entries(1_000, 20);
-/// Bytes of them that do.
-const COMPACT_BYTES: u64 = 4 << 20;
-/// When some replica of the store is due, others with this part of it come along: they share its sync.
-const ALONG: u64 = 4;
-/// Entries kept for nobody in particular: a follower that stumbled, or what the next leader finds wanting.
-const KEEP_ENTRIES: LogEntries = log_entries(1_000, 20);
-/// Bytes of them.
+/// Number of entries applied since the last checkpoint that make the next one due.
+const CHECKPOINT_ENTRIES: LogEntryCount = log_entries(1_000, 20);
+/// The same threshold in bytes.
+const CHECKPOINT_BYTES: u64 = 4 << 20;
+/// When one replica's checkpoint is due, others that have reached their threshold divided by this
+/// value share its sync.
+const PIGGYBACK_DIVISOR: u64 = 4;
+/// Number of entries always retained, for a follower that falls briefly behind or that the next
+/// leader must catch up.
+const KEEP_ENTRIES: LogEntryCount = log_entries(1_000, 20);
+/// The same limit in bytes.
 const KEEP_BYTES: u64 = 4 << 20;
-/// Entries kept for followers that lag. The same bound tells openraft when to prefer a snapshot.
-const LAG_ENTRIES: LogEntries = log_entries(20_000, 400);
-/// Bytes of them.
+/// Maximum number of entries retained for lagging followers. Also openraft's threshold for
+/// preferring a snapshot.
+const LAG_ENTRIES: LogEntryCount = log_entries(20_000, 400);
+/// The same limit in bytes.
 const LAG_BYTES: u64 = 16 << 20;
-/// Bytes kept for a follower that a snapshot was sent to.
-const SENT_BYTES: u64 = 64 << 20;
-/// Bytes kept for a follower that takes entries all the time. More than for one that a snapshot was sent to: when it has arrived, that one begins so
-/// far behind, and is to catch up.
-const TAKEN_BYTES: u64 = 128 << 20;
-/// How long it may lack what is older than that. Where much is written a stall of a moment is as much, and a snapshot takes longer than to
-/// catch up: what is written meanwhile may be more than is kept for it, and then it would need another.
-const TAKEN_TIME: Duration = Duration::from_secs(5);
-/// How long a snapshot may take until the entries behind it are kept no longer.
-const SENT_TIME: Duration = Duration::from_secs(600);
-/// A purge is a write to the log's database: fewer entries wait for more,
-const PURGE_ENTRIES: LogEntries = log_entries(256, 6);
-/// or for this many bytes.
+/// Maximum bytes retained for a follower with a snapshot in flight.
+const SNAPSHOT_RETAIN_BYTES: u64 = 64 << 20;
+/// Maximum bytes retained for a follower that keeps accepting entries. Larger than the snapshot
+/// limit, because a follower starts up to that far behind after a snapshot and must be able to
+/// catch up.
+const WATERMARK_BYTES: u64 = 128 << 20;
+/// Time for which a follower may exceed that limit. Under heavy writes a brief stall is enough to
+/// exceed it, and a snapshot takes longer than catching up. The writes during the snapshot might
+/// then exceed their own limit and require another one.
+const WATERMARK_DELAY: Duration = Duration::from_secs(5);
+/// Maximum time for which entries are retained for a snapshot in flight.
+const SNAPSHOT_RETAIN_TIME: Duration = Duration::from_secs(600);
+/// Minimum number of entries per purge, since each purge is a write to the log database.
+const PURGE_ENTRIES: LogEntryCount = log_entries(256, 6);
+/// A purge of fewer entries also proceeds if it frees this many bytes.
 const PURGE_BYTES: u64 = 1 << 20;
-/// Marks in a trail.
-const MARKS: usize = 64;
+/// Maximum number of marks in a [`LogSizeIndex`].
+const MAX_MARKS: usize = 64;
 
-/// Leaves compaction and purging of a group to its replica's owner, who asks a [`Retention`].
-pub(crate) fn by_owner(config: Config) -> Config {
+/// Disables openraft's automatic snapshots and purging, so that the store triggers them according
+/// to [`LogRetention`].
+pub(crate) fn with_manual_truncation(config: Config) -> Config {
     Config {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -59,125 +70,137 @@ pub(crate) fn by_owner(config: Config) -> Config {
     }
 }
 
-/// Where a replica's log stands. Positions are indices of last entries, 0 for none.
+/// Positions in a replica's Raft log. Each is an entry index, or 0 for none.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LogState {
-    /// The last applied entry.
+pub(crate) struct LogPositions {
+    /// Last applied entry.
     pub applied: u64,
-    /// The last entry whose effects are known to be durable.
-    pub compacted: u64,
-    /// The last entry that is gone.
+    /// Last entry whose effects are known to be durable.
+    pub checkpointed: u64,
+    /// Last purged entry.
     pub purged: u64,
-    /// Bytes of the entries applied since the process began.
+    /// Total bytes of the entries applied since the process started.
     pub bytes: u64,
-    /// Position of the newest snapshot that was taken for another replica.
-    pub sent: u64,
+    /// Index of the latest snapshot taken for another replica.
+    pub snapshot_sent: u64,
 }
 
-/// Whether a compaction is worth its sync.
+/// Whether a checkpoint is worth an engine sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Compaction {
+pub(crate) enum CheckpointNeed {
     /// Too little to gain.
     No,
-    /// If another replica's pays for the sync.
-    Along,
-    /// Yes.
+    /// Worthwhile only if another replica's checkpoint pays for the sync.
+    Piggyback,
+    /// Worth a sync of its own.
     Due,
 }
 
-/// What is remembered from one look at the log to the next.
+/// Log retention state of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Retention {
-    trail: Trail,
-    /// The oldest snapshot under way, and when it was first seen.
-    under_way: Option<(u64, Instant)>,
+pub(crate) struct LogRetention {
+    sizes: LogSizeIndex,
+    /// Index of the oldest snapshot in flight, and the time it was first observed.
+    snapshot_in_flight: Option<(u64, Instant)>,
     last_sent: u64,
-    /// The last entry that was to be purged when that was last asked for.
+    /// Index of the most recently requested purge.
     last_purge: u64,
-    too_old: TooOld,
+    watermark: DelayedWatermark,
 }
 
-/// The last entry that has [`TAKEN_BYTES`] behind it, as of some time ago.
+/// Delayed index of the last entry that is followed by at least [`WATERMARK_BYTES`].
 #[derive(Debug, Default)]
-struct TooOld {
-    /// For [`TAKEN_TIME`] at least.
-    long: u64,
-    /// Since then.
-    lately: Option<(u64, Instant)>,
+struct DelayedWatermark {
+    /// Value from at least [`WATERMARK_DELAY`] ago.
+    effective: u64,
+    /// Next value, and the time it was recorded.
+    pending: Option<(u64, Instant)>,
 }
 
-impl TooOld {
-    fn note(&mut self, position: u64, now: Instant) {
-        match self.lately {
-            Some((_, since)) if now.duration_since(since) < TAKEN_TIME => {}
-            lately => {
-                self.long = lately.map_or(0, |(position, _)| position);
-                self.lately = Some((position, now));
+impl DelayedWatermark {
+    fn record(&mut self, index: u64, now: Instant) {
+        match self.pending {
+            Some((_, since)) if now.duration_since(since) < WATERMARK_DELAY => {}
+            pending => {
+                self.effective = pending.map_or(0, |(index, _)| index);
+                self.pending = Some((index, now));
             }
         }
     }
 }
 
-impl Retention {
-    /// Takes note of where the log stands. `matched`: what each other replica is known to have, when this one leads.
-    pub(crate) fn observe(&mut self, log: &LogState, matched: &[u64], now: Instant) {
-        self.trail.note(log.applied, log.bytes);
-        self.too_old.note(self.trail.position_behind(TAKEN_BYTES), now);
-        let over = |(position, since): (u64, Instant)| {
-            matched.iter().all(|matched| *matched >= position) || now.duration_since(since) > SENT_TIME
+impl LogRetention {
+    /// Records the current log positions. On a leader, `matched` holds the match index of every
+    /// other replica.
+    pub(crate) fn observe(&mut self, log: &LogPositions, matched: &[u64], now: Instant) {
+        self.sizes.record(log.applied, log.bytes);
+        self.watermark
+            .record(self.sizes.tail_position(WATERMARK_BYTES), now);
+        let is_done = |(index, since): (u64, Instant)| {
+            matched.iter().all(|matched| *matched >= index)
+                || now.duration_since(since) > SNAPSHOT_RETAIN_TIME
         };
-        self.under_way = self.under_way.filter(|under_way| !over(*under_way));
-        if log.sent > self.last_sent {
-            self.last_sent = log.sent;
-            let begun = (log.sent, now);
-            self.under_way = self.under_way.or((!over(begun)).then_some(begun));
+        self.snapshot_in_flight = self
+            .snapshot_in_flight
+            .filter(|snapshot_in_flight| !is_done(*snapshot_in_flight));
+        if log.snapshot_sent > self.last_sent {
+            self.last_sent = log.snapshot_sent;
+            let snapshot = (log.snapshot_sent, now);
+            self.snapshot_in_flight = self
+                .snapshot_in_flight
+                .or((!is_done(snapshot)).then_some(snapshot));
         }
     }
 
-    /// Whether to compact now.
-    pub(crate) fn compaction(&self, log: &LogState) -> Compaction {
-        let entries = log.applied.saturating_sub(log.compacted);
-        let bytes = self.trail.bytes_behind(log.compacted);
-        let reached = |part: u64| entries >= COMPACT_ENTRIES.get() / part || bytes >= COMPACT_BYTES / part;
+    /// Returns whether to checkpoint now.
+    pub(crate) fn checkpoint_need(&self, log: &LogPositions) -> CheckpointNeed {
+        let entries = log.applied.saturating_sub(log.checkpointed);
+        let bytes = self.sizes.bytes_after(log.checkpointed);
+        let reached = |divisor: u64| {
+            entries >= CHECKPOINT_ENTRIES.get() / divisor || bytes >= CHECKPOINT_BYTES / divisor
+        };
         if entries == 0 {
-            Compaction::No
+            CheckpointNeed::No
         } else if reached(1) {
-            Compaction::Due
-        } else if reached(ALONG) {
-            Compaction::Along
+            CheckpointNeed::Due
+        } else if reached(PIGGYBACK_DIVISOR) {
+            CheckpointNeed::Piggyback
         } else {
-            Compaction::No
+            CheckpointNeed::No
         }
     }
 
-    /// The last entry that is kept for nobody, not even for a follower that is being sent entries from before it: it has been too old for
-    /// some seconds. Nothing that is purged only from now on: openraft has to have heard of it, or it would begin to send the same entries again.
-    pub(crate) fn horizon(&self) -> u64 {
-        self.too_old.long.min(self.last_purge)
+    /// Returns the index up to which entries are not retained even for a follower that is still
+    /// receiving them, because they have exceeded the limit for several seconds. It never passes
+    /// the last requested purge: openraft must already know of the purge, or it would start sending
+    /// the same entries again.
+    pub(crate) fn purge_watermark(&self) -> u64 {
+        self.watermark.effective.min(self.last_purge)
     }
 
-    /// The last entry to purge, if enough may go.
-    pub(crate) fn purge(&mut self, log: &LogState, matched: &[u64]) -> Option<u64> {
-        let beyond = |entries: u64, bytes: u64| {
+    /// Returns the index up to which to purge, if enough entries can be purged.
+    pub(crate) fn purge_index(&mut self, log: &LogPositions, matched: &[u64]) -> Option<u64> {
+        let tail_start = |entries: u64, bytes: u64| {
             log.applied
                 .saturating_sub(entries)
-                .max(self.trail.position_behind(bytes))
+                .max(self.sizes.tail_position(bytes))
         };
-        let mut upto = beyond(KEEP_ENTRIES.get(), KEEP_BYTES).min(log.compacted);
-        // Whoever needs what is gone already needs a snapshot, and nothing is gained by waiting.
+        let mut upto = tail_start(KEEP_ENTRIES.get(), KEEP_BYTES).min(log.checkpointed);
+        // A follower that needs already purged entries needs a snapshot, so waiting for it gains
+        // nothing.
         let lagging = matched
             .iter()
             .copied()
             .filter(|matched| *matched >= log.purged)
             .min();
         if let Some(lagging) = lagging {
-            upto = upto.min(lagging.max(beyond(LAG_ENTRIES.get(), LAG_BYTES)));
+            upto = upto.min(lagging.max(tail_start(LAG_ENTRIES.get(), LAG_BYTES)));
         }
-        if let Some((position, _)) = self.under_way {
-            upto = upto.min(position.max(self.trail.position_behind(SENT_BYTES)));
+        if let Some((index, _)) = self.snapshot_in_flight {
+            upto = upto.min(index.max(self.sizes.tail_position(SNAPSHOT_RETAIN_BYTES)));
         }
         let enough = upto >= log.purged + PURGE_ENTRIES.get()
-            || (upto > log.purged && self.trail.bytes_between(log.purged, upto) >= PURGE_BYTES);
+            || (upto > log.purged && self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
         if enough {
             self.last_purge = upto;
         }
@@ -185,60 +208,64 @@ impl Retention {
     }
 }
 
-/// Roughly how many bytes of entries had been applied at which position: marks, one a look while there is room, then
-/// every second one.
+/// Approximate map from log index to cumulative applied bytes. Holds one mark per observation, and
+/// drops every other mark when full.
 #[derive(Debug, Default)]
-struct Trail {
+struct LogSizeIndex {
     marks: VecDeque<(u64, u64)>,
 }
 
-impl Trail {
-    fn note(&mut self, position: u64, bytes: u64) {
+impl LogSizeIndex {
+    fn record(&mut self, index: u64, bytes: u64) {
         match self.marks.back() {
-            Some((last, _)) if *last == position => return,
-            // A snapshot from elsewhere may move a replica back to where it was before it forgot its rows.
-            Some((last, _)) if *last > position => self.marks.clear(),
+            Some((last, _)) if *last == index => return,
+            // A snapshot can move the applied index backwards, for a replica that had discarded its
+            // data.
+            Some((last, _)) if *last > index => self.marks.clear(),
             _ => {}
         }
-        if self.marks.len() == MARKS {
+        if self.marks.len() == MAX_MARKS {
             let mut keep = false;
             self.marks.retain(|_| {
                 keep = !keep;
                 keep
             });
         }
-        self.marks.push_back((position, bytes));
+        self.marks.push_back((index, bytes));
     }
 
     fn total(&self) -> u64 {
         self.marks.back().map_or(0, |(_, bytes)| *bytes)
     }
 
-    /// Bytes applied up to `position`, or a little less; what came before the first mark does not count.
-    fn at(&self, position: u64) -> u64 {
+    /// Returns the bytes applied up to `index`, rounded down to a mark. Entries before the first
+    /// mark don't count.
+    fn bytes_at(&self, index: u64) -> u64 {
         let first = || self.marks.front().map(|(_, bytes)| *bytes);
-        self.mark_at(position).or_else(first).unwrap_or(0)
+        self.mark_at(index).or_else(first).unwrap_or(0)
     }
 
-    /// Bytes at the last mark up to `position`, if there is one.
-    fn mark_at(&self, position: u64) -> Option<u64> {
-        let behind = self.marks.partition_point(|(mark, _)| *mark <= position);
-        Some(self.marks[behind.checked_sub(1)?].1)
+    /// Returns the bytes at the last mark at or before `index`, if any.
+    fn mark_at(&self, index: u64) -> Option<u64> {
+        let count = self.marks.partition_point(|(mark, _)| *mark <= index);
+        Some(self.marks[count.checked_sub(1)?].1)
     }
 
-    fn bytes_behind(&self, position: u64) -> u64 {
-        self.total() - self.at(position)
+    fn bytes_after(&self, index: u64) -> u64 {
+        self.total() - self.bytes_at(index)
     }
 
     fn bytes_between(&self, from: u64, to: u64) -> u64 {
-        self.at(to).saturating_sub(self.at(from))
+        self.bytes_at(to).saturating_sub(self.bytes_at(from))
     }
 
-    /// The newest position known to have at least `bytes` behind it; 0 when there is none.
-    fn position_behind(&self, bytes: u64) -> u64 {
+    /// Returns the latest index known to be followed by at least `bytes`, or 0 if there is none.
+    fn tail_position(&self, bytes: u64) -> u64 {
         let total = self.total();
-        let far = self.marks.partition_point(|(_, at)| total - at >= bytes);
-        far.checked_sub(1).map_or(0, |newest| self.marks[newest].0)
+        let count = self.marks.partition_point(|(_, at)| total - at >= bytes);
+        count
+            .checked_sub(1)
+            .map_or(0, |newest| self.marks[newest].0)
     }
 }
 
@@ -246,55 +273,58 @@ impl Trail {
 mod tests {
     use super::*;
 
-    const ENTRY: u64 = 200;
+    const ENTRY_BYTES: u64 = 200;
 
-    /// A log of small entries, looked at every hundred of them.
-    struct Log {
-        state: LogState,
-        retention: Retention,
+    /// A simulated log that is observed every 100 entries.
+    struct TestLog {
+        state: LogPositions,
+        retention: LogRetention,
         now: Instant,
     }
 
-    impl Log {
+    impl TestLog {
         fn new() -> Self {
             Self {
-                state: LogState::default(),
-                retention: Retention::default(),
+                state: LogPositions::default(),
+                retention: LogRetention::default(),
                 now: Instant::now(),
             }
         }
 
         fn apply(&mut self, entries: u64, entry_bytes: u64, matched: &[u64]) {
-            let mut left = entries;
-            while left > 0 {
-                let step = left.min(100);
-                left -= step;
+            let mut remaining = entries;
+            while remaining > 0 {
+                let step = remaining.min(100);
+                remaining -= step;
                 self.state.applied += step;
                 self.state.bytes += step * entry_bytes;
-                self.look(matched);
+                self.observe(matched);
             }
         }
 
-        fn look(&mut self, matched: &[u64]) {
+        fn observe(&mut self, matched: &[u64]) {
             self.retention.observe(&self.state, matched, self.now);
         }
 
-        /// Nothing is written until what is too old has been so for long.
-        fn rest(&mut self, matched: &[u64]) {
+        /// Idles until the purge watermark delay has passed.
+        fn wait_for_watermark(&mut self, matched: &[u64]) {
             for _ in 0..2 {
-                self.now += TAKEN_TIME;
-                self.look(matched);
+                self.now += WATERMARK_DELAY;
+                self.observe(matched);
             }
         }
 
-        fn compact(&mut self) {
-            self.state.compacted = self.state.applied;
+        fn checkpoint(&mut self) {
+            self.state.checkpointed = self.state.applied;
         }
 
         fn purge(&mut self, matched: &[u64]) -> u64 {
-            if let Some(upto) = self.retention.purge(&self.state, matched) {
-                assert!(upto > self.state.purged, "a purge goes forward");
-                assert!(upto <= self.state.compacted, "only what is durable goes");
+            if let Some(upto) = self.retention.purge_index(&self.state, matched) {
+                assert!(upto > self.state.purged, "a purge must advance");
+                assert!(
+                    upto <= self.state.checkpointed,
+                    "only durable entries may be purged"
+                );
                 self.state.purged = upto;
             }
             self.state.purged
@@ -302,180 +332,217 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_make_a_compaction_due() {
-        let mut log = Log::new();
-        assert_eq!(log.retention.compaction(&log.state), Compaction::No);
-        log.apply(249, ENTRY, &[]);
-        assert_eq!(log.retention.compaction(&log.state), Compaction::No);
-        log.apply(1, ENTRY, &[]);
-        assert_eq!(log.retention.compaction(&log.state), Compaction::Along);
-        log.apply(750, ENTRY, &[]);
-        assert_eq!(log.retention.compaction(&log.state), Compaction::Due);
-        log.compact();
-        assert_eq!(log.retention.compaction(&log.state), Compaction::No);
+    async fn entry_count_makes_checkpoint_due() {
+        let mut log = TestLog::new();
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::No
+        );
+        log.apply(249, ENTRY_BYTES, &[]);
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::No
+        );
+        log.apply(1, ENTRY_BYTES, &[]);
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::Piggyback
+        );
+        log.apply(750, ENTRY_BYTES, &[]);
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::Due
+        );
+        log.checkpoint();
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::No
+        );
     }
 
     #[tokio::test]
-    async fn a_few_large_entries_make_one_due_too() {
-        let mut log = Log::new();
+    async fn entry_bytes_make_checkpoint_due() {
+        let mut log = TestLog::new();
         log.apply(1, 1 << 20, &[]);
-        log.compact();
+        log.checkpoint();
         for _ in 0..3 {
             log.apply(1, 1 << 20, &[]);
-            assert_eq!(log.retention.compaction(&log.state), Compaction::Along);
+            assert_eq!(
+                log.retention.checkpoint_need(&log.state),
+                CheckpointNeed::Piggyback
+            );
         }
         log.apply(1, 1 << 20, &[]);
-        assert_eq!(log.retention.compaction(&log.state), Compaction::Due);
+        assert_eq!(
+            log.retention.checkpoint_need(&log.state),
+            CheckpointNeed::Due
+        );
     }
 
     #[tokio::test]
-    async fn little_is_kept_for_nobody() {
-        let mut log = Log::new();
-        log.apply(10_000, ENTRY, &[]);
+    async fn short_tail_is_kept_without_followers() {
+        let mut log = TestLog::new();
+        log.apply(10_000, ENTRY_BYTES, &[]);
         assert_eq!(log.purge(&[]), 0, "nothing is durable yet");
-        log.compact();
+        log.checkpoint();
         assert_eq!(log.purge(&[]), 9_000);
-        log.apply(200, ENTRY, &[]);
-        log.compact();
-        assert_eq!(log.purge(&[]), 9_000, "too few to purge");
+        log.apply(200, ENTRY_BYTES, &[]);
+        log.checkpoint();
+        assert_eq!(log.purge(&[]), 9_000, "too few entries to purge");
     }
 
     #[tokio::test]
-    async fn of_large_entries_fewer_are_kept() {
-        let mut log = Log::new();
+    async fn fewer_large_entries_are_kept() {
+        let mut log = TestLog::new();
         for _ in 0..100 {
             log.apply(1, 1 << 20, &[]);
         }
-        log.compact();
+        log.checkpoint();
         let purged = log.purge(&[]);
         assert!(
             (90..=96).contains(&purged),
-            "4 MiB are kept, not {}",
+            "expected about 4 MiB to be kept, got {}",
             100 - purged
         );
     }
 
     #[tokio::test]
-    async fn a_leader_waits_for_who_lags() {
-        let mut log = Log::new();
-        let others = [9_990, 3_000];
-        log.apply(10_000, ENTRY, &others);
-        log.compact();
-        assert_eq!(log.purge(&others), 3_000);
-        log.apply(30_000, ENTRY, &others);
-        log.compact();
-        let purged = log.purge(&others);
-        assert_eq!(purged, 20_000, "and not for ever");
-        assert_eq!(log.purge(&[39_000, 3_000]), 39_000, "it needs a snapshot by now");
+    async fn leader_retains_entries_for_lagging_follower() {
+        let mut log = TestLog::new();
+        let matched = [9_990, 3_000];
+        log.apply(10_000, ENTRY_BYTES, &matched);
+        log.checkpoint();
+        assert_eq!(log.purge(&matched), 3_000);
+        log.apply(30_000, ENTRY_BYTES, &matched);
+        log.checkpoint();
+        let purged = log.purge(&matched);
+        assert_eq!(purged, 20_000, "retention is bounded");
+        assert_eq!(
+            log.purge(&[39_000, 3_000]),
+            39_000,
+            "the follower now needs a snapshot"
+        );
     }
 
-    /// openraft purges nothing that it is sending, and goes on sending to whoever takes entries.
+    /// openraft never purges entries that it is sending, and keeps sending to any follower that
+    /// accepts them.
     #[tokio::test]
-    async fn a_follower_that_takes_less_than_is_written_is_left_behind() {
-        let mut log = Log::new();
-        let others = [1_000, 10];
-        let write = |log: &mut Log, mebibytes| {
+    async fn watermark_passes_persistently_slow_follower() {
+        let mut log = TestLog::new();
+        let matched = [1_000, 10];
+        let write = |log: &mut TestLog, mebibytes| {
             for _ in 0..mebibytes {
-                log.apply(1, 1 << 20, &others);
+                log.apply(1, 1 << 20, &matched);
             }
-            log.compact();
+            log.checkpoint();
         };
         write(&mut log, 100);
-        log.rest(&others);
-        assert!(log.retention.purge(&log.state, &others) > Some(10));
+        log.wait_for_watermark(&matched);
+        assert!(log.retention.purge_index(&log.state, &matched) > Some(10));
         assert_eq!(
-            log.retention.horizon(),
+            log.retention.purge_watermark(),
             0,
-            "it may yet catch up, as after a snapshot"
+            "the follower may still catch up, as after a snapshot"
         );
         write(&mut log, 100);
-        log.now += TAKEN_TIME;
-        log.look(&others);
-        assert_eq!(log.retention.horizon(), 0, "it may have stalled for a moment");
-        log.rest(&others);
-        let horizon = log.retention.horizon();
-        assert!((50..=72).contains(&horizon), "{horizon}");
+        log.now += WATERMARK_DELAY;
+        log.observe(&matched);
+        assert_eq!(
+            log.retention.purge_watermark(),
+            0,
+            "the follower may have stalled briefly"
+        );
+        log.wait_for_watermark(&matched);
+        let watermark = log.retention.purge_watermark();
+        assert!((50..=72).contains(&watermark), "{watermark}");
     }
 
     #[tokio::test]
-    async fn nobody_is_left_behind_before_openraft_has_heard_of_the_purge() {
-        let mut log = Log::new();
+    async fn watermark_does_not_pass_requested_purge() {
+        let mut log = TestLog::new();
         for _ in 0..200 {
             log.apply(1, 1 << 20, &[200, 10]);
         }
-        log.rest(&[200, 10]);
-        log.compact();
-        assert_eq!(log.retention.horizon(), 0);
-        let upto = log.retention.purge(&log.state, &[200, 10]);
-        assert!(Some(log.retention.horizon()) <= upto);
-        assert!(log.retention.horizon() > 10);
+        log.wait_for_watermark(&[200, 10]);
+        log.checkpoint();
+        assert_eq!(log.retention.purge_watermark(), 0);
+        let upto = log.retention.purge_index(&log.state, &[200, 10]);
+        assert!(Some(log.retention.purge_watermark()) <= upto);
+        assert!(log.retention.purge_watermark() > 10);
     }
 
     #[tokio::test]
-    async fn what_follows_a_snapshot_under_way_is_kept() {
-        let mut log = Log::new();
-        log.apply(10_000, ENTRY, &[10_000, 0]);
-        log.compact();
+    async fn entries_after_in_flight_snapshot_are_kept() {
+        let mut log = TestLog::new();
+        log.apply(10_000, ENTRY_BYTES, &[10_000, 0]);
+        log.checkpoint();
         assert_eq!(log.purge(&[10_000, 10_000]), 9_000);
-        log.apply(1_000, ENTRY, &[11_000, 0]);
-        log.compact();
+        log.apply(1_000, ENTRY_BYTES, &[11_000, 0]);
+        log.checkpoint();
         assert_eq!(
             log.purge(&[11_000, 0]),
             10_000,
-            "who has nothing needs a snapshot anyway"
+            "an empty follower needs a snapshot anyway"
         );
-        log.state.sent = 11_000;
-        log.apply(50_000, ENTRY, &[61_000, 0]);
-        log.compact();
-        assert_eq!(log.purge(&[61_000, 0]), 11_000, "until it has arrived");
-        // A second one, to somebody else, does not make the first forgotten.
-        log.state.sent = 61_000;
-        log.look(&[61_000, 0]);
+        log.state.snapshot_sent = 11_000;
+        log.apply(50_000, ENTRY_BYTES, &[61_000, 0]);
+        log.checkpoint();
+        assert_eq!(
+            log.purge(&[61_000, 0]),
+            11_000,
+            "kept until the snapshot arrives"
+        );
+        // A second snapshot, to another follower, does not replace the first.
+        log.state.snapshot_sent = 61_000;
+        log.observe(&[61_000, 0]);
         assert_eq!(log.purge(&[61_000, 0]), 11_000);
-        // Installed: from here on it lags like anybody.
-        log.look(&[61_000, 11_000]);
+        // Once the snapshot is installed, the normal lag limit applies.
+        log.observe(&[61_000, 11_000]);
         assert_eq!(log.purge(&[61_000, 11_000]), 41_000);
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_never_arrives_is_given_up() {
-        let mut log = Log::new();
-        log.apply(10_000, ENTRY, &[10_000, 0]);
-        log.compact();
+    async fn snapshot_retention_times_out() {
+        let mut log = TestLog::new();
+        log.apply(10_000, ENTRY_BYTES, &[10_000, 0]);
+        log.checkpoint();
         log.purge(&[10_000, 10_000]);
-        log.state.sent = 10_000;
-        log.look(&[10_000, 0]);
-        log.apply(10_000, ENTRY, &[20_000, 0]);
-        log.compact();
+        log.state.snapshot_sent = 10_000;
+        log.observe(&[10_000, 0]);
+        log.apply(10_000, ENTRY_BYTES, &[20_000, 0]);
+        log.checkpoint();
         assert_eq!(log.purge(&[20_000, 0]), 10_000);
-        log.now += SENT_TIME + Duration::from_secs(1);
-        log.look(&[20_000, 0]);
+        log.now += SNAPSHOT_RETAIN_TIME + Duration::from_secs(1);
+        log.observe(&[20_000, 0]);
         assert_eq!(log.purge(&[20_000, 0]), 19_000);
     }
 
     #[tokio::test]
-    async fn what_is_kept_for_a_snapshot_is_bounded() {
-        let mut log = Log::new();
-        log.apply(10_000, ENTRY, &[10_000, 0]);
-        log.state.sent = 10_000;
-        log.look(&[10_000, 0]);
+    async fn snapshot_retention_is_bounded_in_bytes() {
+        let mut log = TestLog::new();
+        log.apply(10_000, ENTRY_BYTES, &[10_000, 0]);
+        log.state.snapshot_sent = 10_000;
+        log.observe(&[10_000, 0]);
         for _ in 0..1_000 {
             log.apply(1, 1 << 20, &[10_000, 0]);
         }
-        log.compact();
+        log.checkpoint();
         let purged = log.purge(&[10_000, 0]);
-        // The marks lie apart by now: up to twice the bound is kept.
-        assert!(purged >= 11_000 - 128, "1,000 MiB are not kept: {purged}");
+        // The marks are sparse by now, so up to twice the limit is kept.
+        assert!(
+            purged >= 11_000 - 128,
+            "too much was kept: purged only up to {purged}"
+        );
         assert!(purged <= 11_000 - 64);
     }
 
     #[tokio::test]
-    async fn a_replica_that_starts_over_starts_over() {
-        let mut log = Log::new();
-        log.apply(5_000, ENTRY, &[]);
+    async fn size_index_resets_when_applied_index_regresses() {
+        let mut log = TestLog::new();
+        log.apply(5_000, ENTRY_BYTES, &[]);
         log.state.applied = 10;
-        log.look(&[]);
-        log.apply(100, ENTRY, &[]);
-        assert_eq!(log.retention.trail.bytes_behind(10), 100 * ENTRY);
+        log.observe(&[]);
+        log.apply(100, ENTRY_BYTES, &[]);
+        assert_eq!(log.retention.sizes.bytes_after(10), 100 * ENTRY_BYTES);
     }
 }

@@ -1,8 +1,10 @@
-//! One replica of one range: what the host keeps for it beside its Raft group.
+//! Replica: the per-range state that a store keeps alongside each Raft group (like TiKV's
+//! `PeerProgress`).
 //!
-//! A replica answers three questions for the request paths: what is the range ([`SharedRange`], as applied), may I speak
-//! for it (`standing`, `confirm`), and who may instead ([`dispatch`]). [`writes`] is the way of writes into the log, `read`
-//! that of reads around it.
+//! The request paths use a replica for three things: the applied state of the range
+//! ([`SharedAppliedState`]), leadership checks (`leader_status`, `read_index`) and
+//! [redirects](dispatch) to the leader. Writes go through the Raft log ([write path](writes));
+//! reads bypass it ([read path](crate::replica::read)).
 
 pub(crate) mod addresses;
 pub(crate) mod admission;
@@ -36,8 +38,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv;
-use holdfast_common::raft::fortification::Pledge;
-use holdfast_common::raft::network::{Horizon, Hush, PausedFollowers};
+use holdfast_common::raft::fortification::Fortification;
+use holdfast_common::raft::network::{HeartbeatGate, PausedFollowers, PurgeWatermark};
 use holdfast_common::raft::types::{Membership, Raft, StoredMembership, TypeConfig};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
@@ -51,116 +53,119 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::campaign_gate::Restraint;
-use self::context::Site;
-use self::failover::Succession;
-use self::fortification::Supporters;
-use self::hibernate_state::Rest;
-use self::load::Meter;
-use self::log_retention::Retention;
+use self::campaign_gate::CampaignGate;
+use self::context::StoreContext;
+use self::failover::FailoverState;
+use self::fortification::Fortifiers;
+use self::hibernate_state::ReplicaHibernation;
+use self::load::LoadMeter;
+use self::log_retention::LogRetention;
 use self::read::lease;
-use self::read::lease::{Lease, Standing, Voting};
-use self::read::read_index::ReadRounds;
-use self::split_fence::Fence;
-use self::stale_read::Freshness;
-use self::timers::Ticks;
-use self::write_barrier::Writes;
-use self::writes::stopping;
+use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
+use self::read::read_index::ReadIndexQueue;
+use self::split_fence::SplitFence;
+use self::stale_read::StalenessCache;
+use self::timers::TimerState;
+use self::write_barrier::WriteQueue;
+use self::writes::stopping_error;
 use crate::failpoint;
-use crate::fsm::applied_state::SharedRange;
-use crate::fsm::state_machine::RangeMachine;
+use crate::fsm::applied_state::SharedAppliedState;
+use crate::fsm::state_machine::RangeStateMachine;
 use crate::storage::engine;
 
-/// What a leader knows of one other replica of its group.
+/// The leader's view of another replica's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Peer {
-    /// The replica.
+pub(crate) struct PeerProgress {
+    /// Replica ID.
     pub id: ReplicaId,
-    /// Entries that it lacks; none when nothing was ever acknowledged.
+    /// Number of entries it is behind. `None` if it has acknowledged none.
     pub lag: Option<u64>,
-    /// Whether it acknowledged something within the last election timeout, or its group sleeps and its store answers.
+    /// True if it responded within the last election timeout, or if the group is hibernated and its
+    /// store is alive.
     pub live: bool,
 }
 
-/// A Raft group's replica that was just started.
-pub(crate) struct Group {
-    /// The group.
-    pub(crate) raft: Raft<RangeMachine>,
-    /// What its state machine has applied.
-    pub(crate) shared: SharedRange,
-    /// Counts the state machine for as long as it lives.
-    pub(crate) machines: TaskTracker,
-    /// Holds its heartbeats back.
-    pub(crate) hush: Hush,
+/// Handles to a Raft group that was just started.
+pub(crate) struct RaftGroup {
+    /// The openraft instance.
+    pub(crate) raft: Raft<RangeStateMachine>,
+    /// Applied state published by the state machine.
+    pub(crate) shared: SharedAppliedState,
+    /// Tracks the state machine until it is dropped.
+    pub(crate) machine_tracker: TaskTracker,
+    /// Suppresses the group's heartbeats.
+    pub(crate) heartbeat_gate: HeartbeatGate,
     /// Followers to which replication is paused.
-    pub(crate) paused: PausedFollowers,
-    /// Which entries it sends to nobody any more.
-    pub(crate) horizon: Horizon,
-    /// What it promised.
-    pub(crate) pledge: Arc<Pledge>,
+    pub(crate) paused_followers: PausedFollowers,
+    /// Index up to which entries are no longer sent to any follower.
+    pub(crate) purge_watermark: PurgeWatermark,
+    /// Fortification that this replica has given or received.
+    pub(crate) fortification: Arc<Fortification>,
 }
 
 /// A running replica.
 pub(crate) struct Replica {
     pub range: RangeId,
     pub id: ReplicaId,
-    pub site: Arc<Site>,
-    /// Shared, since each message from another replica is given it: a handle of its own would count in three places.
-    pub raft: Arc<Raft<RangeMachine>>,
-    /// The range as this replica has applied it.
-    pub shared: SharedRange,
-    /// What is hidden while a split is under way.
-    pub fence: Fence,
-    /// Reads that wait for a quorum.
-    pub rounds: ReadRounds,
-    /// Set while a step from the driver is carried out.
-    pub stepping: AtomicBool,
-    /// Set while a task drives the range's merge.
-    pub driving: AtomicBool,
-    /// The range may have come to be in a merge, or out of it.
-    pub merging: Notify,
-    bound_until: Option<Instant>,
-    machines: TaskTracker,
+    pub ctx: Arc<StoreContext>,
+    /// In an `Arc` because every incoming Raft message needs a handle, and cloning `Raft` itself
+    /// updates three reference counts.
+    pub raft: Arc<Raft<RangeStateMachine>>,
+    /// Applied state of the range.
+    pub shared: SharedAppliedState,
+    /// Blocks keys that a pending split moves away.
+    pub split_fence: SplitFence,
+    /// Reads waiting for a ReadIndex round.
+    pub read_index_queue: ReadIndexQueue,
+    /// Set while an operator step is executing.
+    pub step_in_progress: AtomicBool,
+    /// Set while a task is driving this range's merge.
+    pub merge_in_progress: AtomicBool,
+    /// Notified when the range may have entered or left a merge.
+    pub merge_changed: Notify,
+    vote_embargo_until: Option<Instant>,
+    machine_tracker: TaskTracker,
     metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    writes: Writes,
-    /// The last term whose lease this replica gave up, to hand its leadership over; 0 for none.
-    renounced_term: AtomicU64,
-    /// What is asked of it.
-    pub load: Meter,
-    freshness: Freshness,
-    retention: Mutex<Retention>,
-    rest: Rest,
-    restraint: Restraint,
-    ticks: Mutex<Ticks>,
-    hush: Hush,
-    paused: PausedFollowers,
-    /// Whether there is no majority without stores that run short of room.
-    is_cramped: AtomicBool,
-    horizon: Horizon,
-    pledge: Arc<Pledge>,
-    supporters: Supporters,
-    succession: Mutex<Succession>,
-    /// Ends the replica's own tasks.
+    writes: WriteQueue,
+    /// Last term whose lease this replica revoked for a leadership transfer. 0 means none.
+    revoked_term: AtomicU64,
+    /// Request counters and key sample.
+    pub load: LoadMeter,
+    freshness: StalenessCache,
+    retention: Mutex<LogRetention>,
+    hibernation: ReplicaHibernation,
+    campaign_gate: CampaignGate,
+    timers: Mutex<TimerState>,
+    heartbeat_gate: HeartbeatGate,
+    paused_followers: PausedFollowers,
+    /// True if the range has no quorum without stores whose disks are almost full.
+    quorum_disk_full: AtomicBool,
+    purge_watermark: PurgeWatermark,
+    fortification: Arc<Fortification>,
+    fortifiers: Fortifiers,
+    failover: Mutex<FailoverState>,
+    /// Cancels the replica's background tasks.
     stopped: CancellationToken,
 }
 
 impl Replica {
-    /// Wraps a group that runs, and watches over it. `bound_until`: until when it may be bound by what it promised before and does not
-    /// remember; none if it never ran.
+    /// Wraps a running Raft group and spawns its monitor task. Until `vote_embargo_until`, the
+    /// replica may be bound by a lease that it granted before a restart. Pass `None` if it has
+    /// never run.
     pub(crate) fn start(
-        site: Arc<Site>,
+        ctx: Arc<StoreContext>,
         (range, id): (RangeId, ReplicaId),
-        group: Group,
-        bound_until: Option<Instant>,
+        group: RaftGroup,
+        vote_embargo_until: Option<Instant>,
     ) -> Arc<Self> {
-        let Group {
+        let RaftGroup {
             raft,
             shared,
-            machines,
-            hush,
-            paused,
-            horizon,
-            pledge,
+            machine_tracker,
+            heartbeat_gate,
+            paused_followers,
+            purge_watermark,
+            fortification,
         } = group;
         let replica = Arc::new(Self {
             range,
@@ -168,112 +173,118 @@ impl Replica {
             metrics: raft.metrics(),
             raft: Arc::new(raft),
             shared,
-            machines,
-            bound_until,
-            fence: Fence::default(),
-            rounds: ReadRounds::default(),
-            stepping: AtomicBool::new(false),
-            driving: AtomicBool::new(false),
-            merging: Notify::new(),
-            writes: Writes::new(site.waiting),
-            renounced_term: AtomicU64::new(0),
-            load: Meter::default(),
-            freshness: Freshness::default(),
+            machine_tracker,
+            vote_embargo_until,
+            split_fence: SplitFence::default(),
+            read_index_queue: ReadIndexQueue::default(),
+            step_in_progress: AtomicBool::new(false),
+            merge_in_progress: AtomicBool::new(false),
+            merge_changed: Notify::new(),
+            writes: WriteQueue::new(ctx.queue_limits),
+            revoked_term: AtomicU64::new(0),
+            load: LoadMeter::default(),
+            freshness: StalenessCache::default(),
             retention: Mutex::default(),
-            rest: Rest::awake(&site.dormitory.crowd),
-            restraint: Restraint::default(),
-            ticks: Mutex::default(),
-            hush,
-            paused,
-            is_cramped: AtomicBool::new(false),
-            horizon,
-            pledge,
-            supporters: Supporters::default(),
-            succession: Mutex::new(Succession::begin(clock::now())),
+            hibernation: ReplicaHibernation::active(&ctx.hibernation.active_replicas),
+            campaign_gate: CampaignGate::default(),
+            timers: Mutex::default(),
+            heartbeat_gate,
+            paused_followers,
+            quorum_disk_full: AtomicBool::new(false),
+            purge_watermark,
+            fortification,
+            fortifiers: Fortifiers::default(),
+            failover: Mutex::new(FailoverState::new(clock::now())),
             stopped: CancellationToken::new(),
-            site,
+            ctx,
         });
         tokio::spawn(monitor::run(replica.clone()));
         replica
     }
 
-    /// Stops the group. What waits is turned away, and what is in flight has an unknown outcome. When this returns, the
-    /// state machine is gone: openraft does not wait for it, and it works off what it was given.
+    /// Stops the Raft group. Queued writes are rejected, and in-flight writes get an unknown
+    /// outcome. Also waits for the state machine to finish its queued work and exit, which openraft
+    /// does not do.
     pub(crate) async fn stop(&self) {
         self.stopped.cancel();
-        // Its store's word speaks for it no more: started again, it would not know of it.
-        self.part();
+        // Withdraw from the store's support, because a restarted replica would not remember its
+        // fortification.
+        self.withdraw_fortification();
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(range = %self.range, replica = %self.id, %error, "the group's task did not end well");
+            tracing::warn!(range = %self.range, replica = %self.id, %error, "Raft group did not \
+                shut down cleanly");
         }
-        self.machines.close();
-        self.machines.wait().await;
-        self.turn_away(&stopping());
+        self.machine_tracker.close();
+        self.machine_tracker.wait().await;
+        self.reject_pending(&stopping_error());
     }
 
-    /// Whether it may have promised something that it does not remember.
-    pub(crate) fn is_bound(&self, now: Instant) -> bool {
-        self.bound_until.is_some_and(|until| now < until)
+    /// Returns true if the replica may be bound by a lease that it granted before a restart.
+    pub(crate) fn in_vote_embargo(&self, now: Instant) -> bool {
+        self.vote_embargo_until.is_some_and(|until| now < until)
     }
 
-    /// Whether it was told to stop.
+    /// Returns true once the replica has been asked to stop.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.is_cancelled()
     }
 
-    /// Waits until it is told to stop.
+    /// Waits until the replica is asked to stop.
     pub(crate) async fn stopped(&self) {
         self.stopped.cancelled().await;
     }
 
-    /// The range, unless this replica has not had its first snapshot.
+    /// Returns the range descriptor, or `None` before the replica's first snapshot.
     pub(crate) fn descriptor(&self) -> Option<Arc<Descriptor>> {
         self.shared.descriptor()
     }
 
-    /// What is known about this replica's leadership at this moment.
-    pub(crate) fn standing(&self) -> Standing {
+    /// Returns the current leadership status.
+    pub(crate) fn leader_status(&self) -> LeaderStatus {
         let metrics = self.metrics.borrow_watched();
         let vote = &metrics.vote;
-        Standing {
+        LeaderStatus {
             term: vote.leader_id().term,
-            leads: vote.is_committed() && vote.leader_id().node_id() == &self.id && metrics.state.is_leader(),
-            voting: voting(metrics.membership_config.membership(), self.id),
+            is_leader: vote.is_committed()
+                && vote.leader_id().node_id() == &self.id
+                && metrics.state.is_leader(),
+            voter_status: voter_status(metrics.membership_config.membership(), self.id),
             applied_term: metrics
                 .last_applied
                 .as_ref()
                 .map(|log_id| log_id.committed_leader_id().term),
-            quorum_acked: metrics
+            quorum_ack_age: metrics
                 .last_quorum_acked
                 .map(|acked| acked.into_inner().elapsed()),
-            renounced_term: self.renounced_term.load(Ordering::Acquire),
+            revoked_term: self.revoked_term.load(Ordering::Acquire),
         }
     }
 
-    /// Whether it may answer linearizable reads by itself that have arrived already.
-    pub(crate) fn lease(&self) -> Lease {
-        let standing = self.standing();
-        if standing.leads && failpoint::reads_without_lease() {
-            return Lease::Held;
+    /// Returns the lease state for linearizable reads that have already arrived.
+    pub(crate) fn lease(&self) -> LeaseState {
+        let status = self.leader_status();
+        if status.is_leader && failpoint::reads_without_lease() {
+            return LeaseState::Valid;
         }
-        let terms = self.site.lease_terms();
-        match lease::judge(&standing, &terms) {
-            Lease::Lapsed => {
-                let quorum_acked = self.supported(&standing);
-                lease::judge(
-                    &Standing {
-                        quorum_acked,
-                        ..standing
+        let lease_config = self.ctx.effective_lease_config();
+        match lease::check(&status, &lease_config) {
+            LeaseState::Expired => {
+                let quorum_ack_age = self.fortified_ack_age(&status);
+                lease::check(
+                    &LeaderStatus {
+                        quorum_ack_age,
+                        ..status
                     },
-                    &terms,
+                    &lease_config,
                 )
             }
-            known => known,
+            state => state,
         }
     }
 
-    /// Asks a quorum whether this replica still leads, and waits until it has applied all that was committed then.
-    pub(crate) async fn confirm(&self) -> Result<(), kv::Error> {
+    /// Performs a ReadIndex round: confirms leadership with a quorum, then waits until the commit
+    /// index at that time is applied.
+    pub(crate) async fn read_index(&self) -> Result<(), kv::Error> {
         let linearizer = match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => linearizer,
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
@@ -281,46 +292,46 @@ impl Replica {
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                 return Err(kv::Error::NotReady(
-                    "the range's leader does not reach a majority".to_owned(),
+                    "the range leader cannot reach a quorum".to_owned(),
                 ));
             }
-            Err(RaftError::Fatal(_)) => return Err(stopping()),
+            Err(RaftError::Fatal(_)) => return Err(stopping_error()),
         };
         match linearizer
-            .try_await_ready(&self.raft, Some(self.site.terms.lease))
+            .try_await_ready(&self.raft, Some(self.ctx.lease_config.duration))
             .await
         {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(kv::Error::NotReady(
-                "the leader has not applied what is committed".to_owned(),
+                "the leader has not applied all committed entries yet".to_owned(),
             )),
-            Err(_) => Err(stopping()),
+            Err(_) => Err(stopping_error()),
         }
     }
 
-    /// Voids every lease, of whatever term, until [`renounce_lease`](Self::renounce_lease) says which. To be called before
-    /// a transfer of the leadership is started.
-    pub(crate) fn renounce_leases(&self) {
-        self.renounced_term.store(u64::MAX, Ordering::Release);
+    /// Revokes the lease in all terms, until [`revoke_lease`](Self::revoke_lease) narrows that to
+    /// one. Call before starting a leadership transfer.
+    pub(crate) fn revoke_all_leases(&self) {
+        self.revoked_term.store(u64::MAX, Ordering::Release);
     }
 
-    /// Voids the lease of `term`, and of no later one: a transfer was started in it.
-    pub(crate) fn renounce_lease(&self, term: u64) {
-        self.renounced_term.store(term, Ordering::Release);
+    /// Revokes the lease of `term`, in which a transfer was started. Later terms are unaffected.
+    pub(crate) fn revoke_lease(&self, term: u64) {
+        self.revoked_term.store(term, Ordering::Release);
     }
 
-    /// Whether it leads, as far as is known.
-    pub(crate) fn leads(&self) -> bool {
+    /// Returns true if this replica considers itself the leader.
+    pub(crate) fn is_leader(&self) -> bool {
         let metrics = self.metrics.borrow_watched();
         metrics.state.is_leader() && metrics.current_leader == Some(self.id)
     }
 
-    /// Its Raft term.
+    /// Returns the current Raft term.
     pub(crate) fn term(&self) -> u64 {
         self.metrics.borrow_watched().current_term
     }
 
-    /// The term of the last entry that it has applied.
+    /// Returns the term of the last applied entry.
     pub(crate) fn applied_term(&self) -> u64 {
         self.shared
             .read()
@@ -328,69 +339,72 @@ impl Replica {
             .map_or(0, |applied| applied.leader_id.term)
     }
 
-    /// Who leads, as far as is known.
+    /// Returns the leader, if known.
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
         self.metrics.borrow_watched().current_leader
     }
 
-    /// The newest configuration that it knows.
+    /// Returns the latest known membership.
     pub(crate) fn membership(&self) -> Membership {
         self.stored_membership().membership().clone()
     }
 
-    /// The newest configuration that it knows, and where in the log it is.
+    /// Returns the latest known membership and its log ID.
     pub(crate) fn stored_membership(&self) -> Arc<StoredMembership> {
         self.metrics.borrow_watched().membership_config.clone()
     }
 
-    /// What the leader knows of the others; nothing when this replica does not lead.
-    pub(crate) fn peers(&self) -> Vec<Peer> {
+    /// Returns the progress of the other replicas. Empty unless this replica is the leader.
+    pub(crate) fn peers(&self) -> Vec<PeerProgress> {
         let metrics = self.metrics.borrow_watched();
-        let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
+        let (Some(replication), Some(heartbeat_acks)) = (&metrics.replication, &metrics.heartbeat)
+        else {
             return Vec::new();
         };
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
         let (now, nodes) = (clock::now(), metrics.membership_config.membership());
-        // Just woken, it has not heard from anybody yet.
-        let rested = self.is_still() || self.up_for(now) < self.site.terms.lease;
-        let store_lives = |id| {
+        // A leader that has just woken has no heartbeat responses yet.
+        let no_recent_heartbeats =
+            self.is_hibernated() || self.active_for(now) < self.ctx.lease_config.duration;
+        let is_store_alive = |id| {
             nodes
                 .get_node(id)
-                .is_some_and(|node| self.store_lives(node.store, now))
+                .is_some_and(|node| self.is_store_alive(node.store, now))
         };
         replication
             .iter()
             .filter(|(id, _)| **id != self.id)
-            .map(|(id, matched)| Peer {
+            .map(|(id, matched)| PeerProgress {
                 id: *id,
                 lag: matched
                     .as_ref()
                     .map(|log_id| last.saturating_sub(log_id.index() + 1)),
-                live: heartbeat
+                live: heartbeat_acks
                     .get(id)
                     .copied()
                     .flatten()
-                    .is_some_and(|acked| acked.elapsed() < self.site.terms.lease)
-                    || (rested && store_lives(id)),
+                    .is_some_and(|acked| acked.elapsed() < self.ctx.lease_config.duration)
+                    || (no_recent_heartbeats && is_store_alive(id)),
             })
             .collect()
     }
 
-    /// The engine can't be trusted any more: ends the process.
+    /// Reports an engine failure as fatal, which stops the process, and returns the error for the
+    /// client.
     pub(crate) fn engine_failed(&self, error: impl Into<engine::Error>) -> kv::Error {
-        let error = self.site.engine.distrust(error.into());
-        self.site
-            .alarm
-            .raise(format!("reading range {}: {error}", self.range));
+        let error = self.ctx.engine.report_failure(error.into());
+        self.ctx
+            .fatal
+            .raise(format!("failed to read range {}: {error}", self.range));
         kv::Error::NotReady("the store has failed".to_owned())
     }
 }
 
-fn voting(membership: &Membership, me: ReplicaId) -> Voting {
+fn voter_status(membership: &Membership, own_id: ReplicaId) -> VoterStatus {
     match membership.get_joint_config().as_slice() {
-        [voters] if voters.contains(&me) && voters.len() == 1 => Voting::Alone,
-        configs if configs.iter().any(|voters| voters.contains(&me)) => Voting::OneOfMany,
-        _ => Voting::No,
+        [voters] if voters.contains(&own_id) && voters.len() == 1 => VoterStatus::Sole,
+        configs if configs.iter().any(|voters| voters.contains(&own_id)) => VoterStatus::OneOfMany,
+        _ => VoterStatus::NonVoter,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Watches over one group: its leadership, and whether it runs at all.
+//! Per-replica monitor task: reacts to leadership changes and to the failure of the Raft group.
 
 use std::sync::Arc;
 
@@ -10,46 +10,46 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 
 use super::Replica;
-use super::failover::Allegiance;
-use super::read::lease::Voting;
-use super::writes::stopping;
-use crate::metrics::{self, Election, Role};
+use super::failover::LeaderAndTerm;
+use super::read::lease::VoterStatus;
+use super::writes::stopping_error;
+use crate::metrics::{self, ElectionResult, Role};
 
 /// Runs until the replica is stopped. Acts whenever the vote, the role, the leader, the membership
 /// or the bounds change.
 pub(super) async fn run(replica: Arc<Replica>) {
     let mut states = replica.raft.server_metrics();
-    let mut led = false;
-    let mut stood = None;
+    let mut was_leader = false;
+    let mut previous = None;
     loop {
         let state = states.borrow_watched().clone();
-        let standing = standing(&state);
-        observe(stood, standing);
-        stood = standing;
-        let follows = follows(&state);
-        replica.note_leader(follows);
-        let leads = leads(&replica, &state);
-        if leads != led {
-            led = leads;
-            replica.set_ticks(|ticks| ticks.leads = leads);
-            if leads {
-                replica.note_leadership();
+        let current = role_and_term(&state);
+        record_metrics(previous, current);
+        previous = current;
+        let leader_and_term = leader_and_term(&state);
+        replica.observe_leader(leader_and_term);
+        let is_leader = is_leader(&replica, &state);
+        if is_leader != was_leader {
+            was_leader = is_leader;
+            replica.update_timers(|timers| timers.is_leader = is_leader);
+            if is_leader {
+                replica.on_became_leader();
             }
-            leadership_changed(&replica, leads);
+            on_leadership_changed(&replica, is_leader);
         }
-        if replica.standing().voting == Voting::Alone {
-            // Nobody else could hold a lease that it may have granted before a restart.
+        if replica.leader_status().voter_status == VoterStatus::Sole {
+            // A sole voter cannot have granted a lease to another replica before a restart.
             replica.allow_elections();
         }
-        replica.site.news.of(replica.range);
+        replica.ctx.dirty_ranges.mark(replica.range);
         replica.wake_if_changed();
         replica.resume_merge();
         tokio::select! {
             biased;
             () = replica.stopped.cancelled() => return,
-            () = replica.merging.notified() => {}
+            () = replica.merge_changed.notified() => {}
             is_running = next_change(&mut states, state) => if !is_running {
-                return group_ended(&replica);
+                return on_group_failed(&replica);
             },
         }
     }
@@ -73,18 +73,18 @@ async fn next_change(
     false
 }
 
-fn leads(replica: &Replica, state: &RaftServerMetrics<TypeConfig>) -> bool {
+fn is_leader(replica: &Replica, state: &RaftServerMetrics<TypeConfig>) -> bool {
     state.state.is_leader() && state.current_leader == Some(replica.id)
 }
 
-fn follows(state: &RaftServerMetrics<TypeConfig>) -> Allegiance {
+fn leader_and_term(state: &RaftServerMetrics<TypeConfig>) -> LeaderAndTerm {
     (state.current_leader, state.vote.leader_id().term)
 }
 
-/// What a replica is in its group, and in which term; nothing once it is stopped.
-type Stood = Option<(Role, u64)>;
+/// A replica's Raft role and term. `None` once it has stopped.
+type RoleAndTerm = Option<(Role, u64)>;
 
-fn standing(state: &RaftServerMetrics<TypeConfig>) -> Stood {
+fn role_and_term(state: &RaftServerMetrics<TypeConfig>) -> RoleAndTerm {
     let role = match state.state {
         ServerState::Leader => Role::Leader,
         ServerState::Candidate => Role::Candidate,
@@ -95,52 +95,55 @@ fn standing(state: &RaftServerMetrics<TypeConfig>) -> Stood {
     Some((role, state.vote.leader_id().term))
 }
 
-fn observe(before: Stood, now: Stood) {
-    let Some((role, _)) = now else { return };
-    if before.map(|(role, _)| role) != now.map(|(role, _)| role) {
-        metrics::became(role);
+fn record_metrics(before: RoleAndTerm, after: RoleAndTerm) {
+    let Some((role, _)) = after else { return };
+    if before.map(|(role, _)| role) != after.map(|(role, _)| role) {
+        metrics::record_role_change(role);
     }
-    if let Some(ended) = election(before, now) {
-        metrics::elected(ended);
+    if let Some(result) = election_result(before, after) {
+        metrics::record_election(result);
     }
 }
 
-/// The election that ended between two looks. Who leads has won one, also if the standing for it was not seen.
-fn election(before: Stood, now: Stood) -> Option<Election> {
-    match (before?, now?) {
-        ((Role::Leader, term), (Role::Leader, now)) if term == now => None,
-        (_, (Role::Leader, _)) => Some(Election::Won),
-        ((Role::Candidate, _), (Role::Follower | Role::Learner, _)) => Some(Election::Lost),
-        ((Role::Candidate, term), (Role::Candidate, now)) if term < now => Some(Election::TimedOut),
+/// Returns the result of the election that ended between two observations. A new leader counts as a
+/// win even if its candidacy was not observed.
+fn election_result(before: RoleAndTerm, after: RoleAndTerm) -> Option<ElectionResult> {
+    match (before?, after?) {
+        ((Role::Leader, term), (Role::Leader, after)) if term == after => None,
+        (_, (Role::Leader, _)) => Some(ElectionResult::Won),
+        ((Role::Candidate, _), (Role::Follower | Role::Learner, _)) => Some(ElectionResult::Lost),
+        ((Role::Candidate, term), (Role::Candidate, after)) if term < after => {
+            Some(ElectionResult::TimedOut)
+        }
         _ => None,
     }
 }
 
-fn leadership_changed(replica: &Replica, leads: bool) {
+fn on_leadership_changed(replica: &Replica, is_leader: bool) {
     let (range, id, term) = (replica.range, replica.id, replica.term());
-    if leads {
-        tracing::info!(%range, replica = %id, term, "this replica leads the range");
+    if is_leader {
+        tracing::info!(%range, replica = %id, term, "became range leader");
     } else {
-        tracing::info!(%range, replica = %id, term, "this replica leads the range no more");
-        // What was not proposed can go to the next leader at once, and so can those who watch.
-        replica.turn_away(&replica.not_leader());
-        replica.shared.feed().wake();
+        tracing::info!(%range, replica = %id, term, "lost range leadership");
+        // Queued writes and watches can move to the new leader immediately.
+        replica.reject_pending(&replica.not_leader());
+        replica.shared.feed().wake_all();
     }
 }
 
-/// The group's task is gone without having been told to stop: what it was about is not known, and the process must not
-/// go on with a part of its state missing.
-fn group_ended(replica: &Replica) {
-    replica.turn_away(&stopping());
-    let why = match &replica.metrics.borrow_watched().running_state {
-        Ok(()) | Err(Fatal::Stopped) => "it stopped".to_owned(),
+/// Handles the exit of the group's task. Unless it was asked to stop, its state is unknown, and the
+/// process must not continue with part of its state missing.
+fn on_group_failed(replica: &Replica) {
+    replica.reject_pending(&stopping_error());
+    let reason = match &replica.metrics.borrow_watched().running_state {
+        Ok(()) | Err(Fatal::Stopped) => "stopped unexpectedly".to_owned(),
         Err(fatal) => fatal.to_string(),
     };
     if !replica.is_stopped() {
-        replica
-            .site
-            .alarm
-            .raise(format!("the Raft group of range {} failed: {why}", replica.range));
+        replica.ctx.fatal.raise(format!(
+            "the Raft group of range {} failed: {reason}",
+            replica.range
+        ));
     }
 }
 
@@ -149,24 +152,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_election_is_won_lost_or_without_a_winner() {
-        let ended = |before, now| election(Some(before), Some(now));
+    fn election_results_are_classified() {
+        let result = |before, current| election_result(Some(before), Some(current));
         assert_eq!(
-            ended((Role::Candidate, 2), (Role::Leader, 2)),
-            Some(Election::Won)
-        );
-        assert_eq!(ended((Role::Follower, 1), (Role::Leader, 2)), Some(Election::Won));
-        assert_eq!(ended((Role::Leader, 2), (Role::Leader, 2)), None);
-        assert_eq!(
-            ended((Role::Candidate, 2), (Role::Follower, 2)),
-            Some(Election::Lost)
+            result((Role::Candidate, 2), (Role::Leader, 2)),
+            Some(ElectionResult::Won)
         );
         assert_eq!(
-            ended((Role::Candidate, 2), (Role::Candidate, 3)),
-            Some(Election::TimedOut)
+            result((Role::Follower, 1), (Role::Leader, 2)),
+            Some(ElectionResult::Won)
         );
-        assert_eq!(ended((Role::Candidate, 2), (Role::Candidate, 2)), None);
-        assert_eq!(ended((Role::Follower, 2), (Role::Candidate, 3)), None);
-        assert_eq!(election(None, Some((Role::Follower, 1))), None);
+        assert_eq!(result((Role::Leader, 2), (Role::Leader, 2)), None);
+        assert_eq!(
+            result((Role::Candidate, 2), (Role::Follower, 2)),
+            Some(ElectionResult::Lost)
+        );
+        assert_eq!(
+            result((Role::Candidate, 2), (Role::Candidate, 3)),
+            Some(ElectionResult::TimedOut)
+        );
+        assert_eq!(result((Role::Candidate, 2), (Role::Candidate, 2)), None);
+        assert_eq!(result((Role::Follower, 2), (Role::Candidate, 3)), None);
+        assert_eq!(election_result(None, Some((Role::Follower, 1))), None);
     }
 }

@@ -1,154 +1,162 @@
-//! What waits at a leader to be proposed: pure.
+//! Proposal queue: batches a leader's pending writes into Raft entries. Performs no I/O.
 //!
-//! At most [`MAX_IN_FLIGHT`] entries of a range are between proposal and answer. What arrives meanwhile waits here, and
-//! the next entry takes all of it, up to the size of an entry: the busier a range is, the more writes an entry carries.
-//! A second entry in flight hides the first one's fsync; more were measured to only lengthen the tail.
+//! At most [`MAX_IN_FLIGHT`] entries per range are proposed but not completed. Writes that arrive
+//! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
+//! grow with load. A second in-flight entry hides the fsync latency of the first. In measurements,
+//! more only increased tail latency.
 
 use std::collections::VecDeque;
 
 use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 
-/// Most entries of one range that are proposed and not answered.
+/// Maximum number of proposed but uncompleted entries per range.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
 
-/// Bounds on what waits.
+/// Capacity limits of a queue.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    /// Most items.
+pub(crate) struct QueueLimits {
+    /// Maximum number of items.
     pub items: usize,
-    /// Most bytes.
+    /// Maximum total size in bytes.
     pub bytes: usize,
 }
 
-/// Too much waits already; the item comes back.
+/// Error for a full queue. Contains the rejected item.
 #[derive(Debug)]
-pub(crate) struct Full<T>(pub T);
+pub(crate) struct QueueFull<T>(pub T);
 
-/// Items that wait, in the order in which they came, each with its size in an entry.
+/// FIFO queue of pending items, each with its size in an entry.
 #[derive(Debug)]
-pub(crate) struct Queue<T> {
-    waiting: VecDeque<(usize, T)>,
+pub(crate) struct ProposalQueue<T> {
+    pending: VecDeque<(usize, T)>,
     bytes: usize,
     in_flight: u8,
-    held: bool,
-    /// Cuts that hold it.
-    cuts: usize,
-    bounds: Bounds,
+    paused: bool,
+    /// Number of write barriers that pause the queue.
+    barriers: usize,
+    limits: QueueLimits,
 }
 
-impl<T> Queue<T> {
-    /// An empty queue.
-    pub(crate) fn new(bounds: Bounds) -> Self {
+impl<T> ProposalQueue<T> {
+    /// Creates an empty queue.
+    pub(crate) fn new(limits: QueueLimits) -> Self {
         Self {
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             bytes: 0,
             in_flight: 0,
-            held: false,
-            cuts: 0,
-            bounds,
+            paused: false,
+            barriers: 0,
+            limits,
         }
     }
 
-    /// Appends an item of `size` bytes. An empty queue takes one of any size.
-    pub(crate) fn push(&mut self, size: usize, item: T) -> Result<(), Full<T>> {
-        let fits = self.waiting.is_empty() || self.bytes + size <= self.bounds.bytes;
-        if self.waiting.len() >= self.bounds.items || !fits {
-            return Err(Full(item));
+    /// Appends an item of `size` bytes. An empty queue accepts an item of any size.
+    pub(crate) fn push(&mut self, size: usize, item: T) -> Result<(), QueueFull<T>> {
+        let fits = self.pending.is_empty() || self.bytes + size <= self.limits.bytes;
+        if self.pending.len() >= self.limits.items || !fits {
+            return Err(QueueFull(item));
         }
         self.bytes += size;
-        self.waiting.push_back((size, item));
+        self.pending.push_back((size, item));
         Ok(())
     }
 
-    /// Whether nothing waits and nothing is in flight.
+    /// Returns true if nothing is queued or in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.in_flight == 0
+        self.pending.is_empty() && self.in_flight == 0
     }
 
-    /// What the next entry carries, when one may be proposed now: it is in flight from here on, until
-    /// [`landed`](Self::landed).
+    /// Takes the batch for the next entry, if one may be proposed now. The entry is in flight until
+    /// [`finish_entry`](Self::finish_entry).
     pub(crate) fn take_entry(&mut self) -> Option<Vec<(usize, T)>> {
-        if self.held || self.cuts > 0 || self.in_flight >= MAX_IN_FLIGHT || self.waiting.is_empty() {
+        if self.paused
+            || self.barriers > 0
+            || self.in_flight >= MAX_IN_FLIGHT
+            || self.pending.is_empty()
+        {
             return None;
         }
         let mut bytes = 0;
         let fitting = self
-            .waiting
+            .pending
             .iter()
             .take(MAX_ENTRY_WRITES)
             .take_while(|(size, _)| {
                 bytes += size;
                 bytes <= MAX_ENTRY_BYTES
             });
-        // One that is larger than an entry travels alone.
+        // An item larger than the entry limit gets its own entry.
         let count = fitting.count().max(1);
-        let taken: Vec<_> = self.waiting.drain(..count).collect();
-        self.bytes -= taken.iter().map(|(size, _)| size).sum::<usize>();
+        let batch: Vec<_> = self.pending.drain(..count).collect();
+        self.bytes -= batch.iter().map(|(size, _)| size).sum::<usize>();
         self.in_flight += 1;
-        Some(taken)
+        Some(batch)
     }
 
-    /// An entry in flight was answered, or was never appended.
-    pub(crate) fn landed(&mut self) {
-        debug_assert!(self.in_flight > 0, "what lands was in flight");
+    /// Records that an in-flight entry completed or was never appended.
+    pub(crate) fn finish_entry(&mut self) {
+        debug_assert!(self.in_flight > 0, "no entry is in flight");
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Puts what [`take_entry`](Self::take_entry) took back to the front: it was never appended.
+    /// Returns a batch from [`take_entry`](Self::take_entry) that was never appended to the front
+    /// of the queue.
     pub(crate) fn put_back(&mut self, items: Vec<(usize, T)>) {
         for (size, item) in items.into_iter().rev() {
             self.bytes += size;
-            self.waiting.push_front((size, item));
+            self.pending.push_front((size, item));
         }
     }
 
-    /// Holds the queue: nothing is taken until [`release`](Self::release). False when it was held already.
-    pub(crate) fn hold(&mut self) -> bool {
-        !std::mem::replace(&mut self.held, true)
+    /// Pauses the queue until [`resume`](Self::resume). Returns false if it was already paused.
+    pub(crate) fn pause(&mut self) -> bool {
+        !std::mem::replace(&mut self.paused, true)
     }
 
-    /// Ends a [`hold`](Self::hold).
-    pub(crate) fn release(&mut self) {
-        self.held = false;
+    /// Ends a [`pause`](Self::pause).
+    pub(crate) fn resume(&mut self) {
+        self.paused = false;
     }
 
-    /// Holds the queue for a [cut](crate::worker::export_snapshot), whoever else does, until [`end_cut`](Self::end_cut).
-    pub(crate) fn begin_cut(&mut self) {
-        self.cuts += 1;
+    /// Pauses the queue for an [export snapshot](crate::worker::export_snapshot) until
+    /// [`remove_barrier`](Self::remove_barrier), independently of other pauses.
+    pub(crate) fn add_barrier(&mut self) {
+        self.barriers += 1;
     }
 
-    /// Ends one [`begin_cut`](Self::begin_cut).
-    pub(crate) fn end_cut(&mut self) {
-        debug_assert!(self.cuts > 0, "what ends was begun");
-        self.cuts = self.cuts.saturating_sub(1);
+    /// Undoes one [`add_barrier`](Self::add_barrier).
+    pub(crate) fn remove_barrier(&mut self) {
+        debug_assert!(self.barriers > 0, "no barrier to remove");
+        self.barriers = self.barriers.saturating_sub(1);
     }
 
-    /// Whether a cut holds it, and nothing is in flight: nor will anything be until the cut ends.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.cuts > 0 && self.in_flight == 0
+    /// Returns true if a barrier is set and nothing is in flight. This stays true until the barrier
+    /// is removed.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.barriers > 0 && self.in_flight == 0
     }
 
-    /// Takes out everything that `condemned` says.
-    pub(crate) fn remove(&mut self, mut condemned: impl FnMut(&T) -> bool) -> Vec<T> {
-        if !self.waiting.iter().any(|(_, item)| condemned(item)) {
+    /// Removes and returns all items that match `predicate`.
+    pub(crate) fn remove(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<T> {
+        if !self.pending.iter().any(|(_, item)| predicate(item)) {
             return Vec::new();
         }
-        let (mut kept, mut removed) = (VecDeque::with_capacity(self.waiting.len()), Vec::new());
-        for (size, item) in self.waiting.drain(..) {
-            if condemned(&item) {
+        let (mut kept, mut removed) = (VecDeque::with_capacity(self.pending.len()), Vec::new());
+        for (size, item) in self.pending.drain(..) {
+            if predicate(&item) {
                 self.bytes -= size;
                 removed.push(item);
             } else {
                 kept.push_back((size, item));
             }
         }
-        self.waiting = kept;
+        self.pending = kept;
         removed
     }
 
-    /// How many items wait.
+    /// Returns the number of queued items.
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+        self.pending.len()
     }
 }
 
@@ -156,19 +164,19 @@ impl<T> Queue<T> {
 mod tests {
     use super::*;
 
-    fn queue() -> Queue<u32> {
-        Queue::new(Bounds {
+    fn queue() -> ProposalQueue<u32> {
+        ProposalQueue::new(QueueLimits {
             items: 4_000,
             bytes: 4 * MAX_ENTRY_BYTES,
         })
     }
 
     fn items(entry: Option<Vec<(usize, u32)>>) -> Option<Vec<u32>> {
-        entry.map(|taken| taken.into_iter().map(|(_, item)| item).collect())
+        entry.map(|batch| batch.into_iter().map(|(_, item)| item).collect())
     }
 
     #[test]
-    fn an_entry_takes_all_that_waits_and_two_are_in_flight() {
+    fn entry_batches_all_pending_with_two_in_flight() {
         let mut queue = queue();
         assert_eq!(items(queue.take_entry()), None);
         queue.push(1, 1).unwrap();
@@ -178,19 +186,19 @@ mod tests {
         assert_eq!(items(queue.take_entry()), Some(vec![2, 3]));
         queue.push(1, 4).unwrap();
         assert_eq!(items(queue.take_entry()), None);
-        queue.landed();
+        queue.finish_entry();
         assert_eq!(items(queue.take_entry()), Some(vec![4]));
     }
 
     #[test]
-    fn an_entry_is_bounded_in_writes_and_bytes() {
+    fn entry_is_bounded_in_writes_and_bytes() {
         let mut queue = queue();
         for item in 0..1_500 {
             queue.push(1, item).unwrap();
         }
         assert_eq!(queue.take_entry().unwrap().len(), MAX_ENTRY_WRITES);
         queue.take_entry().unwrap();
-        queue.landed();
+        queue.finish_entry();
         for item in 0..3 {
             queue.push(MAX_ENTRY_BYTES / 2, item).unwrap();
         }
@@ -198,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_too_large_for_an_entry_travels_alone() {
+    fn oversized_item_gets_own_entry() {
         let mut queue = queue();
         queue.push(2 * MAX_ENTRY_BYTES, 1).unwrap();
         queue.push(1, 2).unwrap();
@@ -207,10 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_in_items_and_bytes() {
-        let mut queue = Queue::new(Bounds { items: 2, bytes: 10 });
+    fn queue_is_bounded_in_items_and_bytes() {
+        let mut queue = ProposalQueue::new(QueueLimits {
+            items: 2,
+            bytes: 10,
+        });
         queue.push(100, 1).unwrap();
-        assert!(matches!(queue.push(1, 2), Err(Full(2))));
+        assert!(matches!(queue.push(1, 2), Err(QueueFull(2))));
         queue.take_entry().unwrap();
         queue.push(5, 2).unwrap();
         queue.push(5, 3).unwrap();
@@ -221,42 +232,46 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_appended_keeps_its_place() {
+    fn put_back_preserves_order() {
         let mut queue = queue();
         queue.push(1, 1).unwrap();
         queue.push(1, 2).unwrap();
         let entry = queue.take_entry().unwrap();
         queue.push(1, 3).unwrap();
-        assert!(queue.hold());
-        assert!(!queue.hold());
+        assert!(queue.pause());
+        assert!(!queue.pause());
         queue.put_back(entry);
-        queue.landed();
+        queue.finish_entry();
         assert_eq!(items(queue.take_entry()), None);
-        queue.release();
+        queue.resume();
         assert_eq!(items(queue.take_entry()), Some(vec![1, 2, 3]));
     }
 
     #[test]
-    fn each_cut_holds_it_and_so_does_a_lease_that_is_renewed() {
+    fn barriers_and_lease_renewal_pause_independently() {
         let mut queue = queue();
         queue.push(1, 1).unwrap();
         let entry = queue.take_entry().unwrap();
-        queue.begin_cut();
-        assert!(!queue.is_settled(), "an entry is in flight");
-        queue.hold();
+        queue.add_barrier();
+        assert!(!queue.is_drained(), "an entry is in flight");
+        queue.pause();
         queue.put_back(entry);
-        queue.landed();
-        assert!(queue.is_settled());
-        queue.begin_cut();
-        queue.release();
+        queue.finish_entry();
+        assert!(queue.is_drained());
+        queue.add_barrier();
+        queue.resume();
         assert_eq!(items(queue.take_entry()), None);
-        queue.end_cut();
-        assert_eq!(items(queue.take_entry()), None, "for the other cut");
-        queue.hold();
-        queue.end_cut();
-        assert!(!queue.is_settled(), "nothing keeps it so");
-        assert_eq!(items(queue.take_entry()), None, "for the lease");
-        queue.release();
+        queue.remove_barrier();
+        assert_eq!(items(queue.take_entry()), None, "the other barrier remains");
+        queue.pause();
+        queue.remove_barrier();
+        assert!(!queue.is_drained(), "no barrier is set");
+        assert_eq!(
+            items(queue.take_entry()),
+            None,
+            "still paused for lease renewal"
+        );
+        queue.resume();
         assert_eq!(items(queue.take_entry()), Some(vec![1]));
     }
 }

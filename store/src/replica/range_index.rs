@@ -1,8 +1,9 @@
-//! Which parts of the key space lie on this store.
+//! Range index: the key spans that this store's replicas own.
 //!
-//! Replicas on one store never overlap: they share one ordered key space, and a row has one owner. A replica that has its
-//! data is counted by what it has applied; one that is about to install a snapshot reserves the span first, so that two
-//! snapshots of different ages can't both be let in.
+//! Replicas on a store never overlap, because they share one ordered key space and each row has one
+//! owner. An initialized replica owns the span in its applied descriptor. A replica about to
+//! install a snapshot reserves the span first, so two overlapping snapshots from different epochs
+//! cannot both be accepted.
 
 use std::sync::Arc;
 
@@ -12,93 +13,100 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use parking_lot::Mutex;
 
-use crate::fsm::applied_state::SharedRange;
+use crate::fsm::applied_state::SharedAppliedState;
 
-/// The replicas of a store that run, by range.
+/// The store's running replicas and their spans, by range ID.
 #[derive(Debug, Default)]
-pub(crate) struct Ranges {
-    running: DashMap<RangeId, (ReplicaId, SharedRange)>,
-    /// Spans of snapshots that were let in and are not applied yet; at most one a range.
+pub(crate) struct RangeIndex {
+    running: DashMap<RangeId, (ReplicaId, SharedAppliedState)>,
+    /// Spans of snapshots that were accepted but not yet applied. At most one per range.
     reserved: Mutex<Vec<(RangeId, Span)>>,
 }
 
-impl Ranges {
-    /// A replica runs.
-    pub(crate) fn insert(&self, range: RangeId, replica: ReplicaId, shared: SharedRange) {
+impl RangeIndex {
+    /// Registers a running replica.
+    pub(crate) fn insert(&self, range: RangeId, replica: ReplicaId, shared: SharedAppliedState) {
         self.running.insert(range, (replica, shared));
     }
 
-    /// A replica runs no more.
+    /// Unregisters a replica and releases its reservation.
     pub(crate) fn remove(&self, range: RangeId) {
         self.running.remove(&range);
         self.release(range);
     }
 
-    /// Whether a replica of the range runs.
-    pub(crate) fn has(&self, range: RangeId) -> bool {
+    /// Returns true if a replica of `range` is running.
+    pub(crate) fn contains(&self, range: RangeId) -> bool {
         self.running.contains_key(&range)
     }
 
-    /// The range as it is, and whatever else on this store holds `key`: what a sender with an old map should know.
-    pub(crate) fn around(&self, range: RangeId, key: &[u8]) -> Vec<Descriptor> {
+    /// Returns the descriptors of `range` and of the local range that contains `key`, for a sender
+    /// with a stale routing map.
+    pub(crate) fn descriptors_for(&self, range: RangeId, key: &[u8]) -> Vec<Descriptor> {
         let descriptors = self
             .running
             .iter()
             .filter_map(|entry| entry.value().1.descriptor());
-        let wanted = |descriptor: &Descriptor| descriptor.id == range || descriptor.span.contains(key);
+        let is_relevant =
+            |descriptor: &Descriptor| descriptor.id == range || descriptor.span.contains(key);
         descriptors
-            .filter(|descriptor| wanted(descriptor))
+            .filter(|descriptor| is_relevant(descriptor))
             .map(|descriptor| (*descriptor).clone())
             .collect()
     }
 
-    /// Another replica than `me` that holds part of `span`.
-    pub(crate) fn overlaps(&self, me: ReplicaId, span: &Span) -> Option<RangeId> {
-        self.overlapping(me, span).next().map(|other| other.id)
+    /// Returns a range whose replica, other than `own_id`, overlaps `span`.
+    pub(crate) fn overlaps(&self, own_id: ReplicaId, span: &Span) -> Option<RangeId> {
+        self.overlapping(own_id, span).next().map(|other| other.id)
     }
 
-    /// What all replicas but `me` hold that have part of `span`.
-    pub(crate) fn overlapping(&self, me: ReplicaId, span: &Span) -> impl Iterator<Item = Arc<Descriptor>> {
+    /// Returns the descriptors of all replicas other than `own_id` that overlap `span`.
+    pub(crate) fn overlapping(
+        &self,
+        own_id: ReplicaId,
+        span: &Span,
+    ) -> impl Iterator<Item = Arc<Descriptor>> {
         self.running.iter().filter_map(move |entry| {
             let (replica, shared) = entry.value();
-            let held = shared.descriptor()?;
-            (*replica != me && held.span.overlaps(span)).then_some(held)
+            let descriptor = shared.descriptor()?;
+            (*replica != own_id && descriptor.span.overlaps(span)).then_some(descriptor)
         })
     }
 
-    /// Reserves `span` for a snapshot of `range`, in place of what was reserved for it before. What `displaced` ranges hold there goes when the
-    /// snapshot is installed.
+    /// Reserves `span` for a snapshot of `range`, replacing that range's previous reservation.
+    /// Ranges in `displaced` don't conflict, because installing the snapshot removes their data.
     ///
     /// # Errors
-    /// The range that holds or has reserved part of it.
+    /// Returns the ID of a range that owns or has reserved part of the span.
     pub(crate) fn reserve(
         &self,
         range: RangeId,
-        me: ReplicaId,
+        own_id: ReplicaId,
         span: &Span,
         displaced: &[RangeId],
     ) -> Result<(), RangeId> {
         let mut reserved = self.reserved.lock();
-        let staying = self
-            .overlapping(me, span)
+        let conflict = self
+            .overlapping(own_id, span)
             .find(|other| !displaced.contains(&other.id));
-        if let Some(other) = staying {
+        if let Some(other) = conflict {
             return Err(other.id);
         }
         if let Some((other, _)) = reserved
             .iter()
-            .find(|(other, taken)| *other != range && taken.overlaps(span))
+            .find(|(other, reserved_span)| *other != range && reserved_span.overlaps(span))
         {
             return Err(*other);
         }
-        reserved.retain(|(known, _)| *known != range);
+        reserved.retain(|(id, _)| *id != range);
         reserved.push((range, span.clone()));
         Ok(())
     }
 
-    /// Ends the reservation of `range`: its snapshot is installed, or its replica is gone.
+    /// Releases the reservation of `range` after its snapshot was installed or its replica was
+    /// removed.
     pub(crate) fn release(&self, range: RangeId) {
-        self.reserved.lock().retain(|(known, _)| *known != range);
+        self.reserved.lock().retain(|(id, _)| *id != range);
     }
 }
 
@@ -107,48 +115,51 @@ mod tests {
     use holdfast_common::types::range::Epoch;
 
     use super::*;
-    use crate::fsm::applied_state::RangeView;
+    use crate::fsm::applied_state::AppliedState;
 
     fn span(start: &'static str, end: &'static str) -> Span {
         Span::new(start, end).unwrap()
     }
 
-    fn ranges(present: &[(u64, &'static str, &'static str)]) -> Ranges {
-        let ranges = Ranges::default();
-        for (id, start, end) in present {
+    fn ranges(spans: &[(u64, &'static str, &'static str)]) -> RangeIndex {
+        let ranges = RangeIndex::default();
+        for (id, start, end) in spans {
             let descriptor = Descriptor {
                 id: RangeId(*id),
                 span: span(start, end),
                 epoch: Epoch::default(),
                 replicas: Vec::new(),
             };
-            let shared = SharedRange::default();
-            shared.set(RangeView {
+            let shared = SharedAppliedState::default();
+            shared.set(AppliedState {
                 descriptor: Some(Arc::new(descriptor)),
-                ..RangeView::default()
+                ..AppliedState::default()
             });
             ranges.insert(RangeId(*id), ReplicaId(10 * id), shared);
         }
-        ranges.insert(RangeId(9), ReplicaId(90), SharedRange::default());
+        ranges.insert(RangeId(9), ReplicaId(90), SharedAppliedState::default());
         ranges
     }
 
     #[test]
-    fn a_sender_learns_of_its_range_and_of_the_keys_owner() {
+    fn descriptors_include_range_and_key_owner() {
         let ranges = ranges(&[(1, "a", "c"), (2, "c", "e"), (3, "e", "")]);
-        let mut found: Vec<_> = ranges
-            .around(RangeId(1), b"d")
+        let mut ids: Vec<_> = ranges
+            .descriptors_for(RangeId(1), b"d")
             .into_iter()
             .map(|range| range.id.0)
             .collect();
-        found.sort_unstable();
-        assert_eq!(found, [1, 2]);
+        ids.sort_unstable();
+        assert_eq!(ids, [1, 2]);
     }
 
     #[test]
-    fn a_replica_does_not_overlap_itself() {
+    fn replica_does_not_overlap_itself() {
         let ranges = ranges(&[(1, "a", "c"), (2, "c", "e")]);
-        assert_eq!(ranges.overlaps(ReplicaId(10), &span("b", "d")), Some(RangeId(2)));
+        assert_eq!(
+            ranges.overlaps(ReplicaId(10), &span("b", "d")),
+            Some(RangeId(2))
+        );
         assert_eq!(ranges.overlaps(ReplicaId(20), &span("c", "z")), None);
         assert_eq!(ranges.overlaps(ReplicaId(90), &span("x", "z")), None);
         let mut both: Vec<_> = ranges
@@ -160,15 +171,20 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_that_overlap_are_not_both_let_in() {
+    fn overlapping_reservations_conflict() {
         let ranges = ranges(&[(1, "a", "c")]);
         let reserve = |range: u64, start, end| {
-            ranges.reserve(RangeId(range), ReplicaId(10 * range), &span(start, end), &[])
+            ranges.reserve(
+                RangeId(range),
+                ReplicaId(10 * range),
+                &span(start, end),
+                &[],
+            )
         };
         assert_eq!(reserve(9, "b", "d"), Err(RangeId(1)));
         assert_eq!(reserve(9, "c", "e"), Ok(()));
         assert_eq!(reserve(8, "d", ""), Err(RangeId(9)));
-        // A newer snapshot of the same range, after a split: what it does not hold is free again.
+        // A newer snapshot of the same range, taken after a split, frees the rest of the old span.
         assert_eq!(reserve(9, "c", "d"), Ok(()));
         assert_eq!(reserve(8, "d", ""), Ok(()));
         ranges.release(RangeId(9));
@@ -176,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_with_a_snapshot_is_not_in_its_way() {
+    fn displaced_ranges_do_not_block_reservation() {
         let ranges = ranges(&[(1, "a", "c"), (2, "c", "e"), (3, "e", "")]);
         let reserve = |displaced: &[RangeId]| {
             let (range, replica) = (RangeId(1), ReplicaId(10));

@@ -1,59 +1,70 @@
-//! The fence of a split under way.
+//! Split fence: blocks the keys that a pending split moves to the new range.
 //!
-//! A follower may apply a split, and the new range be elected and serve there, before the leader that proposed the split
-//! applies it here. The new range then takes writes that this leader, lease and all, would not know of. So from before
-//! the proposal until its outcome is known, what lies at or beyond the split key is not served.
+//! A follower may apply a split, and the new range may elect a leader and serve requests, before
+//! the proposing leader applies it. That leader would then miss the new range's writes despite
+//! holding a valid lease. So from before the proposal until its outcome is known, keys at or after
+//! the split key are not served.
 //!
-//! When the outcome stays unknown, the fence stays until the replica has applied an entry of a later term, and with it every one of earlier terms
-//! that counts. Not just until it hears of that term: a read may have been let in before.
+//! If the outcome remains unknown, the fence stays until the replica applies an entry of a later
+//! term, and with it all committed entries of earlier terms. Merely learning of the later term is
+//! not enough, because a read may have been admitted before that.
 
 use holdfast_common::types::key::{Key, Span};
 use parking_lot::RwLock;
 
 #[derive(Debug)]
-struct Raised {
+struct PendingSplit {
     term: u64,
     at: Key,
 }
 
-/// The fence of one replica.
+/// Split fence of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Fence(RwLock<Option<Raised>>);
+pub(crate) struct SplitFence(RwLock<Option<PendingSplit>>);
 
-impl Fence {
-    /// Raises the fence at `at`, in `term`, until [`lower`](Self::lower) or until an entry of a later term is applied; that of the last one that was
-    /// is `applied`. False while one stands.
-    pub(crate) fn raise(&self, term: u64, applied: u64, at: Key) -> bool {
-        let mut raised = self.0.write();
-        if raised.as_ref().is_some_and(|standing| standing.term >= applied) {
+impl SplitFence {
+    /// Raises the fence at `at` in `term`, until [`lower`](Self::lower) is called or an entry of a
+    /// later term is applied. `applied_term` is the term of the last applied entry. Returns false
+    /// if a fence is already in effect.
+    pub(crate) fn raise(&self, term: u64, applied_term: u64, at: Key) -> bool {
+        let mut pending = self.0.write();
+        if pending
+            .as_ref()
+            .is_some_and(|existing| existing.term >= applied_term)
+        {
             return false;
         }
-        *raised = Some(Raised { term, at });
+        *pending = Some(PendingSplit { term, at });
         true
     }
 
-    /// Lowers that of `term`: the split was applied or certainly will not be.
+    /// Lowers the fence raised in `term`, once the split was applied or definitely will not be.
     pub(crate) fn lower(&self, term: u64) {
-        self.0.write().take_if(|raised| raised.term == term);
+        self.0.write().take_if(|pending| pending.term == term);
     }
 
-    /// Whether `key` is behind it. `applied` is asked for the term of the last applied entry only while a fence is raised.
-    pub(crate) fn hides(&self, key: &[u8], applied: impl FnOnce() -> u64) -> bool {
-        self.stands(applied, |at| key >= at.as_ref())
+    /// Returns true if the fence blocks `key`. `applied_term` is called only while a fence is
+    /// raised.
+    pub(crate) fn blocks_key(&self, key: &[u8], applied_term: impl FnOnce() -> u64) -> bool {
+        self.blocks(applied_term, |at| key >= at.as_ref())
     }
 
-    /// Whether some of `span` is behind it.
-    pub(crate) fn cuts(&self, span: &Span, applied: impl FnOnce() -> u64) -> bool {
-        self.stands(applied, |at| {
+    /// Returns true if the fence blocks any part of `span`.
+    pub(crate) fn blocks_span(&self, span: &Span, applied_term: impl FnOnce() -> u64) -> bool {
+        self.blocks(applied_term, |at| {
             span.end().is_empty() || span.end()[..] > *at.as_ref()
         })
     }
 
-    fn stands(&self, applied: impl FnOnce() -> u64, before: impl FnOnce(&Key) -> bool) -> bool {
-        let raised = self.0.read();
-        raised
+    fn blocks(
+        &self,
+        applied_term: impl FnOnce() -> u64,
+        is_affected: impl FnOnce(&Key) -> bool,
+    ) -> bool {
+        let pending = self.0.read();
+        pending
             .as_ref()
-            .is_some_and(|raised| before(&raised.at) && raised.term >= applied())
+            .is_some_and(|pending| is_affected(&pending.at) && pending.term >= applied_term())
     }
 }
 
@@ -62,35 +73,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_at_or_beyond_the_key_is_hidden_until_a_later_term_is_applied() {
-        let fence = Fence::default();
-        assert!(!fence.hides(b"z", || 3));
+    fn keys_from_split_key_are_blocked_until_later_term() {
+        let fence = SplitFence::default();
+        assert!(!fence.blocks_key(b"z", || 3));
         assert!(fence.raise(3, 3, Key::new("m").unwrap()));
-        assert!(fence.hides(b"m", || 3) && fence.hides(b"z", || 3));
-        assert!(!fence.hides(b"l", || 3) && !fence.hides(b"z", || 4));
+        assert!(fence.blocks_key(b"m", || 3) && fence.blocks_key(b"z", || 3));
+        assert!(!fence.blocks_key(b"l", || 3) && !fence.blocks_key(b"z", || 4));
         fence.lower(3);
-        assert!(!fence.hides(b"z", || 3));
+        assert!(!fence.blocks_key(b"z", || 3));
     }
 
     #[test]
-    fn a_fence_whose_split_may_still_be_applied_gives_way_to_no_other() {
-        let fence = Fence::default();
+    fn pending_fence_cannot_be_replaced() {
+        let fence = SplitFence::default();
         assert!(fence.raise(3, 3, Key::new("m").unwrap()));
         assert!(!fence.raise(3, 3, Key::new("z").unwrap()));
         assert!(!fence.raise(5, 3, Key::new("z").unwrap()));
         assert!(fence.raise(5, 5, Key::new("z").unwrap()));
-        // What is told late of the first split.
+        // A late outcome of the first split must not lower the new fence.
         fence.lower(3);
-        assert!(fence.hides(b"z", || 5) && !fence.hides(b"m", || 5));
+        assert!(fence.blocks_key(b"z", || 5) && !fence.blocks_key(b"m", || 5));
     }
 
     #[test]
-    fn a_span_that_reaches_beyond_the_key_is_cut() {
-        let fence = Fence::default();
+    fn span_past_split_key_is_blocked() {
+        let fence = SplitFence::default();
         assert!(fence.raise(3, 3, Key::new("m").unwrap()));
-        assert!(fence.cuts(&Span::everything(), || 3));
-        assert!(fence.cuts(&Span::new("a", "mm").unwrap(), || 3));
-        assert!(!fence.cuts(&Span::new("a", "m").unwrap(), || 3));
-        assert!(!fence.cuts(&Span::everything(), || 4));
+        assert!(fence.blocks_span(&Span::everything(), || 3));
+        assert!(fence.blocks_span(&Span::new("a", "mm").unwrap(), || 3));
+        assert!(!fence.blocks_span(&Span::new("a", "m").unwrap(), || 3));
+        assert!(!fence.blocks_span(&Span::everything(), || 4));
     }
 }

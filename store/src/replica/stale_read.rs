@@ -1,10 +1,12 @@
-//! How far a replica that does not lead is behind, for stale reads.
+//! Staleness bound for stale (follower) reads.
 //!
-//! A follower that has applied everything its leader called committed was up to date when it last heard from that leader.
-//! openraft knows when that was, in its core; asking the core for every read would cost more than the read, so what it said
-//! is good for a moment: an answer that is a little old only makes the staleness a little larger than it is.
+//! A follower that has applied everything up to its leader's commit index was up to date when it
+//! last heard from that leader. That time lives in openraft's core. Querying the core would cost
+//! more than the read, so the result is cached briefly. A cached result only overstates the
+//! staleness slightly.
 //!
-//! What a follower hears when it goes on after a standstill may have been sent long before, and counts for nothing ([`pulse`](crate::hibernate::pause_detector)).
+//! Messages received just after a process pause may be old and are not counted ([pause
+//! detector](crate::hibernate::pause_detector)).
 
 use std::time::Duration;
 
@@ -16,92 +18,106 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
 use super::Replica;
-use super::read::lease::{Standing, Voting};
+use super::read::lease::{LeaderStatus, VoterStatus};
 
-/// For how long the core's word is good.
-const GOOD_FOR: Duration = Duration::from_millis(100);
+/// Time for which a result from the core is reused.
+const CACHE_TTL: Duration = Duration::from_millis(100);
 
-/// The staleness of a replica that was never known to be up to date, and of what a transaction may have changed long ago.
-pub(crate) const UNKNOWN_MS: u64 = u64::MAX;
+/// Staleness of a replica that was never known to be up to date, and of a key that a transaction
+/// may have changed long ago.
+pub(crate) const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
-/// What the core said last.
+/// Cached result of the last query to the core.
 #[derive(Debug, Default)]
-pub(super) struct Freshness(Mutex<Known>);
+pub(super) struct StalenessCache(Mutex<CachedStaleness>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
-    /// When the replica was last known to be up to date.
-    up_to_date: Option<Instant>,
-    /// When the core was asked.
-    asked: Option<Instant>,
+struct CachedStaleness {
+    /// Last time the replica was known to be up to date.
+    up_to_date_at: Option<Instant>,
+    /// Time of the last query to the core.
+    queried_at: Option<Instant>,
 }
 
-impl Known {
+impl CachedStaleness {
     fn staleness_ms(&self) -> u64 {
-        self.up_to_date.map_or(UNKNOWN_MS, |at| millis(at.elapsed()))
+        self.up_to_date_at
+            .map_or(UNKNOWN_STALENESS_MS, |at| millis(at.elapsed()))
     }
 }
 
 impl Replica {
-    /// At most how long ago this replica was up to date, milliseconds, when that is known at once.
-    pub(crate) fn staleness_ms(&self) -> Option<u64> {
-        let standing = self.standing();
-        if standing.leads {
-            return Some(leading_ms(&standing));
+    /// Returns an upper bound on this replica's staleness in milliseconds, if it is available
+    /// without querying the core.
+    pub(crate) fn cached_staleness_ms(&self) -> Option<u64> {
+        let status = self.leader_status();
+        if status.is_leader {
+            return Some(leader_staleness_ms(&status));
         }
-        let known = *self.freshness.0.lock();
-        known
-            .asked
-            .is_some_and(|asked| asked.elapsed() < GOOD_FOR)
-            .then(|| known.staleness_ms())
+        let cached = *self.freshness.0.lock();
+        cached
+            .queried_at
+            .is_some_and(|queried_at| queried_at.elapsed() < CACHE_TTL)
+            .then(|| cached.staleness_ms())
     }
 
-    /// As [`staleness_ms`](Self::staleness_ms), after asking the core.
-    pub(crate) async fn learn_staleness_ms(&self) -> u64 {
-        let asked = clock::now();
-        let heard = self
+    /// Like [`cached_staleness_ms`](Self::cached_staleness_ms), but queries the core and updates
+    /// the cache.
+    pub(crate) async fn refresh_staleness_ms(&self) -> u64 {
+        let queried_at = clock::now();
+        let last_contact = self
             .raft
             .with_raft_state(|state| {
                 let committed = state.cluster_committed().cloned();
-                let is_all = tells_all(state.vote_ref(), committed.as_ref());
-                let heard = state.vote_last_modified().filter(|_| is_all);
-                (heard.map(|heard| heard.elapsed()), committed)
+                let is_complete = is_commit_index_current(state.vote_ref(), committed.as_ref());
+                let last_contact = state.vote_last_modified().filter(|_| is_complete);
+                (
+                    last_contact.map(|last_contact| last_contact.elapsed()),
+                    committed,
+                )
             })
             .await;
-        let mut known = self.freshness.0.lock();
-        known.asked = Some(asked);
-        if let Ok((Some(age), committed)) = heard
+        let mut cached = self.freshness.0.lock();
+        cached.queried_at = Some(queried_at);
+        if let Ok((Some(age), committed)) = last_contact
             && self.metrics.borrow_watched().last_applied >= committed
-            && let Some(at) = asked.checked_sub(age)
-            && self.site.dormitory.pulse.vouches_for(at)
+            && let Some(at) = queried_at.checked_sub(age)
+            && self.ctx.hibernation.pause_detector.is_fresh(at)
         {
-            known.up_to_date = known.up_to_date.max(Some(at));
+            cached.up_to_date_at = cached.up_to_date_at.max(Some(at));
         }
-        known.staleness_ms()
+        cached.staleness_ms()
     }
 }
 
-/// The staleness of a replica that leads.
-fn leading_ms(standing: &Standing) -> u64 {
-    // Before it has applied an entry of its term, it may lack what an earlier leader acknowledged.
-    if standing.applied_term != Some(standing.term) {
-        return UNKNOWN_MS;
+/// Returns a leader's staleness in milliseconds.
+fn leader_staleness_ms(status: &LeaderStatus) -> u64 {
+    // Until it applies an entry of its own term, it may lack writes that an earlier leader
+    // acknowledged.
+    if status.applied_term != Some(status.term) {
+        return UNKNOWN_STALENESS_MS;
     }
-    match standing.voting {
-        Voting::Alone => 0,
-        Voting::OneOfMany | Voting::No => standing.quorum_acked.map_or(UNKNOWN_MS, millis),
+    match status.voter_status {
+        VoterStatus::Sole => 0,
+        VoterStatus::OneOfMany | VoterStatus::NonVoter => {
+            status.quorum_ack_age.map_or(UNKNOWN_STALENESS_MS, millis)
+        }
     }
 }
 
-/// Whether `committed` is all that was committed when the leader of `vote` was last heard. A new leader does not know that before it has
-/// committed an entry of its own term. And it may not have been heard at all: openraft dates a vote from the disk with the start of the
-/// process, and one that another follower tells of with the moment of the telling.
-fn tells_all(vote: &Vote, committed: Option<&LogId>) -> bool {
-    vote.is_committed() && committed.is_some_and(|last| last.leader_id.term == vote.leader_id().term)
+/// Returns true if `committed` covers everything that was committed at the last contact with the
+/// leader of `vote`.
+///
+/// A new leader does not know the commit index until it commits an entry of its own term. There may
+/// also have been no contact at all: openraft timestamps a vote loaded from disk with the process
+/// start, and a vote learned from another follower with the time it was learned.
+fn is_commit_index_current(vote: &Vote, committed: Option<&LogId>) -> bool {
+    vote.is_committed()
+        && committed.is_some_and(|last| last.leader_id.term == vote.leader_id().term)
 }
 
 fn millis(age: Duration) -> u64 {
-    u64::try_from(age.as_millis()).unwrap_or(UNKNOWN_MS)
+    u64::try_from(age.as_millis()).unwrap_or(UNKNOWN_STALENESS_MS)
 }
 
 #[cfg(test)]
@@ -111,33 +127,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_is_as_fresh_as_its_majority_once_it_has_applied_an_entry_of_its_term() {
-        let leading = |applied_term, voting| {
-            leading_ms(&Standing {
+    fn leader_staleness_is_quorum_ack_age_after_first_apply() {
+        let staleness = |applied_term, voter_status| {
+            leader_staleness_ms(&LeaderStatus {
                 term: 4,
-                leads: true,
-                voting,
+                is_leader: true,
+                voter_status,
                 applied_term,
-                quorum_acked: Some(Duration::from_millis(7)),
-                renounced_term: 0,
+                quorum_ack_age: Some(Duration::from_millis(7)),
+                revoked_term: 0,
             })
         };
-        assert_eq!(leading(Some(4), Voting::OneOfMany), 7);
-        assert_eq!(leading(Some(4), Voting::Alone), 0);
-        for voting in [Voting::OneOfMany, Voting::Alone] {
-            assert_eq!(leading(Some(3), voting), UNKNOWN_MS);
-            assert_eq!(leading(None, voting), UNKNOWN_MS);
+        assert_eq!(staleness(Some(4), VoterStatus::OneOfMany), 7);
+        assert_eq!(staleness(Some(4), VoterStatus::Sole), 0);
+        for voter_status in [VoterStatus::OneOfMany, VoterStatus::Sole] {
+            assert_eq!(staleness(Some(3), voter_status), UNKNOWN_STALENESS_MS);
+            assert_eq!(staleness(None, voter_status), UNKNOWN_STALENESS_MS);
         }
     }
 
     #[test]
-    fn a_leader_tells_all_once_it_has_committed_an_entry_of_its_term() {
+    fn commit_index_is_current_after_commit_in_leader_term() {
         let leader = Vote::new_committed(4, ReplicaId(1));
         let committed = |term| Some(LogId::new_term_index(term, 9));
-        assert!(tells_all(&leader, committed(4).as_ref()));
-        assert!(!tells_all(&leader, committed(3).as_ref()));
-        assert!(!tells_all(&leader, None), "nobody was heard since the start");
+        assert!(is_commit_index_current(&leader, committed(4).as_ref()));
+        assert!(!is_commit_index_current(&leader, committed(3).as_ref()));
+        assert!(
+            !is_commit_index_current(&leader, None),
+            "no leader contact since the start"
+        );
         let candidate = Vote::new(4, ReplicaId(1));
-        assert!(!tells_all(&candidate, committed(4).as_ref()));
+        assert!(!is_commit_index_current(&candidate, committed(4).as_ref()));
     }
 }

@@ -4,41 +4,42 @@
 
 use super::Replica;
 
-/// What it depends on. A group begins without ticks.
+/// The conditions that determine which timers run. Both are initially off.
 #[derive(Debug, Default)]
-pub(super) struct Ticks {
-    /// It [sleeps](super::hibernate_state).
-    pub sleeps: bool,
-    /// It leads, as far as its [watch](super::monitor) has seen.
-    pub leads: bool,
-    /// It [may campaign](super::campaign_gate) when its election timeout is over.
-    pub campaigns: bool,
+pub(super) struct TimerState {
+    /// True while the replica is [hibernated](super::hibernate_state).
+    pub is_hibernated: bool,
+    /// True if the replica is the leader, as last seen by its [monitor task](super::monitor).
+    pub is_leader: bool,
+    /// True if the [campaign gate](super::campaign_gate) lets the election timer fire.
+    pub can_campaign: bool,
 }
 
-impl Ticks {
+impl TimerState {
     fn heartbeat_timer(&self) -> bool {
-        !self.sleeps && self.leads
+        !self.is_hibernated && self.is_leader
     }
 
     fn election_timer(&self) -> bool {
-        !self.sleeps && self.campaigns
+        !self.is_hibernated && self.can_campaign
     }
 }
 
 impl Replica {
-    /// Notes a change, and tells the group: under one lock, so that it is told the last one last.
-    pub(super) fn set_ticks(&self, change: impl FnOnce(&mut Ticks)) {
-        let mut ticks = self.ticks.lock();
-        change(&mut ticks);
+    /// Applies `change` and reconfigures openraft under one lock, so that updates reach it in
+    /// order.
+    pub(super) fn update_timers(&self, change: impl FnOnce(&mut TimerState)) {
+        let mut timers = self.timers.lock();
+        change(&mut timers);
         let config = self.raft.runtime_config();
-        config.elect(ticks.election_timer());
-        config.tick(ticks.heartbeat_timer());
+        config.elect(timers.election_timer());
+        config.tick(timers.heartbeat_timer());
     }
 
-    /// Whether its group is woken for its timers.
+    /// Returns true if either timer is running.
     #[cfg(test)]
     pub(crate) fn is_ticking(&self) -> bool {
-        let ticks = self.ticks.lock();
-        ticks.heartbeat_timer() || ticks.election_timer()
+        let timers = self.timers.lock();
+        timers.heartbeat_timer() || timers.election_timer()
     }
 }

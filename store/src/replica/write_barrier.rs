@@ -1,4 +1,5 @@
-//! The writes that wait at a leader, and holding them back for a [cut](crate::worker::export_snapshot).
+//! A leader's write queue, and the barrier that pauses it for an [export
+//! snapshot](crate::worker::export_snapshot).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -7,75 +8,76 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::Replica;
-use super::proposal_queue::{Bounds, Queue};
-use super::writes::Waiting;
+use super::proposal_queue::{ProposalQueue, QueueLimits};
+use super::writes::PendingWrite;
 
-/// A replica's queue, and who waits for it to settle.
-pub(super) struct Writes {
-    queue: Mutex<Queue<Waiting>>,
-    /// Notified when a queue that a cut holds has [settled](Queue::is_settled).
-    settled: Notify,
+/// A replica's proposal queue, with a notification for when it has drained.
+pub(super) struct WriteQueue {
+    queue: Mutex<ProposalQueue<PendingWrite>>,
+    /// Notified when a queue paused by a barrier has [drained](ProposalQueue::is_drained).
+    drained: Notify,
 }
 
-impl Writes {
-    /// Nothing waits.
-    pub(super) fn new(bounds: Bounds) -> Self {
+impl WriteQueue {
+    /// Creates an empty queue.
+    pub(super) fn new(limits: QueueLimits) -> Self {
         Self {
-            queue: Mutex::new(Queue::new(bounds)),
-            settled: Notify::new(),
+            queue: Mutex::new(ProposalQueue::new(limits)),
+            drained: Notify::new(),
         }
     }
 
-    /// The queue, for a moment.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Queue<Waiting>> {
+    /// Locks the queue. Hold the guard only briefly.
+    pub(super) fn lock(&self) -> MutexGuard<'_, ProposalQueue<PendingWrite>> {
         self.queue.lock()
     }
 
-    /// An entry in flight was answered, or was never appended.
-    pub(super) fn landed(&self) {
-        let is_settled = {
+    /// Records that an in-flight entry completed or was never appended.
+    pub(super) fn finish_entry(&self) {
+        let is_drained = {
             let mut queue = self.queue.lock();
-            queue.landed();
-            queue.is_settled()
+            queue.finish_entry();
+            queue.is_drained()
         };
-        if is_settled {
-            self.settled.notify_waiters();
+        if is_drained {
+            self.drained.notify_waiters();
         }
     }
 }
 
-/// Holds back what waits at a replica, and what comes, until it is dropped; then that is proposed.
-pub(crate) struct HeldWrites(Arc<Replica>);
+/// Guard that pauses a replica's queued and new writes. They are proposed when it is dropped.
+pub(crate) struct WriteBarrier(Arc<Replica>);
 
-impl HeldWrites {
-    /// Begins to.
-    pub(crate) fn begin(replica: Arc<Replica>) -> Self {
-        replica.writes.lock().begin_cut();
+impl WriteBarrier {
+    /// Pauses proposals on `replica`.
+    pub(crate) fn new(replica: Arc<Replica>) -> Self {
+        replica.writes.lock().add_barrier();
         Self(replica)
     }
 
-    /// Whose writes they are.
+    /// Returns the paused replica.
     pub(crate) fn replica(&self) -> &Arc<Replica> {
         &self.0
     }
 
-    /// Waits until every write that was proposed before is applied here, or this replica has lost sight of it with its leadership.
-    pub(crate) async fn settled(&self) {
+    /// Waits until every previously proposed write is applied locally, or its outcome became
+    /// unknown through loss of leadership.
+    pub(crate) async fn wait_drained(&self) {
         loop {
-            let mut settled = pin!(self.0.writes.settled.notified());
-            // Listens before it looks, so that what lands in between is not missed.
-            settled.as_mut().enable();
-            if self.0.writes.lock().is_settled() {
+            let mut drained = pin!(self.0.writes.drained.notified());
+            // Register before checking, so that a completion in between is not missed.
+            drained.as_mut().enable();
+            if self.0.writes.lock().is_drained() {
                 return;
             }
-            settled.await;
+            drained.await;
         }
     }
 }
 
-impl Drop for HeldWrites {
+impl Drop for WriteBarrier {
     fn drop(&mut self) {
-        self.0.writes.lock().end_cut();
+        self.0.writes.lock().remove_barrier();
         self.0.propose();
     }
 }

@@ -1,15 +1,16 @@
-//! The write path at a leader: from the queue into the log and back to whoever waits.
+//! Leader write path: from the proposal queue into the Raft log and back to the client.
 //!
-//! No task is made for a write, nor for an entry. Writes join the queue on the task that read them from their
-//! connection; that task proposes when it has handed over all that it read. The outcome of an entry comes back on the task
-//! that applied it: it answers each writer, and proposes what has gathered meanwhile.
+//! No task is spawned per write or per entry. The connection's task queues the writes it has read
+//! and then proposes them. An entry's result arrives on the apply task, which responds to each
+//! write and proposes the next batch.
 //!
-//! What openraft reports means, by its source:
-//! - the entry's answer: it was applied, here, and the answer says what became of each write;
-//! - `ForwardToLeader`: nothing was appended. It comes from the one check before anything is, so each write may safely be
-//!   sent elsewhere, or, when only the lease had expired, be proposed again;
-//! - `LogEntryDiscarded`: the entry left this log before it was applied here; another leader may have committed it;
-//! - no outcome at all, when the core stops: the same.
+//! openraft's results mean the following, according to its source:
+//! - A response: the entry was applied locally, and the response has each write's outcome.
+//! - `ForwardToLeader`: nothing was appended, since it comes from a single check before the append.
+//!   Each write can safely be sent elsewhere, or proposed again if only the lease had expired.
+//! - `LogEntryDiscarded`: the entry left this log before it was applied here. Another leader may
+//!   have committed it, so the outcome is unknown.
+//! - No result, because the core stopped: the outcome is also unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use futures::FutureExt;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Act, Error, ExplainedWrite, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{ActionKind, Error, ExplainWriteResponse, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
-use holdfast_common::raft::types::{Callback, Command as Encoded, Told, TypeConfig};
+use holdfast_common::raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::limits::MAX_ENTRY_BYTES;
 use holdfast_common::types::revision::Revision;
@@ -30,77 +31,83 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::task::unconstrained;
 
 use super::Replica;
-use super::proposal_queue::Full;
+use super::proposal_queue::QueueFull;
 use crate::failpoint;
 use crate::fsm::command::{Write, encode_writes};
-use crate::metrics::{self, Op, Outcome, Proposed};
-use crate::server::memory::Held;
+use crate::metrics::{self, Op, OpResult, ProposalResult};
+use crate::server::memory::MemoryPermit;
 
-/// When a writer that was turned away for too much waiting may come again, milliseconds.
+/// Retry delay returned to a write that is rejected because the queue is full, in milliseconds.
 const BUSY_RETRY_MS: u32 = 20;
 
-/// What a transaction that reads counts for in an entry, at least, in bytes: what it reads may be a thousand times as large as what asks for it,
-/// and all that an entry has read is in memory at once.
-const READING_BYTES: usize = MAX_ENTRY_BYTES / 32;
+/// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
+/// a thousand times larger than the request, and all values read by one entry are in memory
+/// together.
+const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
 
-/// A write and whoever waits for its outcome.
-pub(crate) struct Waiting {
-    /// The write.
+/// A write that is waiting for its outcome.
+pub(crate) struct PendingWrite {
+    /// The write to propose.
     pub write: Write,
-    /// Whether it is answered with what it took.
+    /// True if the response includes timings for the explain API.
     pub is_explained: bool,
-    /// Who is told.
+    /// Handle for sending the response.
     pub reply: Reply,
-    /// When nobody listens any more.
+    /// Time after which the client no longer waits.
     pub deadline: Option<Instant>,
-    /// When it came.
+    /// Arrival time.
     pub arrived: Instant,
-    /// Its part of the store's room for writes, until it is answered.
-    pub held: Held,
+    /// Share of the store's write memory budget, held until the response is sent.
+    pub reservation: MemoryPermit,
 }
 
-impl Waiting {
-    /// Answers it; later if it has read something, its router has much to read as it is, and there is room for it until then.
-    fn answer(mut self, result: Result<WriteOutcome, Error>) {
-        let read = read_bytes(&result);
-        if read == 0 || self.reply.has_room() || !self.held.grow(read) {
-            return failpoint::answer(self.reply, proto::encode(&result));
+impl PendingWrite {
+    /// Sends the response. Defers it if it carries values, the router's connection is backlogged
+    /// and the memory budget can hold it meanwhile.
+    fn respond(mut self, result: Result<WriteOutcome, Error>) {
+        let value_bytes = read_bytes(&result);
+        if value_bytes == 0 || self.reply.has_capacity() || !self.reservation.try_grow(value_bytes)
+        {
+            return failpoint::send_response(self.reply, proto::encode(&result));
         }
         tokio::spawn(async move {
-            self.reply.room().await;
-            // Whoever waited for it has asked again, and finds what became of it.
-            let result = match self.is_late(clock::now()) {
+            self.reply.wait_for_capacity().await;
+            // After the deadline the router has retried, and the retry gets the outcome.
+            let result = match self.is_expired(clock::now()) {
                 true => Err(Error::OutcomeUnknown),
                 false => result,
             };
-            failpoint::answer(self.reply, proto::encode(&result));
+            failpoint::send_response(self.reply, proto::encode(&result));
         });
     }
 
-    fn is_late(&self, now: Instant) -> bool {
+    fn is_expired(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| deadline <= now)
     }
 }
 
-/// Whether its answer may carry values: those that a transaction reads, or has left to write.
-fn reads(write: &Write) -> bool {
+/// Returns true if the response may carry values: those that a transaction reads or has yet to
+/// write.
+fn returns_values(write: &Write) -> bool {
     match &write.mutation {
-        Mutation::Txn(txn) => txn.actions().any(|action| !action.act.writes()),
+        Mutation::Txn(txn) => txn.actions().any(|action| !action.kind.is_write()),
         Mutation::Step(TxnStep::Lock(lock)) => !lock.reads.is_empty(),
         Mutation::Step(TxnStep::Decide(_)) => true,
-        Mutation::Put { .. } | Mutation::Delete | Mutation::Step(TxnStep::Keep | TxnStep::Forget(_)) => false,
+        Mutation::Put { .. }
+        | Mutation::Delete
+        | Mutation::Step(TxnStep::Unlock | TxnStep::Forget(_)) => false,
     }
 }
 
-/// Bytes of the values that an answer carries.
+/// Returns the total size of the values in a response.
 fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
     let records = match result {
         Ok(WriteOutcome::Committed(committed)) => &committed.reads,
         Ok(WriteOutcome::Locked(locked)) => &locked.reads,
-        Ok(WriteOutcome::Decided(Some(left))) => {
-            let values = left.actions.iter().map(|action| match &action.act {
-                Act::Put { value, .. } => value.len(),
-                Act::Delete | Act::Get => 0,
+        Ok(WriteOutcome::Decided(Some(remaining))) => {
+            let values = remaining.actions.iter().map(|action| match &action.kind {
+                ActionKind::Put { value, .. } => value.len(),
+                ActionKind::Delete | ActionKind::Get => 0,
             });
             return values.sum();
         }
@@ -110,18 +117,23 @@ fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
     records.map(|record| record.value.len()).sum()
 }
 
-/// Writes of one entry, each with its size in it.
-type Batch = Vec<(usize, Waiting)>;
+/// The writes of one entry, each with its size in the entry.
+type ProposalBatch = Vec<(usize, PendingWrite)>;
 
 impl Replica {
-    /// Lets an admitted write wait for the next [`propose`](Self::propose); answers it at once when too much waits.
-    pub(crate) fn enqueue(&self, waiting: Waiting) {
-        let least = if reads(&waiting.write) { READING_BYTES } else { 0 };
-        let size = waiting.write.encoded_len().max(least);
-        let pushed = self.writes.lock().push(size, waiting);
-        if let Err(Full(turned_away)) = pushed {
-            answer_all(
-                [turned_away],
+    /// Queues an admitted write for the next [`propose`](Self::propose). Rejects it immediately if
+    /// the queue is full.
+    pub(crate) fn enqueue(&self, pending: PendingWrite) {
+        let min_size = if returns_values(&pending.write) {
+            MIN_READING_TXN_BYTES
+        } else {
+            0
+        };
+        let size = pending.write.encoded_len().max(min_size);
+        let pushed = self.writes.lock().push(size, pending);
+        if let Err(QueueFull(rejected)) = pushed {
+            fail_all(
+                [rejected],
                 &Error::Busy {
                     retry_after_ms: BUSY_RETRY_MS,
                 },
@@ -129,11 +141,12 @@ impl Replica {
         }
     }
 
-    /// Proposes what waits, as far as entries in flight allow; or answers it, if another is to lead.
+    /// Proposes queued writes up to the in-flight limit. Rejects them instead if the log is stalled
+    /// and another replica should take over.
     pub(crate) fn propose(self: &Arc<Self>) {
-        if self.leaves_writes_to_others() {
-            return self.turn_away(&Error::NotReady(
-                "the disk under the log of the range's leader hangs".to_owned(),
+        if self.rejects_writes_for_log_stall() {
+            return self.reject_pending(&Error::NotReady(
+                "the range leader's Raft log disk is stalled".to_owned(),
             ));
         }
         loop {
@@ -141,12 +154,12 @@ impl Replica {
                 return;
             };
             let now = clock::now();
-            let mut in_flight = InFlight {
+            let mut in_flight = InFlightEntry {
                 replica: self.clone(),
                 batch,
                 proposed: now,
             };
-            in_flight.drop_late(now);
+            in_flight.drop_expired(now);
             if in_flight.batch.is_empty() {
                 continue;
             }
@@ -154,42 +167,43 @@ impl Replica {
         }
     }
 
-    /// Answers everything that waits with `error`; entries in flight are not touched.
-    pub(crate) fn turn_away(&self, error: &Error) {
+    /// Rejects all queued writes with `error`. In-flight entries are unaffected.
+    pub(crate) fn reject_pending(&self, error: &Error) {
         let all = self.writes.lock().remove(|_| true);
-        answer_all(all, error);
+        fail_all(all, error);
     }
 
-    /// Answers what waits and nobody listens for any more.
-    pub(crate) fn turn_away_late(&self, now: Instant) {
-        let late = self.writes.lock().remove(|waiting| waiting.is_late(now));
-        if !late.is_empty() {
-            answer_all(late, &late_error());
+    /// Rejects queued writes whose deadline has passed.
+    pub(crate) fn reject_expired(&self, now: Instant) {
+        let expired = self.writes.lock().remove(|pending| pending.is_expired(now));
+        if !expired.is_empty() {
+            fail_all(expired, &deadline_error());
         }
     }
 
-    /// How many writes wait to be proposed.
-    pub(crate) fn waiting_writes(&self) -> usize {
+    /// Returns the number of queued writes.
+    pub(crate) fn pending_writes(&self) -> usize {
         self.writes.lock().len()
     }
 
-    fn send(&self, in_flight: InFlight) {
-        let first = in_flight.batch.first().map(|(_, waiting)| waiting.arrived);
-        metrics::proposed(
+    fn send(&self, in_flight: InFlightEntry) {
+        let first = in_flight.batch.first().map(|(_, pending)| pending.arrived);
+        metrics::record_proposal(
             in_flight.batch.len(),
             in_flight.proposed - first.unwrap_or(in_flight.proposed),
         );
-        let writes = in_flight.batch.iter().map(|(_, waiting)| &waiting.write);
-        let entry = Encoded(encode_writes(Revision::at_millis(clock::wall_ms()), writes));
-        let callback = Callback::timed(move |result, committed| in_flight.land(result, committed));
-        // The core's queue always has room: of each range two entries are under way at most. Were there none, or has the core
-        // stopped, the callback is dropped, and with it the writes are answered.
-        // Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
+        let writes = in_flight.batch.iter().map(|(_, pending)| &pending.write);
+        let entry = EncodedCommand(encode_writes(Revision::at_millis(clock::wall_ms()), writes));
+        let callback =
+            Callback::timed(move |result, committed| in_flight.complete(result, committed));
+        // The core's queue always has capacity, since each range has at most two entries in flight.
+        // If it were full or the core has stopped, the callback is dropped, which responds to the
+        // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
         let _ = unconstrained(self.raft.client_write_ff(entry, Some(callback))).now_or_never();
     }
 
-    /// A quorum's acknowledgement renews the lease that openraft asks for before it appends; then what was held is
-    /// proposed. This happens to the first write after an election, or after a pause.
+    /// Renews the lease that openraft requires for appends with a quorum round, then resumes the
+    /// queue. The first write after an election or an idle period needs this.
     async fn renew_lease(self: Arc<Self>) {
         let renewed = self
             .raft
@@ -198,154 +212,171 @@ impl Replica {
         match renewed {
             Ok(_) => {}
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                self.turn_away(&self.not_leader())
+                self.reject_pending(&self.not_leader())
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                self.turn_away(&Error::NotReady(
-                    "the range's leader does not reach a majority".to_owned(),
+                self.reject_pending(&Error::NotReady(
+                    "the range leader cannot reach a quorum".to_owned(),
                 ));
             }
-            Err(RaftError::Fatal(_)) => self.turn_away(&stopping()),
+            Err(RaftError::Fatal(_)) => self.reject_pending(&stopping_error()),
         }
-        self.writes.lock().release();
+        self.writes.lock().resume();
         self.propose();
     }
 }
 
-/// An entry between proposal and answer. Dropped without an outcome, it answers that none is known.
-struct InFlight {
+/// A proposed entry that has not completed. If dropped without a result, it responds with
+/// `OutcomeUnknown`.
+struct InFlightEntry {
     replica: Arc<Replica>,
-    batch: Batch,
+    batch: ProposalBatch,
     proposed: Instant,
 }
 
-impl InFlight {
-    fn drop_late(&mut self, now: Instant) {
-        if !self.batch.iter().any(|(_, waiting)| waiting.is_late(now)) {
+impl InFlightEntry {
+    fn drop_expired(&mut self, now: Instant) {
+        if !self
+            .batch
+            .iter()
+            .any(|(_, pending)| pending.is_expired(now))
+        {
             return;
         }
-        let (late, kept): (Batch, Batch) = self
+        let (expired, kept): (ProposalBatch, ProposalBatch) = self
             .batch
             .drain(..)
-            .partition(|(_, waiting)| waiting.is_late(now));
+            .partition(|(_, pending)| pending.is_expired(now));
         self.batch = kept;
-        answer_all(late.into_iter().map(|(_, waiting)| waiting), &late_error());
+        fail_all(
+            expired.into_iter().map(|(_, pending)| pending),
+            &deadline_error(),
+        );
     }
 
-    fn land(mut self, result: ClientWriteResult<TypeConfig>, committed: Option<Instant>) {
+    fn complete(mut self, result: ClientWriteResult<TypeConfig>, committed: Option<Instant>) {
         let replica = self.replica.clone();
         match result {
             Ok(response) => {
                 let now = clock::now();
-                self.observe(committed, response.data.1, now);
-                self.answer(response.data.0, now);
+                self.record_latency(committed, response.data.1, now);
+                self.respond(response.data.0, now);
             }
-            Err(ClientWriteError::ForwardToLeader(forward)) => self.never_appended(&forward.reason),
-            // Dropping says that the outcome is unknown. The last two are for changes of membership.
+            Err(ClientWriteError::ForwardToLeader(forward)) => {
+                self.on_not_appended(&forward.reason)
+            }
+            // Dropping the entry reports an unknown outcome. The last two errors only occur for
+            // membership changes.
             Err(ClientWriteError::LogEntryDiscarded(_))
-            | Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => {}
+            | Err(
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
+            ) => {}
         }
         drop(self);
         replica.propose();
     }
 
-    /// Its last stages, of which applying it ended `now`: until it was committed, until applying it began, and that.
-    fn observe(&self, committed: Option<Instant>, applying: Duration, now: Instant) {
+    /// Records the commit latency and the wait between commit and apply. The apply took
+    /// `apply_time` and ended at `now`.
+    fn record_latency(&self, committed: Option<Instant>, apply_time: Duration, now: Instant) {
         if let Some(committed) = committed {
-            metrics::committed(committed.saturating_duration_since(self.proposed));
+            metrics::record_commit_duration(committed.saturating_duration_since(self.proposed));
             let since = now.saturating_duration_since(committed);
-            metrics::apply_waited(since.saturating_sub(applying));
+            metrics::record_apply_wait(since.saturating_sub(apply_time));
         }
     }
 
-    fn answer(&mut self, told: Told, now: Instant) {
-        let outcomes = match told {
-            Told::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
+    fn respond(&mut self, result: ApplyResult, now: Instant) {
+        let outcomes = match result {
+            ApplyResult::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
             other => {
-                tracing::error!(range = %self.replica.range, found = ?other, "an entry's answer does not match its writes");
+                tracing::error!(range = %self.replica.range, result = ?other, "apply result does \
+                    not match the entry's writes");
                 return;
             }
         };
-        metrics::proposal_ended(Proposed::Applied);
+        metrics::record_proposal_result(ProposalResult::Applied);
         if let Some((_, first)) = self.batch.first() {
-            metrics::op_took(Op::Write, now.saturating_duration_since(first.arrived));
+            metrics::record_op_duration(Op::Write, now.saturating_duration_since(first.arrived));
         }
-        let writes = self.batch.iter().map(|(_, waiting)| &waiting.write);
+        let writes = self.batch.iter().map(|(_, pending)| &pending.write);
         let sized = writes.map(|write| (write.key.as_bytes().as_ref(), write.data_len()));
-        self.replica.load.write(sized);
+        self.replica.load.record_writes(sized);
         let mut ok = 0;
-        let (replica, proposed, writes_in_entry) = (self.replica.id, self.proposed, outcomes.len() as u32);
-        for ((_, waiting), outcome) in self.batch.drain(..).zip(outcomes) {
+        let (replica, proposed, writes_in_entry) =
+            (self.replica.id, self.proposed, outcomes.len() as u32);
+        for ((_, pending), outcome) in self.batch.drain(..).zip(outcomes) {
             match &outcome {
                 Ok(_) => ok += 1,
                 Err(error) => {
-                    let meetings = &self.replica.site.meetings;
-                    meetings.note(self.replica.range, &waiting.write, error);
-                    metrics::ops(Op::Write, Outcome::of(error), 1);
+                    let lock_conflicts = &self.replica.ctx.lock_conflicts;
+                    lock_conflicts.record_rejection(self.replica.range, &pending.write, error);
+                    metrics::record_ops(Op::Write, OpResult::from_error(error), 1);
                 }
             }
-            if !waiting.is_explained {
-                waiting.answer(outcome);
+            if !pending.is_explained {
+                pending.respond(outcome);
                 continue;
             }
-            let explained = outcome.map(|outcome| ExplainedWrite {
+            let explained = outcome.map(|outcome| ExplainWriteResponse {
                 outcome,
                 replica,
                 writes_in_entry,
-                queue_us: (proposed - waiting.arrived).as_micros() as u64,
+                queue_us: (proposed - pending.arrived).as_micros() as u64,
                 commit_us: (now - proposed).as_micros() as u64,
             });
-            waiting.reply.send(proto::encode(&explained));
+            pending.reply.send(proto::encode(&explained));
         }
-        metrics::ops(Op::Write, Outcome::Ok, ok);
+        metrics::record_ops(Op::Write, OpResult::Ok, ok);
     }
 
-    fn never_appended(&mut self, reason: &ForwardReason) {
-        metrics::proposal_ended(Proposed::Refused);
+    fn on_not_appended(&mut self, reason: &ForwardReason) {
+        metrics::record_proposal_result(ProposalResult::Rejected);
         let batch = std::mem::take(&mut self.batch);
         if *reason == ForwardReason::LeaseExpired {
             let mut queue = self.replica.writes.lock();
             queue.put_back(batch);
-            if queue.hold() {
+            if queue.pause() {
                 tokio::spawn(self.replica.clone().renew_lease());
             }
             return;
         }
         let error = self.replica.not_leader();
-        answer_all(batch.into_iter().map(|(_, waiting)| waiting), &error);
-        self.replica.turn_away(&error);
+        fail_all(batch.into_iter().map(|(_, pending)| pending), &error);
+        self.replica.reject_pending(&error);
     }
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightEntry {
     fn drop(&mut self) {
         if !self.batch.is_empty() {
-            metrics::proposal_ended(Proposed::Unknown);
-            answer_all(
-                self.batch.drain(..).map(|(_, waiting)| waiting),
+            metrics::record_proposal_result(ProposalResult::Unknown);
+            fail_all(
+                self.batch.drain(..).map(|(_, pending)| pending),
                 &Error::OutcomeUnknown,
             );
         }
-        self.replica.writes.landed();
+        self.replica.writes.finish_entry();
     }
 }
 
-fn answer_all(waiting: impl IntoIterator<Item = Waiting>, error: &Error) {
+fn fail_all(pending: impl IntoIterator<Item = PendingWrite>, error: &Error) {
     let body = proto::encode(&Err::<WriteOutcome, _>(error.clone()));
     let mut count = 0;
-    for waiting in waiting {
-        waiting.reply.send(body.clone());
+    for pending in pending {
+        pending.reply.send(body.clone());
         count += 1;
     }
     if count > 0 {
-        metrics::ops(Op::Write, Outcome::of(error), count);
+        metrics::record_ops(Op::Write, OpResult::from_error(error), count);
     }
 }
 
-fn late_error() -> Error {
+fn deadline_error() -> Error {
     Error::NotReady("the deadline passed before the write was proposed".to_owned())
 }
 
-pub(crate) fn stopping() -> Error {
+pub(crate) fn stopping_error() -> Error {
     Error::NotReady("the replica is stopping".to_owned())
 }

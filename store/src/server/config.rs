@@ -1,87 +1,104 @@
-//! What a store is told at its start: one struct, read from TOML and overridden by flags, checked before anything runs.
+//! Store configuration: one struct, read from TOML, overridden by flags and validated before
+//! startup.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_common::security::tls::Files;
+use holdfast_common::security::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 use super::memory;
-use super::memory::{LEAST, Shares};
-use crate::worker::consistency_check::Pace;
+use super::memory::{MIN_BYTES, MemoryBudget};
+use crate::worker::consistency_check::ConsistencyCheckConfig;
 use crate::worker::ttl_gc;
 
-/// Everything that can be set about a store. Unknown names are refused, absent ones take their default.
+/// Store settings. Unknown settings are rejected; omitted settings take their defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The store's name, unique in the cluster.
+    /// Store name, unique within the cluster.
     pub name: String,
-    /// Where it keeps everything; created when missing.
+    /// Data directory. Created if it does not exist.
     pub data_dir: PathBuf,
-    /// Address for `/health`, `/ready`, `/metrics` and `/debug`.
+    /// Listen address for `/health`, `/ready`, `/metrics` and `/debug`.
     pub http: String,
-    /// Address for RPC.
+    /// Listen address for internal RPC.
     pub rpc: String,
-    /// What others dial for RPC, when that is not [`Config::rpc`].
+    /// RPC address advertised to other nodes, if different from [`Config::rpc`].
     pub advertise: Option<String>,
-    /// What others dial for HTTP, when that is not [`Config::http`].
+    /// HTTP address advertised to other nodes, if different from [`Config::http`].
     pub advertise_http: Option<String>,
-    /// RPC addresses of the placement members.
+    /// RPC addresses of the placement driver members.
     pub placement: Vec<String>,
-    /// Labels such as `zone = "a"`.
+    /// Store labels, such as `zone = "a"`.
     pub labels: BTreeMap<String, String>,
-    /// Allow plain text on an address other than loopback.
+    /// Allow unencrypted traffic on non-loopback addresses.
     pub insecure: bool,
-    /// The authorities that are trusted, PEM; with [`Config::tls_cert`] and [`Config::tls_key`] it turns TLS on everywhere.
+    /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],
+    /// enables TLS for all connections.
     pub tls_ca: Option<PathBuf>,
-    /// This process's certificate, PEM.
+    /// Certificate of this store (PEM).
     pub tls_cert: Option<PathBuf>,
-    /// Its key, PEM.
+    /// Private key of this store (PEM).
     pub tls_key: Option<PathBuf>,
-    /// Time between a leader's heartbeats, milliseconds.
+    /// Interval between Raft leader heartbeats, in milliseconds.
     pub raft_heartbeat_ms: u64,
-    /// Shortest time after the end of its leader's lease at which a replica campaigns, milliseconds.
+    /// Minimum election timeout, in milliseconds: how long a replica waits after its leader's lease
+    /// expires before it campaigns.
     pub raft_election_min_ms: u64,
-    /// Longest such time, milliseconds; also how long a leader's lease lasts. A leader whose store does not answer any more is replaced
-    /// as soon as the lease is over; any other that is gone, within twice this: 1.5 s by default.
+    /// Maximum election timeout, in milliseconds; also the duration of the leader lease. A leader
+    /// whose store stops responding is replaced as soon as its lease expires. Any other failed
+    /// leader is replaced within twice this value (1.5 s by default).
     pub raft_election_max_ms: u64,
-    /// How long a leader must have led undisturbed before the replicas of its range stop their timers, milliseconds, and work on
-    /// without; 0 for never.
+    /// Time, in milliseconds, for which leadership must be stable before a range hibernates.
+    /// Hibernated replicas stop their Raft timers but keep serving requests. 0 disables
+    /// hibernation.
     pub hibernate_after_ms: u64,
-    /// While more replicas than this are awake on the store, they sleep as soon as they can, and followers bear with a late leader: the
-    /// timers of thousands would leave no time for anything else.
-    pub hibernate_crowd: usize,
-    /// When what the store has on disk is damaged, set it aside in the data directory (`quarantine-<time>`) and join as a new store,
-    /// provided that the placement driver finds that every range can do without it.
-    pub rebuild_damaged: bool,
-    /// Memory for what grows with use, bytes: caches, tables that are being written, writes that wait; what a store is without them (0.1 GiB; from 1 GiB on 0.2, for huge pages)
-    /// and its replicas (0.1 MiB each) come on top. 0 for 1 GiB, or less where the machine or a control group allows less.
+    /// Number of active (not hibernated) replicas above which the store hibernates ranges as early
+    /// as possible and followers tolerate late heartbeats. This prevents the timers of thousands of
+    /// replicas from consuming all CPU time.
+    pub hibernate_max_active_replicas: usize,
+    /// If the store's data is corrupt, move it to `quarantine-<time>` in the data directory and
+    /// join as a new store, provided that the placement driver confirms that no range still needs
+    /// this store.
+    pub rebuild_corrupt: bool,
+    /// Memory budget, in bytes, for caches, memtables and pending writes. It excludes the base
+    /// footprint of the process (0.1 GiB, or 0.2 GiB with a budget of 1 GiB or more, because of
+    /// huge pages) and about 0.1 MiB per replica. 0 selects 1 GiB, or less if the machine or cgroup
+    /// has less memory.
     pub memory_bytes: u64,
-    /// Free space of the file system, bytes, below which puts are refused. Once a quarter of it is gone, too, other stores send this one no
-    /// more than they must. What is left is for tables that are merged: they take up to 0.7 GiB more for a while, and wait until that is free.
+    /// Free file system space, in bytes, below which puts are rejected. Once a quarter of this
+    /// reserve is also used, other stores replicate to this store only when they have to. The
+    /// remainder is for compactions, which temporarily need up to 0.7 GiB and wait until that much
+    /// is free.
     pub disk_reserve_bytes: u64,
-    /// Most bytes that the store's directory may take before puts are refused; 0 for all that the file system has.
+    /// Maximum size of the data directory, in bytes, above which puts are rejected. 0 allows the
+    /// whole file system.
     pub disk_soft_limit_bytes: u64,
-    /// How long the placement driver has to be silent before a leader splits a much too large range by itself,
-    /// milliseconds; 0 for never.
-    pub split_alone_after_ms: u64,
-    /// Most bytes of writes that wait at one range's leader to be proposed; more are answered Busy.
-    pub max_waiting_bytes: usize,
-    /// Most writes, and most reads, that wait at one range's leader; more are answered Busy.
-    pub max_waiting: usize,
-    /// How often the replicas of each range are compared, milliseconds; 0 for never. For ranges that are led by this store.
-    pub check_every_ms: u64,
-    /// Most bytes that are read a second to compare replicas.
-    pub check_bytes_per_second: u64,
-    /// Least time between two passes over a range that remove what has expired from disk, milliseconds; 0 for never. For ranges that are
-    /// led by this store; those that are watched have their turn sooner.
-    pub expire_every_ms: u64,
-    /// Most bytes that are read a second to find what has expired; a short record counts for 256.
-    pub expire_bytes_per_second: u64,
-    /// Time that requests in flight have to end when the store stops, milliseconds. Its leaderships leave before that, within ten seconds.
+    /// Time, in milliseconds, for which the placement driver must be unreachable before a leader
+    /// splits a greatly oversized range on its own. 0 disables emergency splits.
+    pub emergency_split_after_ms: u64,
+    /// Maximum bytes of writes waiting to be proposed at one range's leader. Further writes are
+    /// rejected with Busy.
+    pub max_pending_write_bytes: usize,
+    /// Maximum number of pending writes, and of pending reads, at one range's leader. Further
+    /// requests are rejected with Busy.
+    pub max_pending_requests: usize,
+    /// Interval, in milliseconds, between consistency checks of each range that this store leads. 0
+    /// disables periodic checks.
+    pub consistency_check_interval_ms: u64,
+    /// Read rate limit for consistency checks, in bytes per second.
+    pub consistency_check_bytes_per_second: u64,
+    /// Minimum interval, in milliseconds, between TTL GC scans, which delete expired records from
+    /// each range that this store leads. Watched ranges are scanned sooner. 0 disables TTL GC.
+    pub ttl_gc_interval_ms: u64,
+    /// Read rate limit for TTL GC scans, in bytes per second. Each record counts as at least 256
+    /// bytes.
+    pub ttl_gc_bytes_per_second: u64,
+    /// Time, in milliseconds, that in-flight requests are given to complete at shutdown. Leaders
+    /// are transferred away before that, within ten seconds.
     pub shutdown_grace_ms: u64,
 }
 
@@ -104,163 +121,173 @@ impl Default for Config {
             raft_election_min_ms: 450,
             raft_election_max_ms: 750,
             hibernate_after_ms: 5_000,
-            hibernate_crowd: 256,
-            rebuild_damaged: false,
+            hibernate_max_active_replicas: 256,
+            rebuild_corrupt: false,
             memory_bytes: 0,
             disk_reserve_bytes: 1 << 30,
             disk_soft_limit_bytes: 0,
-            split_alone_after_ms: 60_000,
-            max_waiting_bytes: 64 << 20,
-            max_waiting: 65_536,
-            check_every_ms: 24 * 60 * 60 * 1_000,
-            check_bytes_per_second: 16 << 20,
-            expire_every_ms: 10 * 60 * 1_000,
-            expire_bytes_per_second: 16 << 20,
+            emergency_split_after_ms: 60_000,
+            max_pending_write_bytes: 64 << 20,
+            max_pending_requests: 65_536,
+            consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
+            consistency_check_bytes_per_second: 16 << 20,
+            ttl_gc_interval_ms: 10 * 60 * 1_000,
+            ttl_gc_bytes_per_second: 16 << 20,
             shutdown_grace_ms: 3_000,
         }
     }
 }
 
-/// What is wrong with a [`Config`].
+/// Validation error for a [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
-    /// A value that has no default is missing.
+pub enum ConfigError {
+    /// A required setting is missing.
     #[error("{0} is required")]
     Missing(&'static str),
-    /// An address is not one.
-    #[error("{field} = {value:?} is not an address: expected host:port")]
+    /// An address cannot be parsed or resolved.
+    #[error("{field} = {value:?} is not a valid address: expected host:port")]
     Address {
-        /// The field.
+        /// Name of the setting.
         field: &'static str,
-        /// Its value.
+        /// Value of the setting.
         value: String,
     },
-    /// Plain text on an address that others can reach.
+    /// An unencrypted listener would be reachable from other machines.
     #[error(
-        "{field} = {value:?} can be reached from other machines and nothing is encrypted: bind to loopback, give --tls-ca, \
-         --tls-cert and --tls-key, or pass --insecure"
+        "{field} = {value:?} can be reached from other machines without TLS: bind to a loopback \
+         address, set --tls-ca, --tls-cert and --tls-key, or pass --insecure"
     )]
     Exposed {
-        /// The field.
+        /// Name of the setting.
         field: &'static str,
-        /// Its value.
+        /// Value of the setting.
         value: String,
     },
-    /// The files for TLS.
-    #[error("--tls-ca, --tls-cert and --tls-key belong together: give all three, or none")]
+    /// Only some of the TLS files are set.
+    #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
-    /// Raft's timings don't fit each other.
+    /// The Raft heartbeat interval and election timeouts are inconsistent.
     #[error(
-        "raft_heartbeat_ms < raft_election_min_ms / 2 and raft_election_min_ms < raft_election_max_ms must hold, have {0}, {1}, {2}"
+        "invalid Raft timings ({0}, {1}, {2}): need 0 < raft_heartbeat_ms < raft_election_min_ms / \
+         2 and raft_election_min_ms < raft_election_max_ms"
     )]
     Timings(u64, u64, u64),
-    /// A bound of zero would refuse everything.
+    /// A limit is zero, which would block all work.
     #[error("{0} must not be zero")]
     Zero(&'static str),
-    /// Too little to work with.
-    #[error("memory_bytes = {0} is less than {LEAST}, the least a store works with")]
+    /// The memory budget is too small.
+    #[error("memory_bytes = {0} is below the minimum of {MIN_BYTES}")]
     Memory(u64),
 }
 
 impl Config {
-    /// The files for TLS, if it is wanted.
+    /// Returns the TLS files, or `None` if TLS is not configured.
     ///
     /// # Errors
-    /// Some are given and some are not.
-    pub fn tls_files(&self) -> Result<Option<Files>, Invalid> {
+    /// Fails if only some of the three files are set.
+    pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
         let (ca, cert, key) = (&self.tls_ca, &self.tls_cert, &self.tls_key);
-        Files::all(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| Invalid::Tls)
+        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 
-    /// Checks what can be checked without touching the disk or the network (names are resolved).
+    /// Validates the settings without touching the disk or opening connections. Host names are
+    /// resolved.
     ///
     /// # Errors
-    /// The first thing that is wrong.
-    pub fn validate(&self) -> Result<(), Invalid> {
+    /// Returns the first problem found.
+    pub fn validate(&self) -> Result<(), ConfigError> {
         if self.name.is_empty() {
-            return Err(Invalid::Missing("name"));
+            return Err(ConfigError::Missing("name"));
         }
         if self.data_dir.as_os_str().is_empty() {
-            return Err(Invalid::Missing("data_dir"));
+            return Err(ConfigError::Missing("data_dir"));
         }
         if self.placement.is_empty() {
-            return Err(Invalid::Missing("placement"));
+            return Err(ConfigError::Missing("placement"));
         }
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
             let mut addresses = resolve(field, value)?.into_iter();
             if addresses.any(|address| !address.ip().is_loopback()) && !secured {
                 let value = value.clone();
-                return Err(Invalid::Exposed { field, value });
+                return Err(ConfigError::Exposed { field, value });
             }
         }
-        let (beat, min, max) = (
+        let (heartbeat, min, max) = (
             self.raft_heartbeat_ms,
             self.raft_election_min_ms,
             self.raft_election_max_ms,
         );
-        if beat == 0 || beat >= min / 2 || min >= max {
-            return Err(Invalid::Timings(beat, min, max));
+        if heartbeat == 0 || heartbeat >= min / 2 || min >= max {
+            return Err(ConfigError::Timings(heartbeat, min, max));
         }
         for (field, bound) in [
-            ("max_waiting_bytes", self.max_waiting_bytes as u64),
-            ("max_waiting", self.max_waiting as u64),
-            ("check_bytes_per_second", self.check_bytes_per_second),
-            ("expire_bytes_per_second", self.expire_bytes_per_second),
+            (
+                "max_pending_write_bytes",
+                self.max_pending_write_bytes as u64,
+            ),
+            ("max_pending_requests", self.max_pending_requests as u64),
+            (
+                "consistency_check_bytes_per_second",
+                self.consistency_check_bytes_per_second,
+            ),
+            ("ttl_gc_bytes_per_second", self.ttl_gc_bytes_per_second),
         ] {
             if bound == 0 {
-                return Err(Invalid::Zero(field));
+                return Err(ConfigError::Zero(field));
             }
         }
-        if (1..LEAST).contains(&self.memory_bytes) {
-            return Err(Invalid::Memory(self.memory_bytes));
+        if (1..MIN_BYTES).contains(&self.memory_bytes) {
+            return Err(ConfigError::Memory(self.memory_bytes));
         }
         Ok(())
     }
 
-    /// How the store's memory is divided.
-    pub(crate) fn memory(&self) -> Shares {
-        Shares::of(self.total_memory())
+    /// Returns the division of the memory budget among the store's components.
+    pub(crate) fn memory_budget(&self) -> MemoryBudget {
+        MemoryBudget::new(self.total_memory())
     }
 
-    /// How much there is of it, bytes.
+    /// Returns the total memory budget in bytes.
     pub(crate) fn total_memory(&self) -> u64 {
         match self.memory_bytes {
-            0 => memory::available(),
+            0 => memory::default_budget(),
             bytes => bytes,
         }
     }
 
-    /// How often, and how fast, replicas are compared.
-    pub(crate) fn check_pace(&self) -> Pace {
-        Pace {
-            every: (self.check_every_ms > 0).then(|| Duration::from_millis(self.check_every_ms)),
-            bytes_per_second: self.check_bytes_per_second,
+    /// Returns the interval and rate limit for consistency checks.
+    pub(crate) fn consistency_check_config(&self) -> ConsistencyCheckConfig {
+        ConsistencyCheckConfig {
+            interval: (self.consistency_check_interval_ms > 0)
+                .then(|| Duration::from_millis(self.consistency_check_interval_ms)),
+            bytes_per_second: self.consistency_check_bytes_per_second,
         }
     }
 
-    /// How often, and how fast, ranges are rid of what has expired.
-    pub(crate) fn expiry_pace(&self) -> ttl_gc::Pace {
-        ttl_gc::Pace {
-            every: (self.expire_every_ms > 0).then(|| Duration::from_millis(self.expire_every_ms)),
-            bytes_per_second: self.expire_bytes_per_second,
+    /// Returns the interval and rate limit for TTL GC.
+    pub(crate) fn ttl_gc_config(&self) -> ttl_gc::TtlGcConfig {
+        ttl_gc::TtlGcConfig {
+            interval: (self.ttl_gc_interval_ms > 0)
+                .then(|| Duration::from_millis(self.ttl_gc_interval_ms)),
+            bytes_per_second: self.ttl_gc_bytes_per_second,
         }
     }
 
-    /// How long the store waits for what is in flight when it stops.
+    /// Returns how long shutdown waits for in-flight requests.
     pub(crate) fn shutdown_grace(&self) -> Duration {
         Duration::from_millis(self.shutdown_grace_ms)
     }
 }
 
-fn resolve(field: &'static str, value: &str) -> Result<Vec<SocketAddr>, Invalid> {
-    let wrong = || Invalid::Address {
+fn resolve(field: &'static str, value: &str) -> Result<Vec<SocketAddr>, ConfigError> {
+    let invalid = || ConfigError::Address {
         field,
         value: value.to_owned(),
     };
-    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| wrong())?.collect();
+    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| invalid())?.collect();
     if addresses.is_empty() {
-        Err(wrong())
+        Err(invalid())
     } else {
         Ok(addresses)
     }
@@ -280,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_default_is_required() {
+    fn settings_without_defaults_are_required() {
         assert_eq!(valid().validate(), Ok(()));
         assert_eq!(
             Config {
@@ -288,7 +315,7 @@ mod tests {
                 ..valid()
             }
             .validate(),
-            Err(Invalid::Missing("name"))
+            Err(ConfigError::Missing("name"))
         );
         assert_eq!(
             Config {
@@ -296,7 +323,7 @@ mod tests {
                 ..valid()
             }
             .validate(),
-            Err(Invalid::Missing("data_dir"))
+            Err(ConfigError::Missing("data_dir"))
         );
         assert_eq!(
             Config {
@@ -304,19 +331,19 @@ mod tests {
                 ..valid()
             }
             .validate(),
-            Err(Invalid::Missing("placement"))
+            Err(ConfigError::Missing("placement"))
         );
     }
 
     #[test]
-    fn plain_tcp_stays_on_loopback_unless_told_otherwise() {
-        let open = Config {
+    fn plaintext_requires_loopback_or_insecure() {
+        let exposed = Config {
             rpc: "0.0.0.0:7460".to_owned(),
             ..valid()
         };
         assert_eq!(
-            open.validate(),
-            Err(Invalid::Exposed {
+            exposed.validate(),
+            Err(ConfigError::Exposed {
                 field: "rpc",
                 value: "0.0.0.0:7460".to_owned()
             })
@@ -324,7 +351,7 @@ mod tests {
         assert_eq!(
             Config {
                 insecure: true,
-                ..open
+                ..exposed
             }
             .validate(),
             Ok(())
@@ -332,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn timings_must_fit_each_other() {
+    fn inconsistent_timings_are_rejected() {
         assert!(
             Config {
                 raft_heartbeat_ms: 500,
@@ -352,19 +379,25 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_enough_or_left_to_the_store() {
+    fn memory_budget_is_zero_or_above_minimum() {
         let with = |memory_bytes| Config {
             memory_bytes,
             ..valid()
         };
         assert_eq!(with(0).validate(), Ok(()));
-        assert_eq!(with(LEAST).validate(), Ok(()));
-        assert_eq!(with(LEAST - 1).validate(), Err(Invalid::Memory(LEAST - 1)));
-        assert_eq!(with(LEAST).memory().engine.cache_bytes, LEAST / 4);
+        assert_eq!(with(MIN_BYTES).validate(), Ok(()));
+        assert_eq!(
+            with(MIN_BYTES - 1).validate(),
+            Err(ConfigError::Memory(MIN_BYTES - 1))
+        );
+        assert_eq!(
+            with(MIN_BYTES).memory_budget().engine.cache_bytes,
+            MIN_BYTES / 4
+        );
     }
 
     #[test]
-    fn an_unknown_name_is_refused() {
+    fn unknown_setting_is_rejected() {
         assert!(serde_json::from_str::<Config>(r#"{"name": "a"}"#).is_ok());
         assert!(serde_json::from_str::<Config>(r#"{"nmae": "a"}"#).is_err());
     }

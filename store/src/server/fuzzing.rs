@@ -1,26 +1,26 @@
-//! What a store reads back of its own small records, beside what other modules decode in public. For those who make up records to see
-//! whether one of them does harm (`fuzz/`).
+//! Entry points for the fuzzer (`fuzz/`): decoders for the store's local records that no other
+//! module exposes publicly.
 
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
 
 pub use super::identity::is_identity;
 use crate::lifecycle::local_state;
-use crate::lifecycle::local_state::Succession;
-use crate::storage::corruption::Damage;
+use crate::lifecycle::local_state::RecoveryIntent;
+use crate::storage::corruption::Corruption;
 
-/// The span that a replica held which is being destroyed, if it held one.
+/// Decodes a destroy intent. Returns the span that the replica held, if any.
 ///
 /// # Errors
-/// The record is damaged.
-pub fn intent_to_destroy(record: Bytes) -> Result<Option<Span>, Damage> {
-    local_state::read_span(record)
+/// Fails if the record is corrupt.
+pub fn destroy_intent(record: Bytes) -> Result<Option<Span>, Corruption> {
+    local_state::decode_destroy_intent(record)
 }
 
-/// Which replica takes the place of which.
+/// Decodes an unsafe recovery intent.
 ///
 /// # Errors
-/// The record is damaged.
-pub fn intent_to_recover(record: Bytes) -> Result<Succession, Damage> {
-    local_state::read_succession(record)
+/// Fails if the record is corrupt.
+pub fn recovery_intent(record: Bytes) -> Result<RecoveryIntent, Corruption> {
+    local_state::decode_recovery_intent(record)
 }

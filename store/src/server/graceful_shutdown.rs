@@ -1,8 +1,11 @@
-//! A store that is told to stop hands its leaderships over first, while it still serves.
+//! Graceful shutdown: a stopping store transfers its leaders away while it is still serving.
 //!
-//! Until then it has to answer clients, for what it still leads; the next leaders, from whom it learns that they are; and whoever asks whether it lives, or
-//! all that it leads would be elected at once. It [tells](crate::health::peer_status) the others that it is leaving, and they hand it nothing: stores that stop together
-//! would pass their leaderships round.
+//! During the drain, the store must keep responding to clients of the ranges it still leads, to the
+//! new leaders (which is how it learns that a transfer succeeded), and to liveness probes
+//! (otherwise all its ranges would hold elections at the same time). It
+//! [broadcasts](crate::health::peer_status) that it is stopping so that other stores do not
+//! transfer leaders to it. Without that, stores that stop together would pass leaders back and
+//! forth.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,37 +18,41 @@ use crate::health::peer_status;
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Longest time that it may take. The others believe for so long that this store is leaving.
-const WITHIN: Duration = peer_status::BELIEVED;
+/// Maximum duration of the drain. Other stores treat this store as stopping for the same duration.
+const DRAIN_TIMEOUT: Duration = peer_status::STATUS_TTL;
 
-/// It is given up when no attempt has ended for so long.
-const STUCK: Duration = Duration::from_secs(2);
+/// The drain is abandoned if no transfer attempt completes within this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Leaderships handed over at a time. Their ranges take no writes meanwhile.
-const AT_A_TIME: usize = 32;
+/// Maximum number of concurrent leader transfers. A range accepts no writes during its transfer.
+const MAX_CONCURRENT_TRANSFERS: usize = 32;
 
-/// Tells the others, and hands over what leaderships can be, in bounded time.
+/// Announces the shutdown to other stores and transfers as many leaders as possible within
+/// [`DRAIN_TIMEOUT`].
 pub(crate) async fn begin(host: &Host) {
-    peer_status::tell_and_wait(host, method::STORE_LEAVING, true).await;
-    // Twice, for ranges that were busy, or came to be led here meanwhile.
-    let handing = async { hand_over_all(host).await && hand_over_all(host).await };
-    if clock::timeout(WITHIN, handing).await.ok() != Some(true) {
-        tracing::warn!("not every leadership was handed over in time");
+    peer_status::broadcast_and_wait(host, method::STORE_STOPPING, true).await;
+    // The second pass covers ranges that were busy or became led by this store in the meantime.
+    let drain = async { transfer_all_leaders(host).await && transfer_all_leaders(host).await };
+    if clock::timeout(DRAIN_TIMEOUT, drain).await.ok() != Some(true) {
+        tracing::warn!("timed out transferring leaders before shutdown");
     }
 }
 
-/// Takes that back once this store answers nobody any more: it was not said of the next process.
+/// Clears the stopping status once this store no longer serves requests, so that the status does
+/// not apply to the restarted process.
 pub(crate) async fn end(host: &Host) {
-    peer_status::tell_and_wait(host, method::STORE_LEAVING, false).await;
+    peer_status::broadcast_and_wait(host, method::STORE_STOPPING, false).await;
 }
 
-/// Tries each once; false if that got stuck.
-async fn hand_over_all(host: &Host) -> bool {
+/// Attempts one transfer per leader. Returns false if the attempts stall.
+async fn transfer_all_leaders(host: &Host) -> bool {
     let replicas = host.replicas().to_vec();
-    let led = replicas.into_iter().filter(|replica| replica.leads());
-    let mut attempts = stream::iter(led).map(hand_over).buffer_unordered(AT_A_TIME);
+    let leaders = replicas.into_iter().filter(|replica| replica.is_leader());
+    let mut attempts = stream::iter(leaders)
+        .map(transfer_leader)
+        .buffer_unordered(MAX_CONCURRENT_TRANSFERS);
     loop {
-        match clock::timeout(STUCK, attempts.next()).await {
+        match clock::timeout(STALL_TIMEOUT, attempts.next()).await {
             Ok(Some(())) => {}
             Ok(None) => return true,
             Err(_) => return false,
@@ -53,11 +60,16 @@ async fn hand_over_all(host: &Host) -> bool {
     }
 }
 
-async fn hand_over(replica: Arc<Replica>) {
-    // Before it is woken, which thousands would be for nothing when all stores stop.
-    let Some(to) = replica.successor(&[]) else { return };
-    let Ok(_slot) = replica.begin_step() else { return };
-    if let Err(error) = replica.hand_over(to).await {
-        tracing::info!(range = %replica.range, %error, "a leadership was not handed over");
+async fn transfer_leader(replica: Arc<Replica>) {
+    // Look for a target before waking the replica. When all stores stop, thousands of replicas
+    // would otherwise wake for nothing.
+    let Some(to) = replica.best_successor(&[]) else {
+        return;
+    };
+    let Ok(_slot) = replica.begin_step() else {
+        return;
+    };
+    if let Err(error) = replica.transfer_leader(to).await {
+        tracing::info!(range = %replica.range, %error, "leader transfer failed during shutdown");
     }
 }

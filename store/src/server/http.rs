@@ -1,4 +1,4 @@
-//! The store's HTTP side: health, readiness, metrics, and a look inside.
+//! The store's HTTP endpoints: health, readiness, metrics and debugging.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use holdfast_common::rpc::tcp::TcpListener;
-use holdfast_common::security::csrf::Names;
+use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::listener::Listener;
-use holdfast_common::security::tls::{Kind, Remote, Tls};
+use holdfast_common::security::tls::{IdentityKind, RemotePeer, Tls};
 use holdfast_common::security::{csrf, tls};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -21,20 +21,20 @@ use super::config::Config;
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Renders the metrics of the process in Prometheus' text format.
+/// Renders the process's metrics in the Prometheus text format.
 pub type Render = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
-/// What the handlers look at.
+/// State shared by the HTTP handlers.
 #[derive(Clone)]
-pub(crate) struct Window {
+pub(crate) struct HttpState {
     render: Render,
-    /// Set when the store runs.
+    /// Set once the store has started.
     host: Arc<OnceLock<Arc<Host>>>,
     shutdown: CancellationToken,
 }
 
-impl Window {
-    /// Nothing to see but metrics yet.
+impl HttpState {
+    /// Creates the state for a store that has not started yet.
     pub(crate) fn new(render: Render, shutdown: CancellationToken) -> Self {
         Self {
             render,
@@ -46,106 +46,121 @@ impl Window {
     fn is_removed(&self) -> bool {
         self.host
             .get()
-            .is_some_and(|host| host.site.removed.is_cancelled())
+            .is_some_and(|host| host.ctx.removed.is_cancelled())
     }
 
-    /// The store runs.
-    pub(crate) fn open(&self, host: Arc<Host>) {
-        // Opened once: there is one store in a process.
+    /// Marks the store as started and exposes its replicas to the handlers.
+    pub(crate) fn set_host(&self, host: Arc<Host>) {
+        // Called only once, because a process runs one store.
         let _ = self.host.set(host);
     }
 }
 
-/// Serves at the configured address until `ended`.
+/// Starts serving on the configured address, until `stop` is cancelled.
 ///
 /// # Errors
-/// The address can't be bound.
+/// Fails if the address cannot be bound.
 pub(crate) async fn serve(
     config: &Config,
     tls: Option<Tls>,
-    window: Window,
-    ended: CancellationToken,
+    http_state: HttpState,
+    stop: CancellationToken,
 ) -> std::io::Result<()> {
     let listener = Listener::new(TcpListener::bind(config.http.as_str()).await?, tls.clone());
     let advertised = config.advertise_http.as_ref().unwrap_or(&config.http);
-    let names = Names::new(listener.local_addr()?, tls.is_some(), advertised);
+    let names = AllowedHosts::new(listener.local_addr()?, tls.is_some(), advertised);
     let routes = Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
         .route(
             "/debug/ranges",
-            get(ranges).route_layer(middleware::from_fn_with_state(tls.is_some(), insiders)),
+            get(ranges).route_layer(middleware::from_fn_with_state(
+                tls.is_some(),
+                require_cluster_cert,
+            )),
         )
-        .with_state(window)
-        .layer(middleware::from_fn_with_state(names, known));
-    tls::serve(listener, routes, ended);
+        .with_state(http_state)
+        .layer(middleware::from_fn_with_state(names, check_host_header));
+    tls::serve(listener, routes, stop);
     Ok(())
 }
 
-/// Refuses what is for somebody else, by the name that it calls this store. Nobody needs a credential here.
-async fn known(State(names): State<Names>, request: Request, next: Next) -> Response {
-    if names.cover(request.headers(), request.uri()) {
+/// Rejects requests whose Host header does not name this store. The check is needed because these
+/// endpoints require no credentials.
+async fn check_host_header(
+    State(names): State<AllowedHosts>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if names.allows(request.headers(), request.uri()) {
         return next.run(request).await;
     }
     let problem = json!({
         "type": "about:blank",
-        "title": "This is not allowed",
+        "title": "Host header not allowed",
         "status": 403,
-        "detail": csrf::misnamed("advertise_http"),
+        "detail": csrf::host_not_allowed_message("advertise_http"),
     });
-    let is_problem = [(header::CONTENT_TYPE, "application/problem+json")];
-    (StatusCode::FORBIDDEN, is_problem, Json(problem)).into_response()
+    let content_type = [(header::CONTENT_TYPE, "application/problem+json")];
+    (StatusCode::FORBIDDEN, content_type, Json(problem)).into_response()
 }
 
-/// With TLS, where ranges begin and end (which are keys) is told to processes and operators of the cluster alone.
-async fn insiders(
-    State(secured): State<bool>,
-    ConnectInfo(remote): ConnectInfo<Remote>,
+/// With TLS, restricts a route to cluster nodes and admins, because range boundaries are user keys.
+async fn require_cluster_cert(
+    State(tls_enabled): State<bool>,
+    ConnectInfo(remote): ConnectInfo<RemotePeer>,
     request: Request,
     next: Next,
 ) -> Response {
-    let inside = remote
+    let authorized = remote
         .identity
-        .is_some_and(|identity| identity.kind != Kind::Client);
-    if !secured || inside {
+        .is_some_and(|identity| identity.kind != IdentityKind::Client);
+    if !tls_enabled || authorized {
         return next.run(request).await;
     }
-    let detail = json!({"detail": "show the certificate of a node or an admin: see `holdfast cert`"});
+    let detail = json!({"detail": "a node or admin certificate is required: see `holdfast cert`"});
     (StatusCode::FORBIDDEN, Json(detail)).into_response()
 }
 
-/// Why a store that was removed is told apart: its process is alive, and good for nothing.
-const REMOVED: &str = "this store was removed from the cluster: its process can be stopped";
+/// Health detail for a removed store, whose process is alive but serves nothing.
+const REMOVED_DETAIL: &str = "this store was removed from the cluster: its process can be stopped";
 
-async fn health(State(window): State<Window>) -> Response {
-    if window.is_removed() {
-        let removed = Json(json!({"status": "removed", "detail": REMOVED}));
+async fn health(State(http_state): State<HttpState>) -> Response {
+    if http_state.is_removed() {
+        let removed = Json(json!({"status": "removed", "detail": REMOVED_DETAIL}));
         return (StatusCode::SERVICE_UNAVAILABLE, removed).into_response();
     }
     Json(json!({"status": "ok"})).into_response()
 }
 
-async fn ready(State(window): State<Window>) -> Response {
-    let state = match window.host.get() {
-        _ if window.shutdown.is_cancelled() => "stopping",
-        _ if window.is_removed() => "removed",
+async fn ready(State(http_state): State<HttpState>) -> Response {
+    let state = match http_state.host.get() {
+        _ if http_state.shutdown.is_cancelled() => "stopping",
+        _ if http_state.is_removed() => "removed",
         None => "starting",
         Some(_) => return Json(json!({"status": "ready"})).into_response(),
     };
-    (StatusCode::SERVICE_UNAVAILABLE, Json(json!({"status": state}))).into_response()
-}
-
-async fn metrics(State(window): State<Window>) -> Response {
     (
-        [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-        (window.render)(),
+        StatusCode::SERVICE_UNAVAILABLE,
+        Json(json!({"status": state})),
     )
         .into_response()
 }
 
-async fn ranges(State(window): State<Window>) -> Json<Value> {
-    let mut replicas = window
+async fn metrics(State(http_state): State<HttpState>) -> Response {
+    (
+        [(
+            header::CONTENT_TYPE,
+            "text/plain; version=0.0.4; charset=utf-8",
+        )],
+        (http_state.render)(),
+    )
+        .into_response()
+}
+
+async fn ranges(State(http_state): State<HttpState>) -> Json<Value> {
+    let mut replicas = http_state
         .host
         .get()
         .map_or_else(Vec::new, |host| host.replicas().to_vec());
@@ -154,7 +169,7 @@ async fn ranges(State(window): State<Window>) -> Json<Value> {
 }
 
 fn describe(replica: &Replica) -> Value {
-    let (view, standing) = (replica.shared.get(), replica.standing());
+    let (view, status) = (replica.shared.get(), replica.leader_status());
     let descriptor = view.descriptor.as_deref();
     json!({
         "range": replica.range,
@@ -162,14 +177,14 @@ fn describe(replica: &Replica) -> Value {
         "span": descriptor.map(|descriptor| descriptor.span.to_string()),
         "epoch": descriptor.map(|descriptor| descriptor.epoch),
         "replicas": descriptor.map(|descriptor| &descriptor.replicas),
-        "term": standing.term,
-        "leads": standing.leads,
+        "term": status.term,
+        "is_leader": status.is_leader,
         "leader": replica.leader(),
         "applied": view.applied.map(|applied| json!({"term": applied.leader_id.term, "index": applied.index})),
         "last_revision": view.last_revision.to_string(),
         "size_bytes": view.size_bytes,
         "keys": view.keys,
-        "waiting_writes": replica.waiting_writes(),
+        "pending_writes": replica.pending_writes(),
         "peers": replica.peers().iter().map(|peer| json!({
             "replica": peer.id, "lag_entries": peer.lag, "live": peer.live,
         })).collect::<Vec<_>>(),

@@ -1,11 +1,18 @@
-//! Whose a data directory is.
+//! Store identity and ownership of the data directory.
 //!
-//! A store's directory carries `IDENTITY`: which cluster and store it belongs to, and a random number minted with it. The
-//! number is written before the first registration, so that a registration whose answer was lost can be told from a
-//! second directory under the same name. A directory is refused when it holds data without an identity, when it was made
-//! under another name, when another process uses it, and when it is a copy: `IDENTITY` names its own inode, which a copy
-//! does not have. Two processes with one identity would vote twice. `IDENTITY` carries a checksum, without which a flipped bit could
-//! make it another's; a directory whose content was found damaged bears a [mark](crate::server::quarantine), and is refused, too.
+//! The `IDENTITY` file records the cluster ID, the store ID and a random nonce. The nonce is
+//! written before the first registration, so the placement driver can distinguish a retried
+//! registration (after a lost response) from a second directory that uses the same name.
+//!
+//! Two processes with the same identity could vote twice, so a directory is rejected if:
+//!
+//! - it contains data but no `IDENTITY`;
+//! - it was created under another store name;
+//! - another process is using it;
+//! - it is a copy (`IDENTITY` records its own inode, which differs in a copy);
+//! - the checksum of `IDENTITY` does not match (a flipped bit could yield another store's
+//!   identity);
+//! - it is [quarantined](crate::server::quarantine) because of corruption.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::quarantine;
-use super::quarantine::{Found, Mark};
+use super::quarantine::{CorruptionReport, QuarantineMarker};
 
 /// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
 /// misread any file that the previous format wrote.
@@ -27,30 +34,31 @@ const FORMAT: u32 = 2;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 
-/// Why a directory can't be used.
+/// Reason that a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Reading or writing failed.
+    /// An I/O operation failed.
     #[error("{path}: {source}", path = path.display())]
     Io {
-        /// What was read or written.
+        /// The file or directory being accessed.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it.
-    #[error("{} is used by another process: stop that one, or choose another directory", .0.display())]
+    /// Another process holds the directory lock.
+    #[error("{} is in use by another process: stop that process or choose another directory", .0.display())]
     InUse(PathBuf),
-    /// There is data and nothing that says whose.
+    /// The directory contains data but no `IDENTITY` file.
     #[error(
-        "{} holds data but no IDENTITY: it is not a store's directory, or it was damaged; start with an empty directory to join as a new store",
+        "{} contains data but no IDENTITY file: it is not a store data directory, or it is \
+         corrupt; start with an empty directory to join as a new store",
         .0.display()
     )]
     NoIdentity(PathBuf),
     /// The directory has a format version that this build does not support.
     #[error(
-        "{path} has data format version {found}, but this build supports only version {FORMAT}: run the \
-         build that wrote the directory, or start with an empty directory",
+        "{path} has data format version {found}, but this build supports only version {FORMAT}: \
+         run the build that wrote the directory, or start with an empty directory",
         path = path.display()
     )]
     UnsupportedFormat {
@@ -59,95 +67,101 @@ pub enum Error {
         /// The version in the file.
         found: u32,
     },
-    /// `IDENTITY` is not what was written.
+    /// The `IDENTITY` file is corrupt.
     #[error(
-        "{path} is damaged ({reason}): restore the file, or give the store up: decommission it, and start with an empty directory to join as \
-         a new store",
+        "{path} is corrupt ({reason}): restore the file, or decommission the store and start with \
+         an empty directory to join as a new store",
         path = path.display()
     )]
-    Damaged {
-        /// The file.
+    Corrupt {
+        /// The `IDENTITY` file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the corruption.
         reason: String,
     },
-    /// What the directory holds was found damaged.
+    /// The directory was quarantined because its contents are corrupt.
     #[error(
-        "{} is quarantined: {}{}. What this store acknowledged may be lost, so it must not take part again with this data: start it with \
-         --rebuild-damaged, which sets the content aside and joins as a new store, to which the others bring what it had",
+        "{} is quarantined: {}{}; acknowledged writes may be missing, so the store must not rejoin \
+         with this data: restart with --rebuild-corrupt to move the contents aside and join as a \
+         new store, whose replicas are rebuilt from the other stores",
         path.display(),
         mark.file.as_ref().map(|file| format!("{}: ", file.display())).unwrap_or_default(),
         mark.reason
     )]
     Quarantined {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
-        /// What it says.
-        mark: Box<Mark>,
+        /// The quarantine marker.
+        mark: Box<QuarantineMarker>,
     },
-    /// The directory was made under another name.
-    #[error("{path} belongs to the store named {theirs:?}, not {ours:?}: point it at its own directory", path = path.display())]
-    OtherName {
-        /// The directory.
+    /// The directory was created under another store name.
+    #[error("{path} belongs to store {actual:?}, not {expected:?}: use this store's own data \
+             directory", path = path.display())]
+    NameMismatch {
+        /// The data directory.
         path: PathBuf,
-        /// The name in it.
-        theirs: String,
-        /// The name given.
-        ours: String,
+        /// The name recorded in `IDENTITY`.
+        actual: String,
+        /// The configured name.
+        expected: String,
     },
-    /// The directory is a copy of another.
+    /// The directory is a copy of another store's directory.
     #[error(
-        "{} is a copy of a store's directory, and two stores must not share an identity: start with an empty directory to join as a new store. \
-         If the original is gone for good, remove the \"inode\" line from IDENTITY",
+        "{} is a copy of a store data directory, and two stores must not share an identity: start \
+         with an empty directory to join as a new store, or, if the original is permanently lost, \
+         remove the \"inode\" line from IDENTITY",
         .0.display()
     )]
     Copied(PathBuf),
-    /// The driver's answer contradicts the directory.
-    #[error("the directory belongs to store {ours:?}, the placement driver says {theirs:?}")]
-    Contradiction {
-        /// Cluster and store of the directory.
-        ours: (ClusterId, StoreId),
-        /// Cluster and store of the answer.
-        theirs: (ClusterId, StoreId),
+    /// The placement driver assigned IDs that differ from those in the directory.
+    #[error(
+        "store ID mismatch: the data directory has {expected:?}, but the placement driver returned \
+         {actual:?}"
+    )]
+    IdMismatch {
+        /// Cluster and store IDs recorded in `IDENTITY`.
+        expected: (ClusterId, StoreId),
+        /// Cluster and store IDs returned by the placement driver.
+        actual: (ClusterId, StoreId),
     },
 }
 
 impl Error {
-    /// The mark of a directory whose content must not be used.
-    pub fn mark(&self) -> Option<&Mark> {
+    /// Returns the quarantine marker if the directory is quarantined.
+    pub fn marker(&self) -> Option<&QuarantineMarker> {
         match self {
-            Self::Quarantined { mark, .. } => Some(mark),
+            Self::Quarantined { mark: marker, .. } => Some(marker),
             _ => None,
         }
     }
 
-    /// Whether what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Quarantined { .. } | Self::Damaged { .. })
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Quarantined { .. } | Self::Corrupt { .. })
     }
 }
 
-/// The content of `IDENTITY`.
+/// Contents of the `IDENTITY` file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Stored {
+struct IdentityFile {
     format: u32,
     name: String,
-    /// Random, minted with the directory.
+    /// Random nonce, generated when the directory is initialized.
     directory: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster: Option<ClusterId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     store: Option<StoreId>,
-    /// The inode of the file itself.
+    /// Inode of the `IDENTITY` file itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inode: Option<u64>,
-    /// Of all but the inode, which a person may remove.
+    /// Checksum of all other fields except `inode`, which an administrator may remove.
     checksum: u64,
 }
 
-impl Stored {
-    fn sum(&self) -> u64 {
+impl IdentityFile {
+    fn compute_checksum(&self) -> u64 {
         let Self {
             format,
             name,
@@ -162,37 +176,39 @@ impl Stored {
     }
 }
 
-/// A directory that this process, and no other, uses; the lock goes with the value.
+/// A data directory locked for exclusive use by this process. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    stored: Stored,
-    /// Holds the lock.
+    identity: IdentityFile,
+    /// Holds the directory lock.
     _lock: File,
 }
 
 impl DataDir {
-    /// Takes the directory `path` for the store named `name`; an empty or missing one becomes its own.
+    /// Locks `path` for the store called `name`. An empty or missing directory is initialized.
     ///
     /// # Errors
-    /// It is another's, or the disk fails.
-    pub fn claim(path: &Path, name: &str) -> Result<Self, Error> {
+    /// Fails if the directory is in use, quarantined or not this store's, or on an I/O error.
+    pub fn acquire(path: &Path, name: &str) -> Result<Self, Error> {
         fs::create_dir_all(path).map_err(|source| io_error(path, source))?;
         let lock = lock(path)?;
-        if let Some(mut mark) = quarantine::read_mark(path).map_err(|source| io_error(path, source))? {
-            if let (None, Ok(Some((stored, _)))) = (mark.store, read(path)) {
-                mark.store = stored.cluster.zip(stored.store);
-                mark.directory = stored.directory;
+        if let Some(mut marker) =
+            quarantine::read_marker(path).map_err(|source| io_error(path, source))?
+        {
+            if let (None, Ok(Some((identity, _)))) = (marker.store, read(path)) {
+                marker.store = identity.cluster.zip(identity.store);
+                marker.directory = identity.directory;
             }
             return Err(Error::Quarantined {
                 path: path.to_owned(),
-                mark: Box::new(mark),
+                mark: Box::new(marker),
             });
         }
-        let stored = match read(path)? {
-            Some(stored) => check(path, name, stored)?,
+        let identity = match read(path)? {
+            Some(identity) => validate(path, name, identity)?,
             None if is_empty(path)? => {
-                let stored = Stored {
+                let identity = IdentityFile {
                     format: FORMAT,
                     name: name.to_owned(),
                     directory: clock::random_id(),
@@ -201,96 +217,98 @@ impl DataDir {
                     inode: None,
                     checksum: 0,
                 };
-                write(path, stored)?
+                write(path, identity)?
             }
             None => return Err(Error::NoIdentity(path.to_owned())),
         };
         Ok(Self {
             path: path.to_owned(),
-            stored,
+            identity,
             _lock: lock,
         })
     }
 
-    /// Takes a directory that is a store's already, whatever the store's name, to look into it. A copy will do.
+    /// Locks an existing store directory for inspection. Accepts any store name, and copies.
     ///
     /// # Errors
-    /// It is no store's, or a process uses it.
+    /// Fails if `path` is not a store directory or is in use.
     pub fn reopen(path: &Path) -> Result<Self, Error> {
         let missing = || Error::NoIdentity(path.to_owned());
-        // Nothing is made in a directory that is none.
+        // Check first, so that no lock file is created in an unrelated directory.
         read(path)?.ok_or_else(missing)?;
         let lock = lock(path)?;
-        let (stored, _) = read(path)?.ok_or_else(missing)?;
+        let (identity, _) = read(path)?.ok_or_else(missing)?;
         Ok(Self {
             path: path.to_owned(),
-            stored,
+            identity,
             _lock: lock,
         })
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Random, minted with the directory.
+    /// Returns the random nonce generated when the directory was initialized.
     pub fn nonce(&self) -> u64 {
-        self.stored.directory
+        self.identity.directory
     }
 
-    /// The cluster and the store id, once registered.
-    pub fn known(&self) -> Option<(ClusterId, StoreId)> {
-        self.stored.cluster.zip(self.stored.store)
+    /// Returns the cluster and store IDs, or `None` before the first registration.
+    pub fn ids(&self) -> Option<(ClusterId, StoreId)> {
+        self.identity.cluster.zip(self.identity.store)
     }
 
-    /// Marks the directory: what is in it is never used again.
+    /// Quarantines the directory, so that its contents are never used again.
     ///
     /// # Errors
-    /// The disk fails.
-    pub fn quarantine(&self, found: Found) -> Result<Mark, Error> {
-        let mark = Mark::new(found, self.known(), self.nonce());
-        quarantine::set_mark(&self.path, &mark).map_err(|source| io_error(&self.path, source))?;
-        Ok(mark)
+    /// Fails on an I/O error.
+    pub fn quarantine(&self, corruption: CorruptionReport) -> Result<QuarantineMarker, Error> {
+        let marker = QuarantineMarker::new(corruption, self.ids(), self.nonce());
+        quarantine::write_marker(&self.path, &marker)
+            .map_err(|source| io_error(&self.path, source))?;
+        Ok(marker)
     }
 
-    /// Has the next start read everything before it uses any of it.
+    /// Makes the next start verify all data before using it.
     ///
     /// # Errors
-    /// The disk fails.
-    pub fn doubt(&self, reason: &str) -> Result<(), Error> {
-        quarantine::set_doubt(&self.path, reason).map_err(|source| io_error(&self.path, source))
+    /// Fails on an I/O error.
+    pub fn request_verification(&self, reason: &str) -> Result<(), Error> {
+        quarantine::request_verification(&self.path, reason)
+            .map_err(|source| io_error(&self.path, source))
     }
 
-    /// Moves everything in a directory whose content must not be used out of the way; returns where to.
+    /// Moves the contents of a quarantined directory into a subdirectory, and returns its path.
     ///
     /// # Errors
-    /// A process uses it, or the disk fails.
-    pub fn set_aside(path: &Path, mark: &Mark) -> Result<PathBuf, Error> {
+    /// Fails if the directory is in use, or on an I/O error.
+    pub fn move_to_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<PathBuf, Error> {
         let _lock = lock(path)?;
-        let failed = |source| io_error(path, source);
-        quarantine::set_mark(path, mark).map_err(failed)?;
-        quarantine::set_aside(path, mark, &[LOCK_FILE, "lost+found"]).map_err(failed)
+        let to_error = |source| io_error(path, source);
+        quarantine::write_marker(path, marker).map_err(to_error)?;
+        quarantine::move_to_quarantine(path, marker, &[LOCK_FILE, "lost+found"]).map_err(to_error)
     }
 
-    /// Records what the placement driver answered to a registration. Durable when it returns.
+    /// Durably records the IDs that the placement driver assigned at registration.
     ///
     /// # Errors
-    /// The directory is registered otherwise already, or the disk fails.
-    pub fn registered(&mut self, cluster: ClusterId, store: StoreId) -> Result<(), Error> {
-        match self.known() {
-            Some(known) if known == (cluster, store) => Ok(()),
-            Some(ours) => Err(Error::Contradiction {
-                ours,
-                theirs: (cluster, store),
+    /// Fails if the directory is already registered with different IDs, or on an I/O error.
+    pub fn record_registration(&mut self, cluster: ClusterId, store: StoreId) -> Result<(), Error> {
+        match self.ids() {
+            Some(recorded) if recorded == (cluster, store) => Ok(()),
+            Some(recorded) => Err(Error::IdMismatch {
+                expected: recorded,
+                actual: (cluster, store),
             }),
             None => {
-                let stored = Stored {
+                let identity = IdentityFile {
                     cluster: Some(cluster),
                     store: Some(store),
-                    ..self.stored.clone()
+                    ..self.identity.clone()
                 };
-                self.stored = write(&self.path, stored)?;
+                self.identity = write(&self.path, identity)?;
                 Ok(())
             }
         }
@@ -298,28 +316,35 @@ impl DataDir {
 }
 
 fn lock(dir: &Path) -> Result<File, Error> {
-    let held = data_dir::hold(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
-    held.ok_or_else(|| Error::InUse(dir.to_owned()))
+    let lock_file = data_dir::lock(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
+    lock_file.ok_or_else(|| Error::InUse(dir.to_owned()))
 }
 
-/// Whether this is the text of an `IDENTITY`.
+/// Returns true if `text` parses as an `IDENTITY` file of the current format.
 pub fn is_identity(text: &[u8]) -> bool {
-    serde_json::from_slice::<Stored>(text).is_ok_and(|stored| stored.format == FORMAT)
+    serde_json::from_slice::<IdentityFile>(text).is_ok_and(|identity| identity.format == FORMAT)
 }
 
-/// Whether there is nothing that a store would have put there; a cut first write of the identity is nothing.
+/// Returns true if the directory holds no store data. An interrupted first write of `IDENTITY` does
+/// not count as data.
 fn is_empty(dir: &Path) -> Result<bool, Error> {
     for entry in fs::read_dir(dir).map_err(|source| io_error(dir, source))? {
         let name = entry.map_err(|source| io_error(dir, source))?.file_name();
-        let is_aside = name.to_string_lossy().starts_with(quarantine::ASIDE_PREFIX);
-        if name != LOCK_FILE && name != temporary_name().as_str() && name != "lost+found" && !is_aside {
+        let is_quarantine_dir = name
+            .to_string_lossy()
+            .starts_with(quarantine::QUARANTINE_DIR_PREFIX);
+        if name != LOCK_FILE
+            && name != temporary_name().as_str()
+            && name != "lost+found"
+            && !is_quarantine_dir
+        {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
+fn read(dir: &Path) -> Result<Option<(IdentityFile, u64)>, Error> {
     let path = dir.join(IDENTITY_FILE);
     let text = match fs::read(&path) {
         Ok(text) => text,
@@ -329,7 +354,7 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     let inode = fs::metadata(&path)
         .map_err(|source| io_error(&path, source))?
         .ino();
-    let damaged = |reason: String| Error::Damaged {
+    let corrupt = |reason: String| Error::Corrupt {
         path: path.clone(),
         reason,
     };
@@ -337,43 +362,48 @@ fn read(dir: &Path) -> Result<Option<(Stored, u64)>, Error> {
     if let Some(found) = data_dir::format_version(&text).filter(|found| *found != FORMAT) {
         return Err(Error::UnsupportedFormat { path, found });
     }
-    let stored: Stored = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
-    if stored.checksum != stored.sum() {
-        return Err(damaged("its checksum does not match".to_owned()));
+    let identity: IdentityFile =
+        serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
+    if identity.checksum != identity.compute_checksum() {
+        return Err(corrupt("checksum mismatch".to_owned()));
     }
-    Ok(Some((stored, inode)))
+    Ok(Some((identity, inode)))
 }
 
-fn check(dir: &Path, name: &str, (stored, inode): (Stored, u64)) -> Result<Stored, Error> {
-    if stored.name != name {
-        return Err(Error::OtherName {
+fn validate(
+    dir: &Path,
+    name: &str,
+    (identity, inode): (IdentityFile, u64),
+) -> Result<IdentityFile, Error> {
+    if identity.name != name {
+        return Err(Error::NameMismatch {
             path: dir.to_owned(),
-            theirs: stored.name,
-            ours: name.to_owned(),
+            actual: identity.name,
+            expected: name.to_owned(),
         });
     }
-    match stored.inode {
-        Some(written) if written != inode => Err(Error::Copied(dir.to_owned())),
-        Some(_) => Ok(stored),
-        // The operator vouched for the copy: it is the original from here on.
-        None => write(dir, stored),
+    match identity.inode {
+        Some(recorded_inode) if recorded_inode != inode => Err(Error::Copied(dir.to_owned())),
+        Some(_) => Ok(identity),
+        // An administrator removed the inode to accept this copy. Record the new inode.
+        None => write(dir, identity),
     }
 }
 
-/// Replaces `IDENTITY`, so that after a crash the old or the new one is there.
-fn write(dir: &Path, mut stored: Stored) -> Result<Stored, Error> {
+/// Replaces `IDENTITY` atomically: a crash leaves either the old or the new file.
+fn write(dir: &Path, mut identity: IdentityFile) -> Result<IdentityFile, Error> {
     let (path, temporary) = (dir.join(IDENTITY_FILE), dir.join(temporary_name()));
-    let replace = || -> io::Result<Stored> {
+    let replace = || -> io::Result<IdentityFile> {
         let mut file = File::create(&temporary)?;
-        stored.inode = Some(file.metadata()?.ino());
-        stored.checksum = stored.sum();
-        let mut text = serde_json::to_vec_pretty(&stored)?;
+        identity.inode = Some(file.metadata()?.ino());
+        identity.checksum = identity.compute_checksum();
+        let mut text = serde_json::to_vec_pretty(&identity)?;
         text.push(b'\n');
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&temporary, &path)?;
         File::open(dir)?.sync_all()?;
-        Ok(stored)
+        Ok(identity)
     };
     replace().map_err(|source| io_error(&dir.join(IDENTITY_FILE), source))
 }
@@ -397,152 +427,165 @@ mod tests {
     const STORE: StoreId = StoreId(3);
 
     #[test]
-    fn an_empty_directory_becomes_the_stores_own_and_stays_it() {
+    fn empty_directory_is_initialized_and_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::claim(dir.path(), "store-1").unwrap();
-        assert_eq!(first.known(), None);
+        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
+        assert_eq!(first.ids(), None);
         let nonce = first.nonce();
-        first.registered(CLUSTER, STORE).unwrap();
+        first.record_registration(CLUSTER, STORE).unwrap();
         drop(first);
 
-        let mut again = DataDir::claim(dir.path(), "store-1").unwrap();
-        assert_eq!((again.nonce(), again.known()), (nonce, Some((CLUSTER, STORE))));
-        again.registered(CLUSTER, STORE).unwrap();
+        let mut reopened = DataDir::acquire(dir.path(), "store-1").unwrap();
+        assert_eq!(
+            (reopened.nonce(), reopened.ids()),
+            (nonce, Some((CLUSTER, STORE)))
+        );
+        reopened.record_registration(CLUSTER, STORE).unwrap();
         assert!(matches!(
-            again.registered(CLUSTER, StoreId(4)),
-            Err(Error::Contradiction { .. })
+            reopened.record_registration(CLUSTER, StoreId(4)),
+            Err(Error::IdMismatch { .. })
         ));
     }
 
     #[test]
-    fn the_nonce_outlives_a_crash_before_the_registration() {
+    fn nonce_survives_crash_before_registration() {
         let dir = tempfile::tempdir().unwrap();
-        let nonce = DataDir::claim(dir.path(), "store-1").unwrap().nonce();
-        assert_eq!(DataDir::claim(dir.path(), "store-1").unwrap().nonce(), nonce);
+        let nonce = DataDir::acquire(dir.path(), "store-1").unwrap().nonce();
+        assert_eq!(
+            DataDir::acquire(dir.path(), "store-1").unwrap().nonce(),
+            nonce
+        );
     }
 
     #[test]
-    fn two_processes_never_share_a_directory() {
+    fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let _first = DataDir::claim(dir.path(), "store-1").unwrap();
+        let _first = DataDir::acquire(dir.path(), "store-1").unwrap();
         assert!(matches!(
-            DataDir::claim(dir.path(), "store-1"),
+            DataDir::acquire(dir.path(), "store-1"),
             Err(Error::InUse(_))
         ));
     }
 
     #[test]
-    fn data_without_an_identity_is_refused() {
+    fn data_without_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         assert!(matches!(
-            DataDir::claim(dir.path(), "store-1"),
+            DataDir::acquire(dir.path(), "store-1"),
             Err(Error::NoIdentity(_))
         ));
     }
 
     #[test]
-    fn a_directory_made_under_another_name_is_refused() {
+    fn directory_of_another_store_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::claim(dir.path(), "store-1").unwrap());
+        drop(DataDir::acquire(dir.path(), "store-1").unwrap());
         assert!(matches!(
-            DataDir::claim(dir.path(), "store-2"),
-            Err(Error::OtherName { .. })
+            DataDir::acquire(dir.path(), "store-2"),
+            Err(Error::NameMismatch { .. })
         ));
     }
 
     #[test]
-    fn a_damaged_identity_is_refused() {
+    fn corrupt_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let nonce = DataDir::claim(dir.path(), "store-1").unwrap().nonce();
+        let nonce = DataDir::acquire(dir.path(), "store-1").unwrap().nonce();
         let written = fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
-        for (at, byte) in written.bytes().enumerate() {
+        for (offset, byte) in written.bytes().enumerate() {
             let mut flipped = written.clone().into_bytes();
-            flipped[at] = byte ^ 1 << (at % 7);
+            flipped[offset] = byte ^ 1 << (offset % 7);
             fs::write(dir.path().join(IDENTITY_FILE), &flipped).unwrap();
-            let claimed = DataDir::claim(dir.path(), "store-1");
-            // A flipped white space says the same.
-            let is_same = claimed.as_ref().is_ok_and(|dir| dir.nonce() == nonce);
-            assert!(is_same || claimed.is_err(), "byte {at}: {claimed:?}");
-            drop(claimed);
+            let acquired = DataDir::acquire(dir.path(), "store-1");
+            // A bit flip in whitespace may leave the meaning unchanged.
+            let is_same = acquired.as_ref().is_ok_and(|dir| dir.nonce() == nonce);
+            assert!(is_same || acquired.is_err(), "byte {offset}: {acquired:?}");
+            drop(acquired);
             fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
         }
         fs::write(dir.path().join(IDENTITY_FILE), "{\"format\": 1").unwrap();
-        let damaged = DataDir::claim(dir.path(), "store-1").unwrap_err();
-        assert!(damaged.is_damage() && damaged.mark().is_none(), "{damaged}");
+        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        assert!(error.is_corruption() && error.marker().is_none(), "{error}");
     }
 
     #[test]
-    fn a_directory_of_another_format_version_is_rejected_and_left_unchanged() {
+    fn other_format_version_is_rejected_and_left_unchanged() {
         for version in [FORMAT - 1, FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join(IDENTITY_FILE);
             let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);
             fs::write(&path, &text).unwrap();
-            let error = DataDir::claim(dir.path(), "store-1").unwrap_err();
+            let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
             assert!(
                 matches!(error, Error::UnsupportedFormat { found, .. } if found == version),
                 "{error}"
             );
-            assert!(!error.is_damage());
+            assert!(!error.is_corruption());
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
     }
 
     #[test]
-    fn a_marked_directory_is_refused_until_its_content_is_set_aside() {
+    fn quarantined_directory_is_rejected_until_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::claim(dir.path(), "store-1").unwrap();
-        first.registered(CLUSTER, STORE).unwrap();
+        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
+        first.record_registration(CLUSTER, STORE).unwrap();
         let nonce = first.nonce();
-        let found = Found {
+        let found = CorruptionReport {
             file: None,
             reason: "a flipped bit".to_owned(),
         };
         first.quarantine(found).unwrap();
         assert!(matches!(
-            DataDir::set_aside(dir.path(), &quarantine::read_mark(dir.path()).unwrap().unwrap()),
+            DataDir::move_to_quarantine(
+                dir.path(),
+                &quarantine::read_marker(dir.path()).unwrap().unwrap()
+            ),
             Err(Error::InUse(_))
         ));
         drop(first);
-        let refused = DataDir::claim(dir.path(), "store-1").unwrap_err();
-        assert!(refused.to_string().contains("a flipped bit"), "{refused}");
-        let mark = refused.mark().unwrap().clone();
-        assert_eq!((mark.store, mark.directory), (Some((CLUSTER, STORE)), nonce));
+        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        assert!(error.to_string().contains("a flipped bit"), "{error}");
+        let marker = error.marker().unwrap().clone();
+        assert_eq!(
+            (marker.store, marker.directory),
+            (Some((CLUSTER, STORE)), nonce)
+        );
 
-        let aside = DataDir::set_aside(dir.path(), &mark).unwrap();
-        assert!(aside.join(IDENTITY_FILE).exists());
-        let anew = DataDir::claim(dir.path(), "store-1").unwrap();
-        assert_eq!(anew.known(), None);
-        assert_ne!(anew.nonce(), nonce);
+        let quarantine_dir = DataDir::move_to_quarantine(dir.path(), &marker).unwrap();
+        assert!(quarantine_dir.join(IDENTITY_FILE).exists());
+        let fresh = DataDir::acquire(dir.path(), "store-1").unwrap();
+        assert_eq!(fresh.ids(), None);
+        assert_ne!(fresh.nonce(), nonce);
     }
 
-    /// The placement driver gives a store up for a mark, for good.
+    /// A quarantine marker makes the placement driver give up the store permanently, so an I/O
+    /// error must not be mistaken for one.
     #[test]
-    fn a_directory_of_which_a_mark_cant_be_told_is_not_taken_for_marked() {
+    fn io_error_reading_marker_does_not_quarantine() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::claim(dir.path(), "store-1").unwrap();
-        first.registered(CLUSTER, STORE).unwrap();
+        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
+        first.record_registration(CLUSTER, STORE).unwrap();
         drop(first);
-        // Any error will do: a process that may open no more files has the same.
+        // Any I/O error will do, such as running out of file descriptors.
         fs::create_dir(dir.path().join("QUARANTINE")).unwrap();
-        let refused = DataDir::claim(dir.path(), "store-1").unwrap_err();
-        assert!(matches!(refused, Error::Io { .. }), "{refused}");
+        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        assert!(matches!(error, Error::Io { .. }), "{error}");
         fs::remove_dir(dir.path().join("QUARANTINE")).unwrap();
-        assert!(DataDir::claim(dir.path(), "store-1").is_ok());
+        assert!(DataDir::acquire(dir.path(), "store-1").is_ok());
     }
 
     #[test]
-    fn a_copy_is_refused_until_the_operator_vouches_for_it() {
+    fn copied_directory_is_rejected_until_inode_is_removed() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        drop(DataDir::claim(original.path(), "store-1").unwrap());
+        drop(DataDir::acquire(original.path(), "store-1").unwrap());
         fs::copy(
             original.path().join(IDENTITY_FILE),
             copy.path().join(IDENTITY_FILE),
         )
         .unwrap();
         assert!(matches!(
-            DataDir::claim(copy.path(), "store-1"),
+            DataDir::acquire(copy.path(), "store-1"),
             Err(Error::Copied(_))
         ));
 
@@ -550,7 +593,7 @@ mod tests {
         let mut value: serde_json::Value = serde_json::from_str(&text).unwrap();
         value.as_object_mut().unwrap().remove("inode");
         fs::write(copy.path().join(IDENTITY_FILE), value.to_string()).unwrap();
-        drop(DataDir::claim(copy.path(), "store-1").unwrap());
-        assert!(DataDir::claim(copy.path(), "store-1").is_ok());
+        drop(DataDir::acquire(copy.path(), "store-1").unwrap());
+        assert!(DataDir::acquire(copy.path(), "store-1").is_ok());
     }
 }

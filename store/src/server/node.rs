@@ -1,4 +1,5 @@
-//! A store that runs, without its link to the placement driver: databases, replicas, and the RPC service over them.
+//! A running store: its databases, replicas, background tasks and RPC server. Communication with
+//! the placement driver is separate.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,9 +8,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
-use holdfast_common::proto::permitted;
+use holdfast_common::proto::is_permitted;
 use holdfast_common::raft::log::{self, LogEngine};
-use holdfast_common::raft::network::{Inbound, Outbound, RaftTimings, SnapshotLimits, Staging};
+use holdfast_common::raft::network::{
+    Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging,
+};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::storage::wal;
@@ -19,132 +22,133 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::Config;
-use super::memory::{Room, Shares};
-use super::quarantine::Found;
+use super::memory::{MemoryBudget, MemoryQuota};
+use super::quarantine::CorruptionReport;
 use super::service::StoreService;
 use super::{graceful_shutdown, quarantine};
-use crate::feed::{self, Feeds};
+use crate::feed::{self, FeedManager};
 use crate::health::disk_guard;
-use crate::health::disk_guard::{DiskGuard, Limits};
-use crate::health::peer_status::Complaints;
+use crate::health::disk_guard::{DiskGuard, DiskLimits};
+use crate::health::peer_status::PeerStatus;
 use crate::health::slow_disk::SlowDisks;
-use crate::hibernate::liveness::Liveness;
-use crate::hibernate::overload::Crowd;
-use crate::hibernate::pause_detector::Pulse;
-use crate::hibernate::store_support::Supports;
-use crate::hibernate::{self, Dormitory};
+use crate::hibernate::liveness::StoreLiveness;
+use crate::hibernate::overload::ActiveReplicas;
+use crate::hibernate::pause_detector::PauseDetector;
+use crate::hibernate::store_support::StoreSupport;
+use crate::hibernate::{self, HibernateContext};
 use crate::host;
 use crate::host::{Host, vote_embargo};
-use crate::lifecycle::local_state::Ledger;
+use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::{local_state, startup, unsafe_recovery};
-use crate::placement::heartbeat::dirty_set::News;
-use crate::replica::addresses::Addresses;
-use crate::replica::context::{Alarm, Site};
-use crate::replica::flow::Flow;
-use crate::replica::lock_conflicts::Meetings;
-use crate::replica::proposal_queue::Bounds;
-use crate::replica::range_index::Ranges;
-use crate::replica::read::lease::Terms;
+use crate::placement::heartbeat::dirty_set::DirtySet;
+use crate::replica::addresses::StoreAddresses;
+use crate::replica::context::{FatalSignal, StoreContext};
+use crate::replica::flow::FlowControl;
+use crate::replica::lock_conflicts::LockConflictCache;
+use crate::replica::proposal_queue::QueueLimits;
+use crate::replica::range_index::RangeIndex;
+use crate::replica::read::lease::LeaseConfig;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::consistency_check::Checks;
-use crate::worker::export_snapshot::Cuts;
+use crate::worker::consistency_check::ConsistencyChecker;
+use crate::worker::export_snapshot::ExportSnapshots;
 use crate::worker::{consistency_check, manual_compaction, tick, ttl_gc};
 
-/// Why a store does not start.
+/// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file or directory can't be used.
-    #[error("{what}: {error}")]
+    /// A file, directory or listen address cannot be used.
+    #[error("{target}: {error}")]
     Io {
-        /// What was tried.
-        what: String,
-        /// Why it failed.
+        /// The path or address.
+        target: String,
+        /// The underlying error.
         error: std::io::Error,
     },
-    /// The log does not open.
+    /// The Raft log engine cannot be opened.
     #[error(transparent)]
     OpenLog(#[from] wal::OpenError),
-    /// The log failed.
+    /// The Raft log engine failed.
     #[error(transparent)]
     Log(#[from] log::Error),
-    /// The data does not open.
+    /// The data engine cannot be opened.
     #[error(transparent)]
     OpenData(#[from] engine::OpenError),
-    /// The store's records can't be read.
+    /// The store's local state cannot be read.
     #[error(transparent)]
-    Ledger(#[from] local_state::Error),
-    /// What is on disk does not fit together.
+    LocalState(#[from] local_state::Error),
+    /// Crash recovery failed or found inconsistent on-disk state.
     #[error(transparent)]
-    Recover(#[from] startup::Error),
-    /// A range that was being brought back from its survivor here can't be.
+    Startup(#[from] startup::Error),
+    /// An interrupted unsafe recovery cannot be completed.
     #[error(transparent)]
-    Recovery(#[from] unsafe_recovery::Error),
-    /// A replica does not start.
+    UnsafeRecovery(#[from] unsafe_recovery::Error),
+    /// A replica cannot be started.
     #[error(transparent)]
     Replica(#[from] host::Error),
-    /// Raft's timings contradict each other.
-    #[error("Raft timings: {0}")]
+    /// The Raft timings are inconsistent.
+    #[error("invalid Raft timings: {0}")]
     Timings(#[from] openraft::ConfigError),
-    /// A thread of the runtime panicked.
+    /// The thread that opens the databases panicked.
     #[error("opening the databases was interrupted")]
     Interrupted,
 }
 
 impl Error {
-    /// Whether it came up after the databases were opened: what they hold may be why.
-    pub(crate) fn is_doubtful(&self) -> bool {
+    /// Returns true if the error occurred after the databases were opened, so their contents may be
+    /// the cause.
+    pub(crate) fn needs_verification(&self) -> bool {
         !matches!(
             self,
             Self::Io { .. } | Self::Timings(_) | Self::OpenLog(_) | Self::OpenData(_)
         )
     }
 
-    /// The damage that it tells of, if it says that what is on disk is not what was written.
-    pub(crate) fn damage(&self) -> Option<Found> {
-        let is_damage = match self {
-            Self::OpenLog(error) => matches!(error, wal::OpenError::Damaged { .. }),
-            Self::Log(error) => error.is_damage(),
-            Self::OpenData(error) => error.is_damage(),
-            Self::Ledger(error) => error.is_damage(),
-            Self::Recover(error) => error.is_damage(),
-            Self::Recovery(error) => error.is_damage(),
-            Self::Replica(error) => error.is_damage(),
+    /// Returns a corruption report if the error indicates on-disk corruption.
+    pub(crate) fn corruption(&self) -> Option<CorruptionReport> {
+        let is_corruption = match self {
+            Self::OpenLog(error) => matches!(error, wal::OpenError::Corrupt { .. }),
+            Self::Log(error) => error.is_corruption(),
+            Self::OpenData(error) => error.is_corruption(),
+            Self::LocalState(error) => error.is_corruption(),
+            Self::Startup(error) => error.is_corruption(),
+            Self::UnsafeRecovery(error) => error.is_corruption(),
+            Self::Replica(error) => error.is_corruption(),
             Self::Io { .. } | Self::Timings(_) | Self::Interrupted => false,
         };
         let file = match self {
-            Self::OpenLog(wal::OpenError::Damaged { file, .. })
-            | Self::OpenData(engine::OpenError::Journal(wal::OpenError::Damaged { file, .. })) => {
+            Self::OpenLog(wal::OpenError::Corrupt { file, .. })
+            | Self::OpenData(engine::OpenError::Wal(wal::OpenError::Corrupt { file, .. })) => {
                 Some(file.clone())
             }
             _ => None,
         };
         let reason = self.to_string();
-        is_damage.then_some(Found { file, reason })
+        is_corruption.then_some(CorruptionReport { file, reason })
     }
 }
 
-/// A store that runs.
+/// A running store.
 pub(crate) struct Store {
     pub host: Arc<Host>,
     pub log: LogEngine,
-    /// Where RPC is served.
+    /// Address of the RPC listener.
     pub rpc: SocketAddr,
     engine: Engine,
-    /// Ends the RPC service.
-    serving: CancellationToken,
-    /// Ends everything else.
-    background: CancellationToken,
+    /// Stops the RPC server.
+    stop_rpc: CancellationToken,
+    /// Stops the background tasks.
+    stop_background: CancellationToken,
     service: TaskTracker,
     tasks: TaskTracker,
-    grace: Duration,
+    shutdown_grace: Duration,
 }
 
 impl Store {
-    /// Opens the databases in `dir`, starts what is in them, and serves RPC.
+    /// Opens the databases in `dir`, starts their replicas and begins serving RPC.
     ///
     /// # Errors
-    /// See [`Error`]; nothing runs then.
+    /// See [`Error`]. On failure, nothing is left running.
     pub(crate) async fn start(
         config: &Config,
         dir: &Path,
@@ -153,168 +157,196 @@ impl Store {
         (client, tls): (Client, Option<Tls>),
     ) -> Result<Self, Error> {
         let timings = timings(config);
-        let Shares {
+        let MemoryBudget {
             engine,
             log,
-            waiting,
-            feeds,
-        } = config.memory().apart_from_others(store);
-        let (log, engine, disk) = open(dir, config, log, engine).await?;
-        let ledger = Ledger::open(log.clone())?;
-        unsafe_recovery::resume(&engine, &log, &ledger, store).await?;
-        let found = startup::recover(&engine, &log, &ledger).await?;
+            pending_write_bytes: pending_writes,
+            feed_bytes: feeds,
+        } = config.memory_budget().stagger_memtables(store);
+        let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
+        let local_state = LocalState::open(log.clone())?;
+        unsafe_recovery::resume(&engine, &log, &local_state, store).await?;
+        let replicas = startup::recover(&engine, &log, &local_state).await?;
         let staging = dir.join("snapshots");
-        let staging = Staging::open(&staging, SnapshotLimits::default()).map_err(io(|| display(&staging)))?;
+        let staging = SnapshotStaging::open(&staging, SnapshotLimits::default())
+            .map_err(io_error(|| display(&staging)))?;
 
-        let site = Arc::new(Site {
+        let ctx = Arc::new(StoreContext {
             store,
             engine: engine.clone(),
-            terms: Terms::for_election_timeout(timings.election_max),
-            leases: client.leases(),
-            grace: vote_embargo::after(&log, timings.election_max).await?,
+            lease_config: LeaseConfig::for_election_timeout(timings.election_max),
+            peer_leases: client.leases(),
+            vote_embargo: vote_embargo::startup_duration(&log, timings.election_max).await?,
             client: client.clone(),
-            addresses: Arc::new(Addresses::load(&log)?),
-            ranges: Ranges::default(),
+            addresses: Arc::new(StoreAddresses::load(&log)?),
+            ranges: RangeIndex::default(),
             staging: staging.clone(),
             disk,
-            shortages: Complaints::default(),
-            leaving: Complaints::default(),
+            almost_full_stores: PeerStatus::default(),
+            stopping_stores: PeerStatus::default(),
             slow_disks: SlowDisks::default(),
-            news: News::default(),
-            waiting: Bounds {
-                items: config.max_waiting,
-                bytes: config.max_waiting_bytes,
+            dirty_ranges: DirtySet::default(),
+            queue_limits: QueueLimits {
+                items: config.max_pending_requests,
+                bytes: config.max_pending_write_bytes,
             },
-            room: Room::new(waiting),
-            meetings: Meetings::default(),
-            alarm: Alarm::default(),
+            write_budget: MemoryQuota::new(pending_writes),
+            lock_conflicts: LockConflictCache::default(),
+            fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
-            flow: Flow::new(engine.memtable_bytes()),
-            dormitory: dormitory(config, &timings, log.progress()),
-            checks: Checks::new(config.check_pace()),
-            cuts: Cuts::default(),
-            feeds: Feeds::new(feeds),
+            flow: FlowControl::new(engine.memtable_bytes()),
+            hibernation: hibernate_context(config, &timings, log.stall_monitor()),
+            consistency_checks: ConsistencyChecker::new(config.consistency_check_config()),
+            export_snapshots: ExportSnapshots::default(),
+            feeds: FeedManager::new(feeds),
             started: clock::now(),
         });
-        let outbound = Outbound::new(client, site.addresses.clone(), staging.clone(), timings.clone());
-        let host = Host::new(site, log.clone(), ledger, outbound, &timings)?;
+        let outbound = Outbound::new(
+            client,
+            ctx.addresses.clone(),
+            staging.clone(),
+            timings.clone(),
+        );
+        let host = Host::new(ctx, log.clone(), local_state, outbound, &timings)?;
         let inbound = Inbound::new(host.clone(), staging);
         let service = Arc::new(StoreService::new(host.clone(), inbound));
-        let identity =
-            PeerInfo::new(Role::Store, store.0, config.name.clone()).with_lease(timings.election_max);
+        let peer_info = PeerInfo::new(Role::Store, store.0, config.name.clone())
+            .with_lease(timings.election_max);
         let server = ServerConfig {
-            grace: config.shutdown_grace(),
+            shutdown_grace: config.shutdown_grace(),
             tls,
-            permits: |caller, method| permitted(Role::Store, caller, method),
-            ..ServerConfig::new(identity, cluster)
+            is_method_allowed: |caller, method| is_permitted(Role::Store, caller, method),
+            ..ServerConfig::new(peer_info, cluster)
         };
         let server = Server::bind(&config.rpc, server, service)
             .await
-            .map_err(io(|| config.rpc.clone()))?;
-        let rpc = server.local_addr().map_err(io(|| config.rpc.clone()))?;
-        host.start_all(found).await?;
+            .map_err(io_error(|| config.rpc.clone()))?;
+        let rpc = server
+            .local_addr()
+            .map_err(io_error(|| config.rpc.clone()))?;
+        host.start_all(replicas).await?;
 
-        let running = Self {
+        let started = Self {
             host,
             log,
             rpc,
             engine,
-            serving: CancellationToken::new(),
-            background: CancellationToken::new(),
+            stop_rpc: CancellationToken::new(),
+            stop_background: CancellationToken::new(),
             service: TaskTracker::new(),
             tasks: TaskTracker::new(),
-            grace: config.shutdown_grace(),
+            shutdown_grace: config.shutdown_grace(),
         };
-        running.service.spawn(server.serve(running.serving.clone()));
-        running.look_after(config.expiry_pace());
-        Ok(running)
+        started
+            .service
+            .spawn(server.serve(started.stop_rpc.clone()));
+        started.spawn_background_tasks(config.ttl_gc_config());
+        Ok(started)
     }
 
-    /// The damage that one of the databases has met, if one has.
-    pub(crate) fn damage(&self) -> Option<Found> {
+    /// Returns a corruption report if either database has detected corruption.
+    pub(crate) fn corruption(&self) -> Option<CorruptionReport> {
         let data = self.engine.failure().borrow().clone();
         let log = self.log.failure().borrow().clone();
         let data = data
-            .filter(engine::Error::is_damage)
+            .filter(engine::Error::is_corruption)
             .map(|error| error.to_string());
-        let log = log.filter(log::Error::is_damage).map(|error| error.to_string());
-        data.or(log).map(|reason| Found { file: None, reason })
+        let log = log
+            .filter(log::Error::is_corruption)
+            .map(|error| error.to_string());
+        data.or(log)
+            .map(|reason| CorruptionReport { file: None, reason })
     }
 
-    /// Ends when the store can't go on, with the reason.
-    pub(crate) async fn failed(&self) -> String {
-        self.host.site.alarm.raised().await
+    /// Waits for a fatal error and returns its description.
+    pub(crate) async fn fatal_error(&self) -> String {
+        self.host.ctx.fatal.wait().await
     }
 
-    /// Stops in order: leaderships handed over, watchers sent elsewhere, no new requests, those in flight answered, groups shut
-    /// down, databases closed.
+    /// Shuts down gracefully: transfers leaders away, redirects watchers, stops accepting requests,
+    /// completes those in flight, stops the Raft groups and closes the databases.
     pub(crate) async fn stop(self) {
         graceful_shutdown::begin(&self.host).await;
-        // While they can still hear how far they are.
-        self.host.site.feeds.stop().await;
-        self.serving.cancel();
+        // Stop the watch streams while they can still be sent their final position.
+        self.host.ctx.feeds.stop().await;
+        self.stop_rpc.cancel();
         self.service.close();
-        // Raft goes on meanwhile, so what is in flight is answered.
-        if clock::timeout(self.grace, self.service.wait()).await.is_err() {
-            tracing::warn!("requests in flight did not end in time");
+        // Raft keeps running during this wait, so in-flight requests can complete.
+        if clock::timeout(self.shutdown_grace, self.service.wait())
+            .await
+            .is_err()
+        {
+            tracing::warn!("in-flight requests did not complete within shutdown_grace_ms");
         }
         graceful_shutdown::end(&self.host).await;
-        self.background.cancel();
+        self.stop_background.cancel();
         self.host.stop_all().await;
-        self.host.site.checks.stop().await;
-        self.host.site.cuts.stop().await;
-        // Whoever came after that.
-        self.host.site.feeds.stop().await;
+        self.host.ctx.consistency_checks.stop().await;
+        self.host.ctx.export_snapshots.stop().await;
+        // Stop any watch streams that were opened since the first call.
+        self.host.ctx.feeds.stop().await;
         self.tasks.close();
         self.tasks.wait().await;
         self.engine.close().await;
         self.log.close().await;
     }
 
-    fn look_after(&self, expiry: ttl_gc::Pace) {
-        let site = &self.host.site;
+    fn spawn_background_tasks(&self, ttl_gc: ttl_gc::TtlGcConfig) {
+        let ctx = &self.host.ctx;
         self.tasks
-            .spawn(tick::run(self.host.clone(), self.background.clone()));
-        self.tasks
-            .spawn(hibernate::run(self.host.clone(), self.background.clone()));
+            .spawn(tick::run(self.host.clone(), self.stop_background.clone()));
+        self.tasks.spawn(hibernate::run(
+            self.host.clone(),
+            self.stop_background.clone(),
+        ));
         self.tasks.spawn(consistency_check::scheduler::run(
             self.host.clone(),
-            self.background.clone(),
+            self.stop_background.clone(),
+        ));
+        self.tasks.spawn(ttl_gc::run(
+            self.host.clone(),
+            ttl_gc,
+            self.stop_background.clone(),
         ));
         self.tasks
-            .spawn(ttl_gc::run(self.host.clone(), expiry, self.background.clone()));
+            .spawn(feed::run(self.host.clone(), self.stop_background.clone()));
+        let (host, stopped) = (self.host.clone(), self.stop_background.clone());
+        self.tasks.spawn(async move {
+            stopped
+                .run_until_cancelled(host.end_startup_embargo())
+                .await
+        });
         self.tasks
-            .spawn(feed::run(self.host.clone(), self.background.clone()));
-        let (host, stopped) = (self.host.clone(), self.background.clone());
-        self.tasks
-            .spawn(async move { stopped.run_until_cancelled(host.end_grace()).await });
-        self.tasks.spawn(site.disk.clone().watch(self.background.clone()));
-        self.tasks
-            .spawn(manual_compaction::run(self.host.clone(), self.background.clone()));
-        self.watch_failure("the data", self.engine.failure());
-        self.watch_failure("the log", self.log.failure());
+            .spawn(ctx.disk.clone().run(self.stop_background.clone()));
+        self.tasks.spawn(manual_compaction::run(
+            self.host.clone(),
+            self.stop_background.clone(),
+        ));
+        self.watch_failure("data engine", self.engine.failure());
+        self.watch_failure("Raft log engine", self.log.failure());
     }
 
-    /// Raises the alarm when a database fails: what it holds can't be relied upon until it is opened again.
-    fn watch_failure<E>(&self, what: &'static str, mut failure: watch::Receiver<Option<E>>)
+    /// Raises a fatal error when a database fails, because its contents cannot be trusted until it
+    /// is reopened.
+    fn watch_failure<E>(&self, component: &'static str, mut failure: watch::Receiver<Option<E>>)
     where
         E: std::fmt::Display + Send + Sync + 'static,
     {
-        let (site, stopped) = (self.host.site.clone(), self.background.clone());
+        let (ctx, stopped) = (self.host.ctx.clone(), self.stop_background.clone());
         self.tasks.spawn(async move {
-            let failed = stopped
+            let result = stopped
                 .run_until_cancelled(failure.wait_for(Option::is_some))
                 .await;
-            if let Some(Ok(failure)) = failed
+            if let Some(Ok(failure)) = result
                 && let Some(error) = failure.as_ref()
             {
-                site.alarm.raise(format!("{what}: {error}"));
+                ctx.fatal.raise(format!("{component}: {error}"));
             }
         });
     }
 }
 
-/// The timings that groups run by.
+/// Builds the Raft timings from the configuration.
 fn timings(config: &Config) -> RaftTimings {
     RaftTimings {
         heartbeat: Duration::from_millis(config.raft_heartbeat_ms),
@@ -324,60 +356,69 @@ fn timings(config: &Config) -> RaftTimings {
     }
 }
 
-fn dormitory(config: &Config, timings: &RaftTimings, log: log::Progress) -> Dormitory {
+fn hibernate_context(
+    config: &Config,
+    timings: &RaftTimings,
+    log: log::DiskStallMonitor,
+) -> HibernateContext {
     let after = Duration::from_millis(config.hibernate_after_ms);
-    Dormitory {
+    HibernateContext {
         incarnation: clock::random_id(),
-        after: (!after.is_zero()).then_some(after),
-        heartbeat: timings.heartbeat,
+        hibernate_after: (!after.is_zero()).then_some(after),
+        heartbeat_interval: timings.heartbeat,
         election_min: timings.election_min,
-        // Where nobody sleeps, nothing is to be had from hurrying them.
-        crowd: Crowd::of_more_than(if after.is_zero() {
+        // The active-replica limit has no use when hibernation is disabled.
+        active_replicas: ActiveReplicas::with_limit(if after.is_zero() {
             usize::MAX
         } else {
-            config.hibernate_crowd
+            config.hibernate_max_active_replicas
         }),
-        liveness: Liveness::new(timings.election_max),
-        pulse: Pulse::begin(clock::now(), timings.heartbeat),
-        supports: Supports::default(),
-        log,
-        hung: AtomicBool::new(false),
+        liveness: StoreLiveness::new(timings.election_max),
+        pause_detector: PauseDetector::new(clock::now(), timings.heartbeat),
+        support: StoreSupport::default(),
+        log_progress: log,
+        log_stalled: AtomicBool::new(false),
     }
 }
 
-/// Opens both databases and takes a first look at the disk, where blocking is allowed.
-async fn open(
+/// Opens both databases and takes the first disk usage measurement, on a blocking thread.
+async fn open_storage(
     dir: &Path,
     config: &Config,
-    for_log: log::Options,
-    for_engine: engine::Options,
+    log_options: log::LogOptions,
+    engine_options: engine::Options,
 ) -> Result<(LogEngine, Engine, Arc<DiskGuard>), Error> {
     let (dir, limits) = (
         dir.to_owned(),
-        Limits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes),
+        DiskLimits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes),
     );
-    let open = move || {
-        disk_guard::make_room(&dir).map_err(io(|| display(&dir)))?;
-        if let Some(doubt) = quarantine::doubt(&dir) {
+    let open_all = move || {
+        disk_guard::release_reserve_if_full(&dir).map_err(io_error(|| display(&dir)))?;
+        if let Some(reason) = quarantine::verification_reason(&dir) {
             tracing::warn!(
-                doubt,
-                "the store failed before: every table is read before anything is used"
+                reason,
+                "the previous run failed; verifying all SSTs before startup"
             );
-            quarantine::read_tables(&dir)?;
+            quarantine::verify_ssts(&dir)?;
         }
-        let (engine, log) = blocking::side_by_side(
-            || Engine::open(&dir.join("data"), for_engine),
-            || LogEngine::open(&dir.join("raft"), for_log),
+        let (engine, log) = blocking::join(
+            || Engine::open(&dir.join("data"), engine_options),
+            || LogEngine::open(&dir.join("raft"), log_options),
         );
         let (log, engine) = (log?, engine?);
-        let disk = DiskGuard::new(&dir, limits).map_err(io(|| display(&dir)))?;
+        let disk = DiskGuard::new(&dir, limits).map_err(io_error(|| display(&dir)))?;
         Ok((log, engine, Arc::new(disk)))
     };
-    blocking::run(open).await.map_err(|_| Error::Interrupted)?
+    blocking::run(open_all)
+        .await
+        .map_err(|_| Error::Interrupted)?
 }
 
-fn io(what: impl FnOnce() -> String) -> impl FnOnce(std::io::Error) -> Error {
-    move |error| Error::Io { what: what(), error }
+fn io_error(target: impl FnOnce() -> String) -> impl FnOnce(std::io::Error) -> Error {
+    move |error| Error::Io {
+        target: target(),
+        error,
+    }
 }
 
 fn display(path: &Path) -> String {

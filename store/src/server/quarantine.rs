@@ -1,12 +1,15 @@
-//! A store that found damage never takes part again with what it has.
+//! Quarantine of corrupt data directories. A store that detects corruption never rejoins the
+//! cluster with that data.
 //!
-//! Before the process ends it puts a mark into its directory: [`Mark`]. A start on a marked directory is refused. With
-//! `rebuild_damaged` it asks the placement driver first whether every range there can do without this store; if so, the driver gives
-//! the store's id up for good, everything in the directory is moved into `quarantine-<time>`, and the start goes on as that of a
-//! **new** store, to which the others bring what they have.
+//! Before exiting, the store writes a [`QuarantineMarker`] to its data directory, and later starts
+//! are rejected. With `rebuild_corrupt`, the store first asks the placement driver whether every
+//! range can do without it. If so, the placement driver retires the store ID permanently, the
+//! contents of the directory move to `quarantine-<time>`, and the process starts as a **new** store
+//! whose replicas are rebuilt from the other stores.
 //!
-//! A failure whose cause is not known leaves a [doubt](set_doubt) instead: the next start reads every table whole before it opens
-//! anything, and reads it all from the disk.
+//! A failure with an unknown cause leaves a [verification request](request_verification), the
+//! `DOUBT` file, instead. The next start then drops the cached pages of its files and verifies
+//! every SST before opening the databases.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -18,115 +21,125 @@ use holdfast_common::types::ids::{ClusterId, StoreId};
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 
-/// The layout of `QUARANTINE` that this build writes and reads.
+/// Format version of the `QUARANTINE` file.
 const FORMAT: u32 = 1;
 
-const MARK_FILE: &str = "QUARANTINE";
-const DOUBT_FILE: &str = "DOUBT";
-/// What begins the names of the directories to which damaged data is moved.
-pub(crate) const ASIDE_PREFIX: &str = "quarantine-";
+const MARKER_FILE: &str = "QUARANTINE";
+const VERIFY_REQUEST_FILE: &str = "DOUBT";
+/// Name prefix of the subdirectories that corrupt data is moved to.
+pub(crate) const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
 
-/// The databases of a store.
+/// Subdirectories of the store's two databases.
 pub(crate) const DATABASES: [&str; 2] = ["raft", "data"];
 
-/// Damage that was found.
+/// Description of detected corruption.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// In which file, or in what else.
+pub struct CorruptionReport {
+    /// The corrupt file, if known.
     pub file: Option<PathBuf>,
-    /// What it is.
+    /// Description of the problem.
     pub reason: String,
 }
 
-/// Says that what a directory holds is damaged, and whose it was.
+/// Contents of the `QUARANTINE` file, which marks a directory as corrupt and identifies the store
+/// that owned it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Mark {
+pub struct QuarantineMarker {
     format: u32,
-    /// When the damage was found: wall time, milliseconds.
+    /// Wall-clock time of detection, in milliseconds.
     pub at_ms: u64,
-    /// What was found.
+    /// Description of the corruption.
     pub reason: String,
-    /// In which file, where that is known.
+    /// The corrupt file, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<PathBuf>,
-    /// The store that it was, if it ever registered.
+    /// Cluster and store IDs, if the store ever registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<(ClusterId, StoreId)>,
-    /// Random, minted with the directory.
+    /// Random nonce of the directory, from `IDENTITY`.
     pub directory: u64,
 }
 
-impl Mark {
-    /// A mark that is to be set now.
-    pub fn new(found: Found, store: Option<(ClusterId, StoreId)>, directory: u64) -> Self {
+impl QuarantineMarker {
+    /// Creates a marker with the current time.
+    pub fn new(
+        corruption: CorruptionReport,
+        store: Option<(ClusterId, StoreId)>,
+        directory: u64,
+    ) -> Self {
         Self {
             format: FORMAT,
             at_ms: clock::wall_ms(),
-            reason: found.reason,
-            file: found.file,
+            reason: corruption.reason,
+            file: corruption.file,
             store,
             directory,
         }
     }
 }
 
-/// Puts a mark into the directory, durably. One that is there stays: it was the first.
-pub(crate) fn set_mark(dir: &Path, mark: &Mark) -> io::Result<()> {
-    if read_mark(dir)?.is_some() {
+/// Durably writes the marker. An existing marker is kept, because it describes the first
+/// corruption.
+pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<()> {
+    if read_marker(dir)?.is_some() {
         return Ok(());
     }
-    let text = serde_json::to_vec_pretty(mark)?;
-    replace(dir, MARK_FILE, &text)
+    let text = serde_json::to_vec_pretty(marker)?;
+    write_atomically(dir, MARKER_FILE, &text)
 }
 
-/// The mark in a directory. One that makes no sense is a mark all the same.
+/// Reads the directory's marker, if any. An unparsable marker still counts as a marker.
 ///
 /// # Errors
-/// The file system does not say whether there is one: too many files may be open just now. A store is given up for a mark, so that is none.
-pub(crate) fn read_mark(dir: &Path) -> io::Result<Option<Mark>> {
-    let text = match fs::read(dir.join(MARK_FILE)) {
+/// Fails if the file cannot be read, for example because too many files are open. A marker causes
+/// the store to be given up, so an I/O error must not count as one.
+pub(crate) fn read_marker(dir: &Path) -> io::Result<Option<QuarantineMarker>> {
+    let text = match fs::read(dir.join(MARKER_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read?,
     };
     let unreadable = |error: serde_json::Error| {
-        let reason = format!("{MARK_FILE} can't be read ({error})");
-        Mark::new(Found { file: None, reason }, None, 0)
+        let reason = format!("cannot parse {MARKER_FILE} ({error})");
+        QuarantineMarker::new(CorruptionReport { file: None, reason }, None, 0)
     };
-    Ok(Some(serde_json::from_slice(&text).unwrap_or_else(unreadable)))
+    Ok(Some(
+        serde_json::from_slice(&text).unwrap_or_else(unreadable),
+    ))
 }
 
-/// Notes that the next start has to look at everything before it uses any of it.
-pub(crate) fn set_doubt(dir: &Path, reason: &str) -> io::Result<()> {
-    replace(dir, DOUBT_FILE, reason.as_bytes())
+/// Makes the next start verify all data before using it.
+pub(crate) fn request_verification(dir: &Path, reason: &str) -> io::Result<()> {
+    write_atomically(dir, VERIFY_REQUEST_FILE, reason.as_bytes())
 }
 
-/// Why everything is to be looked at, if it is.
-pub(crate) fn doubt(dir: &Path) -> Option<String> {
-    match fs::read(dir.join(DOUBT_FILE)) {
+/// Returns the reason for a pending verification request, if there is one.
+pub(crate) fn verification_reason(dir: &Path) -> Option<String> {
+    match fs::read(dir.join(VERIFY_REQUEST_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
     }
 }
 
-/// Everything was looked at, and nothing found.
-pub(crate) fn dispel_doubt(dir: &Path) -> io::Result<()> {
-    match fs::remove_file(dir.join(DOUBT_FILE)) {
+/// Removes the verification request after a verification found no corruption.
+pub(crate) fn clear_verification_request(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(VERIFY_REQUEST_FILE)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Reads every table of the databases in `dir` whole. Journals and manifests, which whoever opens them reads, come from the disk then, too.
+/// Verifies every SST of both databases in full. Also drops the page cache for their files, so that
+/// WAL files and manifests are read from disk when the databases are opened.
 ///
 /// # Errors
-/// The first that is damaged, or can't be read.
-pub(crate) fn read_tables(dir: &Path) -> Result<(), wal::OpenError> {
+/// Returns the error for the first SST that is corrupt or unreadable.
+pub(crate) fn verify_ssts(dir: &Path) -> Result<(), wal::OpenError> {
     for database in DATABASES {
         let database = dir.join(database);
-        forget_cached(&database).map_err(|error| wal::OpenError::io(&database, error))?;
-        for table in wal::tables(&database)? {
-            if let Some(defect) = wal::verify(&table, |_| {})? {
+        drop_page_cache(&database).map_err(|error| wal::OpenError::io(&database, error))?;
+        for sst in wal::list_ssts(&database)? {
+            if let Some(defect) = wal::verify_sst(&sst, |_| {})? {
                 return Err(defect.into());
             }
         }
@@ -134,9 +147,10 @@ pub(crate) fn read_tables(dir: &Path) -> Result<(), wal::OpenError> {
     Ok(())
 }
 
-/// Has every file below `dir` read from the disk when it is read next. After a sync that failed the system's cache still has what could not be
-/// written, and takes it for written: a replica would count entries that the next power cut takes away.
-fn forget_cached(dir: &Path) -> io::Result<()> {
+/// Evicts every file under `dir` from the page cache. After a failed fsync, the cache still holds
+/// the unwritten pages but marks them clean, so a replica would rely on entries that the next power
+/// failure loses.
+fn drop_page_cache(dir: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -144,54 +158,59 @@ fn forget_cached(dir: &Path) -> io::Result<()> {
     for entry in entries {
         let path = entry?.path();
         if path.is_dir() {
-            forget_cached(&path)?;
+            drop_page_cache(&path)?;
             continue;
         }
         let file = File::open(&path)?;
-        // What is yet to be written would stay in the cache.
+        // Sync first, because dirty pages are not evicted.
         file.sync_all()?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     }
     Ok(())
 }
 
-/// Moves what is in a marked directory aside, so that it is an empty store's; returns where to. If a crash comes between, the mark
-/// is still there, and the next call goes on. `keep` are names that stay.
-pub(crate) fn set_aside(dir: &Path, mark: &Mark, keep: &[&str]) -> io::Result<PathBuf> {
-    let aside = dir.join(format!("{ASIDE_PREFIX}{}", mark.at_ms));
-    fs::create_dir_all(&aside)?;
-    sync(dir)?;
+/// Moves the contents of a quarantined directory, except the names in `keep`, into a subdirectory
+/// and returns its path. The directory then counts as empty. After a crash midway, the marker is
+/// still in place and the next call resumes.
+pub(crate) fn move_to_quarantine(
+    dir: &Path,
+    marker: &QuarantineMarker,
+    keep: &[&str],
+) -> io::Result<PathBuf> {
+    let quarantine_dir = dir.join(format!("{QUARANTINE_DIR_PREFIX}{}", marker.at_ms));
+    fs::create_dir_all(&quarantine_dir)?;
+    sync_dir(dir)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         names.push(entry?.file_name());
     }
-    let stays = |name: &std::ffi::OsString| {
+    let is_kept = |name: &std::ffi::OsString| {
         let name = name.to_string_lossy();
-        name == MARK_FILE || name.starts_with(ASIDE_PREFIX) || keep.contains(&&*name)
+        name == MARKER_FILE || name.starts_with(QUARANTINE_DIR_PREFIX) || keep.contains(&&*name)
     };
-    for name in names.iter().filter(|name| !stays(name)) {
-        fs::rename(dir.join(name), aside.join(name))?;
+    for name in names.iter().filter(|name| !is_kept(name)) {
+        fs::rename(dir.join(name), quarantine_dir.join(name))?;
     }
-    sync(&aside)?;
-    // Last: without it the directory passes for an empty one.
-    fs::rename(dir.join(MARK_FILE), aside.join(MARK_FILE))?;
-    sync(&aside)?;
-    sync(dir)?;
-    Ok(aside)
+    sync_dir(&quarantine_dir)?;
+    // Move the marker last: without it, the directory counts as empty.
+    fs::rename(dir.join(MARKER_FILE), quarantine_dir.join(MARKER_FILE))?;
+    sync_dir(&quarantine_dir)?;
+    sync_dir(dir)?;
+    Ok(quarantine_dir)
 }
 
-/// Writes a file so that after a crash all or nothing of it is there.
-fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+/// Writes a file so that a crash never leaves it partially written.
+fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
     file.write_all(content)?;
     file.write_all(b"\n")?;
     file.sync_all()?;
     fs::rename(&temporary, dir.join(name))?;
-    sync(dir)
+    sync_dir(dir)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -199,12 +218,12 @@ fn sync(dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn mark() -> Mark {
-        let found = Found {
+    fn marker() -> QuarantineMarker {
+        let corruption = CorruptionReport {
             file: Some("data/keyspaces/1/tables/7".into()),
-            reason: "the table's checksum does not match".to_owned(),
+            reason: "SST checksum mismatch".to_owned(),
         };
-        Mark::new(found, Some((ClusterId(7), StoreId(3))), 99)
+        QuarantineMarker::new(corruption, Some((ClusterId(7), StoreId(3))), 99)
     }
 
     fn names(dir: &Path) -> Vec<String> {
@@ -217,48 +236,60 @@ mod tests {
     }
 
     #[test]
-    fn the_first_mark_stays_and_one_that_cant_be_read_is_one() {
+    fn first_marker_is_kept_and_unparsable_marker_counts() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(read_mark(dir.path()).unwrap(), None);
-        set_mark(dir.path(), &mark()).unwrap();
-        let later = Mark { at_ms: 1, ..mark() };
-        set_mark(dir.path(), &later).unwrap();
-        let read = read_mark(dir.path()).unwrap().unwrap();
-        assert_eq!((read.directory, read.store), (99, mark().store));
+        assert_eq!(read_marker(dir.path()).unwrap(), None);
+        write_marker(dir.path(), &marker()).unwrap();
+        let later = QuarantineMarker {
+            at_ms: 1,
+            ..marker()
+        };
+        write_marker(dir.path(), &later).unwrap();
+        let read = read_marker(dir.path()).unwrap().unwrap();
+        assert_eq!((read.directory, read.store), (99, marker().store));
         assert_ne!(read.at_ms, 1);
-        fs::write(dir.path().join(MARK_FILE), "{\"format\"").unwrap();
-        assert_eq!(read_mark(dir.path()).unwrap().unwrap().store, None);
+        fs::write(dir.path().join(MARKER_FILE), "{\"format\"").unwrap();
+        assert_eq!(read_marker(dir.path()).unwrap().unwrap().store, None);
     }
 
     #[test]
-    fn a_doubt_lasts_until_it_is_dispelled() {
+    fn verification_request_persists_until_cleared() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(doubt(dir.path()), None);
-        set_doubt(dir.path(), "the data: poisoned").unwrap();
-        assert_eq!(doubt(dir.path()).as_deref(), Some("the data: poisoned\n"));
-        dispel_doubt(dir.path()).unwrap();
-        dispel_doubt(dir.path()).unwrap();
-        assert_eq!(doubt(dir.path()), None);
+        assert_eq!(verification_reason(dir.path()), None);
+        request_verification(dir.path(), "the data: poisoned").unwrap();
+        assert_eq!(
+            verification_reason(dir.path()).as_deref(),
+            Some("the data: poisoned\n")
+        );
+        clear_verification_request(dir.path()).unwrap();
+        clear_verification_request(dir.path()).unwrap();
+        assert_eq!(verification_reason(dir.path()), None);
     }
 
     #[test]
-    fn everything_but_what_is_to_stay_is_moved_and_a_move_that_was_cut_short_goes_on() {
+    fn interrupted_move_resumes_and_skips_kept_files() {
         let dir = tempfile::tempdir().unwrap();
-        let mark = mark();
+        let marker = marker();
         fs::create_dir(dir.path().join("data")).unwrap();
         fs::create_dir(dir.path().join("quarantine-5")).unwrap();
         for name in ["LOCK", "IDENTITY"] {
             fs::write(dir.path().join(name), name).unwrap();
         }
-        set_mark(dir.path(), &mark).unwrap();
-        // As a crash may leave it: some is moved already.
-        let aside = dir.path().join(format!("quarantine-{}", mark.at_ms));
-        fs::create_dir(&aside).unwrap();
-        fs::create_dir(aside.join("raft")).unwrap();
+        write_marker(dir.path(), &marker).unwrap();
+        // Simulate a crash after some files were already moved.
+        let quarantine_dir = dir.path().join(format!("quarantine-{}", marker.at_ms));
+        fs::create_dir(&quarantine_dir).unwrap();
+        fs::create_dir(quarantine_dir.join("raft")).unwrap();
 
-        assert_eq!(set_aside(dir.path(), &mark, &["LOCK"]).unwrap(), aside);
-        assert_eq!(names(&aside), ["IDENTITY", "QUARANTINE", "data", "raft"]);
-        let left = format!("quarantine-{}", mark.at_ms);
-        assert_eq!(names(dir.path()), ["LOCK", &left, "quarantine-5"]);
+        assert_eq!(
+            move_to_quarantine(dir.path(), &marker, &["LOCK"]).unwrap(),
+            quarantine_dir
+        );
+        assert_eq!(
+            names(&quarantine_dir),
+            ["IDENTITY", "QUARANTINE", "data", "raft"]
+        );
+        let dir_name = format!("quarantine-{}", marker.at_ms);
+        assert_eq!(names(dir.path()), ["LOCK", &dir_name, "quarantine-5"]);
     }
 }

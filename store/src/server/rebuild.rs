@@ -1,10 +1,10 @@
-//! From damaged data to a new store: see [`quarantine`](crate::server::quarantine).
+//! Rebuilding a corrupt store as a new, empty store; see [`quarantine`](crate::server::quarantine).
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
-use holdfast_common::proto::recovery::Lose;
+use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::{method, placement};
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::security::tls::Tls;
@@ -13,109 +13,130 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
 use super::identity::DataDir;
-use super::quarantine::Mark;
+use super::quarantine::QuarantineMarker;
 use crate::Error;
 
-/// How long a store that is about to end tries to tell the placement driver of its damage.
-const PARTING: Duration = Duration::from_secs(3);
+/// Time that an exiting store spends trying to report corruption to the placement driver.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause after an answer that may be another one soon.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Delay before retrying after a rejection that may be temporary.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How long one call may try before it is told of in the log; then the next begins.
-const ROUND: Duration = Duration::from_secs(10);
+/// Timeout of one call. A timeout is logged and the call is retried.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Takes the store's directory, rebuilt if it is damaged and that is wanted; none if the process was told to stop meanwhile.
+/// Locks the data directory. If it is quarantined and `rebuild_corrupt` is set, resets it first.
+/// Returns `None` if shutdown was requested in the meantime.
 ///
 /// # Errors
-/// It can't be used, or the cluster can't do without what is in it.
-pub(crate) async fn claim(
+/// Fails if the directory cannot be used or the placement driver rejects the rebuild.
+pub(crate) async fn acquire_data_dir(
     config: &Config,
     tls: Option<&Tls>,
     shutdown: &CancellationToken,
 ) -> Result<Option<DataDir>, Error> {
-    let refused = match DataDir::claim(&config.data_dir, &config.name) {
+    let error = match DataDir::acquire(&config.data_dir, &config.name) {
         Ok(dir) => return Ok(Some(dir)),
-        Err(refused) => refused,
+        Err(error) => error,
     };
-    let Some(mark) = refused.mark().cloned() else {
-        return Err(refused.into());
+    let Some(marker) = error.marker().cloned() else {
+        return Err(error.into());
     };
-    let placement = placement(config, tls, &mark);
-    // Whose it was has to be known: else nobody could say whether the others can do without it.
-    if !config.rebuild_damaged || mark.store.is_none() {
-        part(&placement, &mark).await;
-        return Err(refused.into());
+    let placement = placement_client(config, tls, &marker);
+    // Without the store ID, the placement driver cannot check that the cluster can do without this
+    // data.
+    if !config.rebuild_corrupt || marker.store.is_none() {
+        notify_corruption(&placement, &marker).await;
+        return Err(error.into());
     }
-    let Some(given_up) = shutdown.run_until_cancelled(give_up(&placement, &mark)).await else {
+    let Some(result) = shutdown
+        .run_until_cancelled(retire_store(&placement, &marker))
+        .await
+    else {
         return Ok(None);
     };
-    given_up?;
-    let aside = DataDir::set_aside(&config.data_dir, &mark)?;
+    result?;
+    let quarantine_dir = DataDir::move_to_quarantine(&config.data_dir, &marker)?;
     tracing::warn!(
-        aside = %aside.display(), reason = mark.reason,
-        "what the directory held is damaged and was moved aside: this store joins as a new one"
+        quarantine_dir = %quarantine_dir.display(), reason = marker.reason,
+        "moved corrupt data aside; joining as a new store"
     );
-    Ok(Some(DataDir::claim(&config.data_dir, &config.name)?))
+    Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?))
 }
 
-fn placement(config: &Config, tls: Option<&Tls>, mark: &Mark) -> PlacementClient {
+fn placement_client(
+    config: &Config,
+    tls: Option<&Tls>,
+    marker: &QuarantineMarker,
+) -> PlacementClient {
     let cluster = ClusterIdCell::default();
-    if let Some((id, _)) = mark.store {
-        // A cell that was just made takes any cluster.
+    if let Some((id, _)) = marker.store {
+        // Setting a new cell cannot fail.
         let _ = cluster.set(id);
     }
-    let node = mark.store.map_or(StoreId::NONE, |(_, store)| store);
-    let identity = PeerInfo::new(Role::Store, node.0, config.name.clone());
+    let node = marker.store.map_or(StoreId::NONE, |(_, store)| store);
+    let peer_info = PeerInfo::new(Role::Store, node.0, config.name.clone());
     let client = ClientConfig {
         tls: tls.cloned(),
         ..ClientConfig::default()
     };
-    PlacementClient::new(config.placement.clone(), Client::new(client, cluster, identity))
+    PlacementClient::new(
+        config.placement.clone(),
+        Client::new(client, cluster, peer_info),
+    )
 }
 
-/// Tells the placement driver, as far as that is quick, so that it need not wait until the store counts as down.
-pub(crate) async fn part(placement: &PlacementClient, mark: &Mark) {
-    if let Err(error) = tell(placement, mark, PARTING).await {
-        tracing::warn!(%error, "the placement driver did not give this store up: it waits until the store counts as down");
+/// Makes a brief, best-effort attempt to report the corruption, so that the placement driver need
+/// not wait until the store counts as down.
+pub(crate) async fn notify_corruption(placement: &PlacementClient, marker: &QuarantineMarker) {
+    if let Err(error) = report_store_lost(placement, marker, NOTIFY_TIMEOUT).await {
+        tracing::warn!(%error, "failed to report the corrupt store as lost; the placement driver \
+            will wait until it counts as down");
     }
 }
 
-/// Has the placement driver give the store up, trying until a leading member does.
-async fn give_up(placement: &PlacementClient, mark: &Mark) -> Result<(), Error> {
+/// Asks the placement driver to give up this store, retrying until its leader agrees.
+async fn retire_store(placement: &PlacementClient, marker: &QuarantineMarker) -> Result<(), Error> {
     loop {
-        match tell(placement, mark, ROUND).await {
+        match report_store_lost(placement, marker, CALL_TIMEOUT).await {
             Ok(()) => return Ok(()),
-            Err(CallError::GaveUp { last }) => tracing::warn!(last, "waiting for the placement driver"),
-            // The others may be on their way, or what the driver has forgotten; nothing is touched before.
-            Err(CallError::Refused(
-                needed @ (placement::Error::StillNeeded { .. } | placement::Error::Stranger(_)),
-            )) => {
-                tracing::warn!(%needed, "this store's damaged data is not set aside");
-                clock::sleep(PAUSE).await;
+            Err(CallError::DeadlineExceeded { last_error: last }) => {
+                tracing::warn!(last, "waiting for the placement driver")
             }
-            Err(refused) => return Err(Error::Refused(refused)),
+            // Other replicas may be coming back, or the placement driver's state may be restored.
+            // Leave the data untouched until then.
+            Err(CallError::Rejected(
+                error @ (placement::Error::WouldLoseQuorum { .. } | placement::Error::StateLost(_)),
+            )) => {
+                tracing::warn!(%error, "cannot move corrupt data aside yet; retrying");
+                clock::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(Error::Rejected(error)),
         }
     }
 }
 
-async fn tell(placement: &PlacementClient, mark: &Mark, within: Duration) -> Result<(), CallError> {
-    let Some((cluster, store)) = mark.store else {
+async fn report_store_lost(
+    placement: &PlacementClient,
+    marker: &QuarantineMarker,
+    timeout: Duration,
+) -> Result<(), CallError> {
+    let Some((cluster, store)) = marker.store else {
         return Ok(());
     };
-    let lose = Lose {
+    let request = CorruptionReport {
         cluster,
         store,
-        directory: mark.directory,
-        reason: mark.reason.clone(),
+        directory_id: marker.directory,
+        reason: marker.reason.clone(),
     };
-    let deadline = clock::now() + within;
+    let deadline = clock::now() + timeout;
     match placement
-        .call::<_, ()>(method::PLACEMENT_LOSE, &lose, deadline)
+        .call::<_, ()>(method::PLACEMENT_REPORT_CORRUPTION, &request, deadline)
         .await
     {
-        // It is gone already.
-        Err(CallError::Refused(placement::Error::UnknownStore(_))) => Ok(()),
-        told => told,
+        // The store was already removed.
+        Err(CallError::Rejected(placement::Error::UnknownStore(_))) => Ok(()),
+        result => result,
     }
 }

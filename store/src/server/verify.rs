@@ -1,8 +1,12 @@
-//! Whether all that a stopped store has on disk can be read, and fits together: `holdfast store verify`.
+//! Offline integrity check of a stopped store's data directory: `holdfast store verify`.
 //!
-//! The databases are opened as a start opens them: their journals are checked, and a last batch that a crash left unfinished, and
-//! that nobody was told of, is cut off. Before that every table is read whole and compared with the checksum that its manifest has of it,
-//! and after it every entry of every log and every row is read and decoded. Nothing is mended: what is damaged is replaced by the copies of other stores, under a new identity.
+//! First, every SST is read in full and compared with the checksum in its manifest. Then the
+//! databases are opened as at startup: their WALs are verified, and a final batch that a crash left
+//! incomplete, and that was never acknowledged, is truncated. Finally, every Raft log entry and
+//! every row is read and decoded.
+//!
+//! Nothing is repaired. A corrupt store is rebuilt from the replicas on other stores, under a new
+//! identity.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,141 +28,144 @@ use super::quarantine::DATABASES;
 use crate::fsm::command::Command;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state_machine;
-use crate::lifecycle::local_state::Ledger;
+use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::startup;
-use crate::storage::engine::{Engine, View};
+use crate::storage::engine::{Engine, EngineSnapshot};
 use crate::storage::keys::Interval;
 use crate::storage::record::Header;
 use crate::storage::{engine, keys};
 
-/// Most findings that are told; the rest are counted.
-const MAX_TOLD: usize = 100;
+/// Maximum number of corruptions described in the report. The rest are only counted.
+const MAX_REPORTED: usize = 100;
 
-/// Rows between two words of progress.
-const ROWS_A_WORD: u64 = 16_384;
+/// Number of rows between progress callbacks.
+const PROGRESS_INTERVAL_ROWS: u64 = 16_384;
 
-/// What there is, and what is wrong with it.
+/// Contents of a store's data directory and the corruption found in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Report {
-    /// The store, if it ever registered.
+pub struct VerifyReport {
+    /// The store's id, if it ever registered.
     pub store: Option<u64>,
-    /// Files of rows, both databases'.
-    pub tables: u64,
-    /// Replicas that have data.
+    /// Number of SST files in both databases.
+    pub ssts: u64,
+    /// Number of replicas that have data.
     pub ranges: u64,
-    /// Replicas that have a log.
+    /// Number of replicas that have a Raft log.
     pub logs: u64,
-    /// Entries of logs.
+    /// Number of Raft log entries.
     pub entries: u64,
-    /// Records, expired ones too.
+    /// Number of records, including expired ones.
     pub records: u64,
-    /// Names that clients gave writes.
-    pub tokens: u64,
-    /// Entries whose outcomes are remembered.
+    /// Number of idempotency keys.
+    pub idempotency_keys: u64,
+    /// Number of log entries whose write outcomes are retained.
     pub outcomes: u64,
-    /// Keys that transactions hold.
+    /// Number of transaction locks.
     pub locks: u64,
-    /// Transactions that have committed, and are not done in other ranges.
+    /// Number of committed transactions that have not finished in other ranges.
     pub decisions: u64,
-    /// Records, names of writes, locks and transactions of no range that is here. They hurt nobody; what a removal that was cut short has left, a
-    /// start removes.
-    pub strays: u64,
-    /// Bytes of keys and values in the data.
+    /// Number of records, idempotency keys, locks and decisions outside every local range. They are
+    /// harmless: startup deletes the rows left by an interrupted replica removal.
+    pub orphans: u64,
+    /// Total size of the keys and values in the data, in bytes.
     pub bytes: u64,
-    /// How much is damaged.
-    pub damaged: u64,
-    /// What is, and how; the first 100.
-    pub damage: Vec<String>,
+    /// Number of corruptions found.
+    pub corrupt: u64,
+    /// Descriptions of the first 100 corruptions.
+    pub corruptions: Vec<String>,
 }
 
-/// Why nothing was looked at.
+/// A failure to run the verification.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The directory is not a store's, or is in use.
+    /// The directory is not a store's data directory, or is in use.
     #[error(transparent)]
     Directory(#[from] identity::Error),
-    /// The thread that looked ended early.
-    #[error("the examination was interrupted")]
+    /// The verification thread ended early.
+    #[error("verification was interrupted")]
     Interrupted,
 }
 
-impl Report {
-    fn found(&mut self, what: impl fmt::Display) {
-        self.damaged += 1;
-        if self.damage.len() < MAX_TOLD {
-            self.damage.push(what.to_string());
+impl VerifyReport {
+    fn add_corruption(&mut self, description: impl fmt::Display) {
+        self.corrupt += 1;
+        if self.corruptions.len() < MAX_REPORTED {
+            self.corruptions.push(description.to_string());
         }
     }
 
-    /// Takes what could be read; what could not is a finding.
-    fn read<T>(&mut self, read: Result<T, impl fmt::Display>) -> Option<T> {
-        read.map_err(|error| self.found(error)).ok()
+    /// Returns the value, or records the error as a corruption.
+    fn ok_or_record<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
+        result.map_err(|error| self.add_corruption(error)).ok()
     }
 
     fn rows(&self) -> u64 {
-        self.entries + self.records + self.tokens + self.locks + self.decisions
+        self.entries + self.records + self.idempotency_keys + self.locks + self.decisions
     }
 }
 
-/// Reads everything in the directory of a store that does not run, and says from time to time how far it is.
+/// Verifies the data directory of a stopped store, calling `progress` periodically.
 ///
 /// # Errors
-/// See [`Error`]. What is damaged is no error but in the report.
-pub async fn verify(dir: &Path, progress: impl FnMut(&Report) + Send + 'static) -> Result<Report, Error> {
+/// See [`Error`]. Corruption is returned in the report, not as an error.
+pub async fn verify(
+    dir: &Path,
+    progress: impl FnMut(&VerifyReport) + Send + 'static,
+) -> Result<VerifyReport, Error> {
     let dir = DataDir::reopen(dir)?;
-    let store = dir.known().map(|(_, store)| store);
-    // The lock on the directory lasts as long as this.
-    let report = examine(dir.path(), store, progress).await;
+    let store = dir.ids().map(|(_, store)| store);
+    // The directory stays locked until this finishes.
+    let report = verify_databases(dir.path(), store, progress).await;
     report.map_err(|_| Error::Interrupted)
 }
 
-/// Reads the databases under `path`.
-pub(crate) async fn examine(
+/// Verifies the databases under `path`.
+pub(crate) async fn verify_databases(
     path: &Path,
     store: Option<StoreId>,
-    progress: impl FnMut(&Report) + Send + 'static,
-) -> Result<Report, blocking::Interrupted> {
-    let mut examination = Examination {
+    progress: impl FnMut(&VerifyReport) + Send + 'static,
+) -> Result<VerifyReport, blocking::Interrupted> {
+    let mut verifier = Verifier {
         runtime: Handle::current(),
         path: path.to_owned(),
         store: store.unwrap_or(StoreId::NONE),
         progress,
-        report: Report {
+        report: VerifyReport {
             store: store.map(|store| store.0),
-            ..Report::default()
+            ..VerifyReport::default()
         },
     };
-    let examination = blocking::run(move || {
-        examination.run();
-        examination.report
+    let verifier = blocking::run(move || {
+        verifier.run();
+        verifier.report
     });
-    examination.await
+    verifier.await
 }
 
-struct Examination<P> {
+struct Verifier<P> {
     runtime: Handle,
     path: PathBuf,
     store: StoreId,
     progress: P,
-    report: Report,
+    report: VerifyReport,
 }
 
-impl<P: FnMut(&Report)> Examination<P> {
+impl<P: FnMut(&VerifyReport)> Verifier<P> {
     fn run(&mut self) {
         for database in DATABASES {
-            self.tables(&self.path.join(database));
+            self.verify_ssts(&self.path.join(database));
         }
-        let log = LogEngine::open(&self.path.join("raft"), log::Options::default());
-        let log = self.report.read(log);
+        let log = LogEngine::open(&self.path.join("raft"), log::LogOptions::default());
+        let log = self.report.ok_or_record(log);
         let engine = Engine::open(&self.path.join("data"), engine::Options::default());
-        let engine = self.report.read(engine);
+        let engine = self.report.ok_or_record(engine);
         if let Some(log) = &log {
-            self.logs(log);
+            self.verify_logs(log);
         }
         if let Some(engine) = &engine {
-            let view = self.runtime.block_on(engine.view());
-            if let Some(view) = self.report.read(view) {
-                self.data(&view, log.as_ref());
+            let snapshot = self.runtime.block_on(engine.snapshot());
+            if let Some(snapshot) = self.report.ok_or_record(snapshot) {
+                self.verify_data(&snapshot, log.as_ref());
             }
         }
         if let Some(engine) = engine {
@@ -169,169 +176,196 @@ impl<P: FnMut(&Report)> Examination<P> {
         }
     }
 
-    fn tables(&mut self, database: &Path) {
-        let tables = self.report.read(wal::tables(database)).unwrap_or_default();
-        for table in tables {
-            self.report.tables += 1;
+    fn verify_ssts(&mut self, database: &Path) {
+        let ssts = self
+            .report
+            .ok_or_record(wal::list_ssts(database))
+            .unwrap_or_default();
+        for sst in ssts {
+            self.report.ssts += 1;
             (self.progress)(&self.report);
-            let verified = wal::verify(&table, |_| {});
-            if let Some(Some(defect)) = self.report.read(verified) {
+            let verified = wal::verify_sst(&sst, |_| {});
+            if let Some(Some(defect)) = self.report.ok_or_record(verified) {
                 self.report
-                    .found(format!("{}: {}", defect.file.display(), defect.why));
+                    .add_corruption(format!("{}: {}", defect.file.display(), defect.reason));
             }
         }
     }
 
-    fn logs(&mut self, log: &LogEngine) {
-        let Some(groups) = self.report.read(log.groups()) else {
+    fn verify_logs(&mut self, log: &LogEngine) {
+        let Some(groups) = self.report.ok_or_record(log.groups()) else {
             return;
         };
         for (range, replica) in groups {
             self.report.logs += 1;
-            let read = log.read_entries(range, replica, |entry| {
-                if let Err(error) = understood(entry) {
-                    let at = format!("range {range}, replica {replica}, entry {}", entry.log_id.index);
-                    self.report.found(format!("{at}: {error}"));
+            let result = log.read_entries(range, replica, |entry| {
+                if let Err(error) = decode_entry(entry) {
+                    let location = format!(
+                        "range {range}, replica {replica}, entry {}",
+                        entry.log_id.index
+                    );
+                    self.report.add_corruption(format!("{location}: {error}"));
                 }
                 self.report.entries += 1;
-                self.advance();
+                self.report_progress();
             });
-            match read {
-                // Half removed: a start removes the rest.
+            match result {
+                // A partly deleted log is not corrupt: startup deletes the rest.
                 Ok(()) | Err(log::Error::Dropped(_)) => {}
-                Err(error) => self.report.found(error),
+                Err(error) => self.report.add_corruption(error),
             }
         }
     }
 
-    fn data(&mut self, view: &View, log: Option<&LogEngine>) {
-        let rows = self.range_rows(view);
+    fn verify_data(&mut self, snapshot: &EngineSnapshot, log: Option<&LogEngine>) {
+        let rows = self.read_range_rows(snapshot);
         if let Some(log) = log {
-            self.fit(&rows, log);
+            self.verify_log_coverage(&rows, log);
         }
         let mut spans = Vec::with_capacity(rows.len());
         for (range, row) in rows {
             spans.push((row.span.clone(), range));
-            let state = state_machine::rebuild(view, range, row, self.store);
+            let state = state_machine::load_range_state(snapshot, range, row, self.store);
             self.report
-                .read(state.map_err(|error| format!("range {range}: {error}")));
+                .ok_or_record(state.map_err(|error| format!("range {range}: {error}")));
         }
         spans.sort_unstable_by(|a, b| a.0.start().cmp(b.0.start()));
         for pair in spans.windows(2) {
             if pair[0].0.overlaps(&pair[1].0) {
-                self.report.found(startup::Error::Overlap(pair[0].1, pair[1].1));
+                self.report
+                    .add_corruption(startup::Error::Overlap(pair[0].1, pair[1].1));
             }
         }
         let spans: Vec<Span> = spans.into_iter().map(|(span, _)| span).collect();
-        self.records(view, &spans);
-        self.tokens(view, &spans);
-        self.locks(view, &spans);
-        self.decisions(view, &spans);
+        self.verify_records(snapshot, &spans);
+        self.verify_idempotency_keys(snapshot, &spans);
+        self.verify_locks(snapshot, &spans);
+        self.verify_decisions(snapshot, &spans);
         let outcomes = Interval {
             start: Bytes::from_static(&[keys::OUTCOMES]),
             end: Bytes::from_static(&[keys::OUTCOMES + 1]),
         };
-        self.each(view, &outcomes, |report, _, _| {
+        self.for_each_row(snapshot, &outcomes, |report, _, _| {
             report.outcomes += 1;
             Ok(())
         });
     }
 
-    fn range_rows(&mut self, view: &View) -> BTreeMap<RangeId, RangeRow> {
+    fn read_range_rows(&mut self, snapshot: &EngineSnapshot) -> BTreeMap<RangeId, RangeRow> {
         let mut rows = BTreeMap::new();
-        self.each(view, &keys::all_range_rows(), |report, key, value| {
+        self.for_each_row(snapshot, &keys::all_range_rows(), |report, key, value| {
             report.ranges += 1;
-            let range = keys::range_of_row(key).ok_or("a range row under a key that is none")?;
-            let row = RangeRow::decode(value.clone()).map_err(|error| format!("range {range}: {error}"))?;
+            let range = keys::decode_range_row_key(key).ok_or("range row has an invalid key")?;
+            let row = RangeRow::decode(value.clone())
+                .map_err(|error| format!("range {range}: {error}"))?;
             rows.insert(range, row);
             Ok(())
         });
         rows
     }
 
-    /// Whether the logs still hold what the data lacks.
-    fn fit(&mut self, rows: &BTreeMap<RangeId, RangeRow>, log: &LogEngine) {
-        let Some(ledger) = self.report.read(Ledger::open(log.clone())) else {
+    /// Checks that each Raft log still has the entries that the data has not applied.
+    fn verify_log_coverage(&mut self, rows: &BTreeMap<RangeId, RangeRow>, log: &LogEngine) {
+        let Some(ledger) = self.report.ok_or_record(LocalState::open(log.clone())) else {
             return;
         };
-        let alive = |replica: &ReplicaId| !ledger.buried(*replica);
+        let alive = |replica: &ReplicaId| !ledger.is_tombstoned(*replica);
         for (range, row) in rows.iter().filter(|(_, row)| alive(&row.replica)) {
-            // One that can't be read was found before.
+            // An unreadable log was already reported.
             if let Ok(bounds) = log.log_bounds(*range, row.replica) {
-                let fits = startup::fits(*range, row.replica, row.applied, bounds);
-                self.report.read(fits);
+                let fits = startup::check_log_covers_data(*range, row.replica, row.applied, bounds);
+                self.report.ok_or_record(fits);
             }
         }
     }
 
-    fn records(&mut self, view: &View, spans: &[Span]) {
-        let mut owner = Owner::of(spans);
-        self.each(view, &keys::records(&Span::everything()), |report, key, value| {
-            report.records += 1;
-            let key = &key[1..];
-            report.strays += u64::from(!owner.has(key));
-            Header::read(value)
-                .map_err(|error| format!("the record of {:?}: {error}", key.escape_ascii().to_string()))?;
-            Ok(())
-        });
+    fn verify_records(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let mut cursor = SpanCursor::new(spans);
+        self.for_each_row(
+            snapshot,
+            &keys::records(&Span::everything()),
+            |report, key, value| {
+                report.records += 1;
+                let key = &key[1..];
+                report.orphans += u64::from(!cursor.covers(key));
+                Header::read(value).map_err(|error| {
+                    format!("record {:?}: {error}", key.escape_ascii().to_string())
+                })?;
+                Ok(())
+            },
+        );
     }
 
-    fn tokens(&mut self, view: &View, spans: &[Span]) {
-        let mut owner = Owner::of(spans);
-        self.each(view, &keys::tokens(&Span::everything()), |report, key, _| {
-            report.tokens += 1;
-            let (key, _) = keys::token_of_row(key).ok_or("a token under a key that is none")?;
-            report.strays += u64::from(!owner.has(&key));
-            Ok(())
-        });
+    fn verify_idempotency_keys(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let mut cursor = SpanCursor::new(spans);
+        self.for_each_row(
+            snapshot,
+            &keys::idempotency_keys(&Span::everything()),
+            |report, key, _| {
+                report.idempotency_keys += 1;
+                let (key, _) = keys::decode_idempotency_key(key)
+                    .ok_or("idempotency row has an invalid key")?;
+                report.orphans += u64::from(!cursor.covers(&key));
+                Ok(())
+            },
+        );
     }
 
-    fn locks(&mut self, view: &View, spans: &[Span]) {
-        let mut owner = Owner::of(spans);
-        self.each(view, &keys::locks(&Span::everything()), |report, key, _| {
-            report.locks += 1;
-            report.strays += u64::from(!owner.has(&key[1..]));
-            Ok(())
-        });
+    fn verify_locks(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let mut cursor = SpanCursor::new(spans);
+        self.for_each_row(
+            snapshot,
+            &keys::locks(&Span::everything()),
+            |report, key, _| {
+                report.locks += 1;
+                report.orphans += u64::from(!cursor.covers(&key[1..]));
+                Ok(())
+            },
+        );
     }
 
-    fn decisions(&mut self, view: &View, spans: &[Span]) {
-        let mut owner = Owner::of(spans);
-        self.each(view, &keys::decisions(&Span::everything()), |report, key, _| {
-            report.decisions += 1;
-            let (anchor, _) = keys::decision_of_row(key).ok_or("a decision under a key that is none")?;
-            report.strays += u64::from(!owner.has(&anchor));
-            Ok(())
-        });
+    fn verify_decisions(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let mut cursor = SpanCursor::new(spans);
+        self.for_each_row(
+            snapshot,
+            &keys::decisions(&Span::everything()),
+            |report, key, _| {
+                report.decisions += 1;
+                let (anchor, _) =
+                    keys::decode_decision_key(key).ok_or("decision row has an invalid key")?;
+                report.orphans += u64::from(!cursor.covers(&anchor));
+                Ok(())
+            },
+        );
     }
 
-    /// Looks at every row of an interval, up to one that can't be read.
-    fn each(
+    /// Visits every row of an interval, stopping at the first read error.
+    fn for_each_row(
         &mut self,
-        view: &View,
+        snapshot: &EngineSnapshot,
         interval: &Interval,
-        mut look: impl FnMut(&mut Report, &Bytes, &Bytes) -> Result<(), String>,
+        mut visit: impl FnMut(&mut VerifyReport, &Bytes, &Bytes) -> Result<(), String>,
     ) {
-        for row in view.rows(interval) {
-            let Some((key, value)) = self.report.read(row) else {
+        for row in snapshot.rows(interval) {
+            let Some((key, value)) = self.report.ok_or_record(row) else {
                 return;
             };
             self.report.bytes += (key.len() + value.len()) as u64;
-            let looked = look(&mut self.report, &key, &value);
-            self.report.read(looked);
-            self.advance();
+            let result = visit(&mut self.report, &key, &value);
+            self.report.ok_or_record(result);
+            self.report_progress();
         }
     }
 
-    fn advance(&mut self) {
-        if self.report.rows().is_multiple_of(ROWS_A_WORD) {
+    fn report_progress(&mut self) {
+        if self.report.rows().is_multiple_of(PROGRESS_INTERVAL_ROWS) {
             (self.progress)(&self.report);
         }
     }
 }
 
-/// Whether an entry says something.
-fn understood(entry: &Entry) -> Result<(), String> {
+/// Checks that an entry's command decodes.
+fn decode_entry(entry: &Entry) -> Result<(), String> {
     match &entry.payload {
         Payload::Normal(command) => Command::decode(&command.0)
             .map(drop)
@@ -340,28 +374,28 @@ fn understood(entry: &Entry) -> Result<(), String> {
     }
 }
 
-/// Who has the keys that come in order.
-struct Owner<'a> {
+/// Tests keys, given in ascending order, for membership in a sorted list of spans.
+struct SpanCursor<'a> {
     spans: std::slice::Iter<'a, Span>,
-    now: Option<&'a Span>,
+    current: Option<&'a Span>,
 }
 
-impl<'a> Owner<'a> {
-    fn of(spans: &'a [Span]) -> Self {
+impl<'a> SpanCursor<'a> {
+    fn new(spans: &'a [Span]) -> Self {
         let mut spans = spans.iter();
-        let now = spans.next();
-        Self { spans, now }
+        let current = spans.next();
+        Self { spans, current }
     }
 
-    fn has(&mut self, key: &[u8]) -> bool {
-        while let Some(span) = self.now {
+    fn covers(&mut self, key: &[u8]) -> bool {
+        while let Some(span) = self.current {
             if span.contains(key) {
                 return true;
             }
             if key < span.start() {
                 return false;
             }
-            self.now = self.spans.next();
+            self.current = self.spans.next();
         }
         false
     }

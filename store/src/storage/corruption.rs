@@ -1,35 +1,35 @@
-//! Bytes on disk that are not what was written.
+//! The error type for on-disk data corruption.
 
 use std::io;
 
-/// Stored bytes that do not decode: the disk, the file system or a foreign file. Never guessed around: the process stops
-/// and the store is rebuilt from its peers.
+/// Stored bytes that fail to decode, because of a disk or file system fault or a foreign file. The
+/// store never guesses at the contents: the process stops and the store is rebuilt from its peers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("damaged {what}: {why}")]
-pub struct Damage {
-    /// What was being read.
-    pub what: &'static str,
-    /// What is wrong with it.
-    pub why: String,
+#[error("corrupt {object}: {reason}")]
+pub struct Corruption {
+    /// The kind of object being decoded, such as "record".
+    pub object: &'static str,
+    /// Description of the defect.
+    pub reason: String,
 }
 
-impl Damage {
-    /// Damage of `what`.
-    pub fn new(what: &'static str, why: impl Into<String>) -> Self {
+impl Corruption {
+    /// Creates a corruption error for `object`.
+    pub fn new(object: &'static str, reason: impl Into<String>) -> Self {
         Self {
-            what,
-            why: why.into(),
+            object,
+            reason: reason.into(),
         }
     }
 
-    /// `what` ends early.
-    pub fn truncated(what: &'static str) -> Self {
-        Self::new(what, "it ends early")
+    /// Creates the error for an `object` whose input ends too early.
+    pub fn truncated(object: &'static str) -> Self {
+        Self::new(object, "unexpected end of data")
     }
 }
 
-impl From<Damage> for io::Error {
-    fn from(damage: Damage) -> Self {
-        io::Error::new(io::ErrorKind::InvalidData, damage)
+impl From<Corruption> for io::Error {
+    fn from(corruption: Corruption) -> Self {
+        io::Error::new(io::ErrorKind::InvalidData, corruption)
     }
 }

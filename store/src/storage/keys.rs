@@ -1,18 +1,19 @@
-//! The table of on-disk keys: what lives where in the `data` keyspace.
+//! On-disk key encoding: the layout of the `data` keyspace.
 //!
 //! | tag | rest of the key | value |
 //! |---|---|---|
-//! | `0x01` | range id (8 bytes, big endian) | [`RangeRow`](crate::fsm::range_row): where a replica stands |
+//! | `0x01` | range id (8 bytes, big endian) | [range row](crate::fsm::range_row): descriptor and apply state of a replica |
 //! | `0x02` | user key | [record](crate::storage::record): header and value |
 //! | `0x03` | range id, log index (8 + 8 bytes, big endian) | [outcomes](crate::fsm::sessions) of that entry's writes |
-//! | `0x04` | user key, escaped; token | [what a client's name for a write stands for](crate::fsm::idempotency) |
-//! | `0x05` | user key | [who holds it](crate::fsm::transactions): a transaction over several ranges |
-//! | `0x06` | user key, escaped; a transaction's id (8 + 8 bytes, big endian) | [what is left to do](crate::fsm::transactions) of it, once committed |
+//! | `0x04` | escaped user key, idempotency key | [result of the idempotent write](crate::fsm::idempotency) |
+//! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
+//! | `0x06` | escaped anchor key, transaction id (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
 //!
-//! (Tag `0x00` is left to the engine, which seals its batches with a row of its own.)
+//! Tag `0x00` is reserved for the engine's per-batch sequence marker.
 //!
-//! Records, tokens, locks and decisions carry no range id: all ranges share one ordered key space, so a split moves no data. Tags are stable
-//! for the life of the format (`docs/internals/disk-format.md`).
+//! Records, idempotency keys, locks and decisions carry no range id. All ranges share one ordered
+//! key space, so a split moves no data. Tags are stable for the life of the format
+//! (`docs/internals/disk-format.md`).
 
 use bytes::Bytes;
 use holdfast_common::proto::txn::TxnId;
@@ -28,57 +29,59 @@ pub const RECORD: u8 = 0x02;
 /// Tag of outcome rows.
 pub const OUTCOMES: u8 = 0x03;
 
-/// Tag of tokens.
-pub const TOKEN: u8 = 0x04;
-/// Tag of locks.
+/// Tag of idempotency keys.
+pub const IDEMPOTENCY_KEY: u8 = 0x04;
+/// Tag of transaction locks.
 pub const LOCK: u8 = 0x05;
-/// Tag of decisions.
+/// Tag of transaction decisions.
 pub const DECISION: u8 = 0x06;
 
-/// Whether a row is read through [views](crate::storage::engine::View) alone, never by itself: so is what a range notes down with its entries, but
-/// for decisions.
-pub fn is_note(tag: u8) -> bool {
-    matches!(tag, RANGE | OUTCOMES | TOKEN | LOCK)
+/// Returns true for rows that are read only through [engine
+/// snapshots](crate::storage::engine::EngineSnapshot), never by point reads. These are all the
+/// metadata rows that a range writes when it applies entries, except decisions.
+pub fn is_range_metadata(tag: u8) -> bool {
+    matches!(tag, RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK)
 }
 
 /// Length of a range row's key.
 pub const RANGE_KEY_BYTES: usize = 9;
 /// Length of an outcome row's key.
 pub const OUTCOMES_KEY_BYTES: usize = 17;
-/// Length of a transaction's id in the key of a decision.
+/// Length of the transaction id in a decision's key.
 const TXN_ID_BYTES: usize = 16;
 
-/// A half-open interval of stored keys, `[start, end)`; unlike a span of user keys its end is never "the end of all".
+/// A half-open interval of stored keys, `[start, end)`. Unlike a span of user keys, it is never
+/// unbounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interval {
-    /// The first key.
+    /// Inclusive start key.
     pub start: Bytes,
-    /// Behind the last key.
+    /// Exclusive end key.
     pub end: Bytes,
 }
 
 impl Interval {
-    /// Whether `key` lies in it.
+    /// Returns true if `key` is in the interval.
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= *self.start && *key < *self.end
     }
 }
 
-/// The key of a range's row.
+/// Returns the key of a range's row.
 pub fn range_row(range: RangeId) -> [u8; RANGE_KEY_BYTES] {
     let mut key = [RANGE; RANGE_KEY_BYTES];
     key[1..].copy_from_slice(&range.0.to_be_bytes());
     key
 }
 
-/// The range whose row is stored under `key`, if it is the key of a range row.
-pub fn range_of_row(key: &[u8]) -> Option<RangeId> {
+/// Returns the range id in a range row's key, or `None` for any other key.
+pub fn decode_range_row_key(key: &[u8]) -> Option<RangeId> {
     let (&tag, rest) = key.split_first()?;
     let id = <[u8; 8]>::try_from(rest).ok()?;
     (tag == RANGE).then(|| RangeId(u64::from_be_bytes(id)))
 }
 
-/// Every range row.
+/// Returns the interval of all range rows.
 pub fn all_range_rows() -> Interval {
     Interval {
         start: Bytes::from_static(&[RANGE]),
@@ -86,44 +89,45 @@ pub fn all_range_rows() -> Interval {
     }
 }
 
-/// One range's row, as an interval.
+/// Returns the interval that contains only this range's row.
 pub fn range_row_interval(range: RangeId) -> Interval {
     let start = Bytes::copy_from_slice(&range_row(range));
     let end = successor(&start);
     Interval { start, end }
 }
 
-/// The user key of a record's key, sharing its memory; none when it is not the key of a record.
+/// Returns the user key in a record's key without copying, or `None` for any other key.
 pub fn user_key(key: &Bytes) -> Option<Bytes> {
     (key.first() == Some(&RECORD)).then(|| key.slice(1..))
 }
 
-/// The key under which the record of `user_key` is stored. Where it is needed for a moment only, see [`RecordKey`].
+/// Returns the key of the record for `user_key`. [`RecordKey`] avoids the allocation for
+/// short-lived keys.
 pub fn record(user_key: &[u8]) -> Bytes {
     tagged(RECORD, user_key)
 }
 
-/// Where the records of `span` lie.
+/// Returns the interval of the records in `span`.
 pub fn records(span: &Span) -> Interval {
-    by_user_key(RECORD, span)
+    span_interval(RECORD, span)
 }
 
-/// The key under which it is stored who holds `user_key`.
+/// Returns the key of the lock on `user_key`.
 pub fn lock(user_key: &[u8]) -> Bytes {
     tagged(LOCK, user_key)
 }
 
-/// The user key of a lock's key, sharing its memory; none when it is not the key of a lock.
+/// Returns the user key in a lock's key without copying, or `None` for any other key.
 pub fn locked_key(key: &Bytes) -> Option<Bytes> {
     (key.first() == Some(&LOCK)).then(|| key.slice(1..))
 }
 
-/// Where the locks of the keys of `span` lie.
+/// Returns the interval of the locks in `span`.
 pub fn locks(span: &Span) -> Interval {
-    by_user_key(LOCK, span)
+    span_interval(LOCK, span)
 }
 
-/// The key of the outcomes of the entry at `index`.
+/// Returns the key of the outcome row for the log entry at `index`.
 pub fn outcomes(range: RangeId, index: u64) -> [u8; OUTCOMES_KEY_BYTES] {
     let mut key = [OUTCOMES; OUTCOMES_KEY_BYTES];
     key[1..9].copy_from_slice(&range.0.to_be_bytes());
@@ -131,15 +135,15 @@ pub fn outcomes(range: RangeId, index: u64) -> [u8; OUTCOMES_KEY_BYTES] {
     key
 }
 
-/// The log index in the key of an outcome row.
-pub fn index_of_outcomes(key: &[u8]) -> Option<u64> {
+/// Returns the log index in an outcome row's key, or `None` for any other key.
+pub fn decode_outcomes_index(key: &[u8]) -> Option<u64> {
     if key.len() != OUTCOMES_KEY_BYTES || key[0] != OUTCOMES {
         return None;
     }
     <[u8; 8]>::try_from(&key[9..]).ok().map(u64::from_be_bytes)
 }
 
-/// Every outcome row of a range.
+/// Returns the interval of all outcome rows of a range.
 pub fn all_outcomes(range: RangeId) -> Interval {
     Interval {
         start: Bytes::copy_from_slice(&outcomes(range, 0)),
@@ -147,48 +151,50 @@ pub fn all_outcomes(range: RangeId) -> Interval {
     }
 }
 
-/// The key of a client's name for a write of `user_key`. A zero byte of the user key is followed by `0xff`, and its end is
-/// marked by `0x00 0x01`, so that these keys have the order of the user keys, whatever the tokens.
-pub fn token(user_key: &[u8], token: &[u8]) -> Bytes {
-    escaped_with(TOKEN, user_key, token)
+/// Returns the stored key for idempotency key `id` of a write to `user_key`. Each zero byte of the
+/// user key is followed by `0xff`, and `0x00 0x01` terminates it, so these rows sort by user key
+/// regardless of `id`.
+pub fn idempotency_key(user_key: &[u8], id: &[u8]) -> Bytes {
+    escape_with_suffix(IDEMPOTENCY_KEY, user_key, id)
 }
 
-/// The user key and the token in the key of a token's row.
-pub fn token_of_row(key: &[u8]) -> Option<(Bytes, Bytes)> {
-    let (user_key, token) = unescaped(TOKEN, key)?;
-    Some((user_key, Bytes::copy_from_slice(token)))
+/// Splits the key of an idempotency row into the user key and the idempotency key.
+pub fn decode_idempotency_key(key: &[u8]) -> Option<(Bytes, Bytes)> {
+    let (user_key, id) = unescape(IDEMPOTENCY_KEY, key)?;
+    Some((user_key, Bytes::copy_from_slice(id)))
 }
 
-/// Where the tokens of the keys of `span` lie.
-pub fn tokens(span: &Span) -> Interval {
-    by_escaped_key(TOKEN, span)
+/// Returns the interval of the idempotency keys for the user keys in `span`.
+pub fn idempotency_keys(span: &Span) -> Interval {
+    escaped_span_interval(IDEMPOTENCY_KEY, span)
 }
 
-/// The key under which a transaction's decision is stored beside its anchor; the anchor is escaped as in a token's key.
+/// Returns the key of a transaction's decision, which sorts by its anchor. The anchor is escaped as
+/// in [`idempotency_key`].
 pub fn decision(anchor: &[u8], txn: TxnId) -> Bytes {
     let mut id = [0; TXN_ID_BYTES];
-    id[..8].copy_from_slice(&txn.begun.0.to_be_bytes());
+    id[..8].copy_from_slice(&txn.started_at.0.to_be_bytes());
     id[8..].copy_from_slice(&txn.router.to_be_bytes());
-    escaped_with(DECISION, anchor, &id)
+    escape_with_suffix(DECISION, anchor, &id)
 }
 
-/// The anchor and the transaction in the key of a decision's row.
-pub fn decision_of_row(key: &[u8]) -> Option<(Bytes, TxnId)> {
-    let (anchor, id) = unescaped(DECISION, key)?;
+/// Splits a decision's key into the anchor and the transaction id.
+pub fn decode_decision_key(key: &[u8]) -> Option<(Bytes, TxnId)> {
+    let (anchor, id) = unescape(DECISION, key)?;
     let id = u128::from_be_bytes(<[u8; TXN_ID_BYTES]>::try_from(id).ok()?);
     let txn = TxnId {
-        begun: Revision((id >> 64) as u64),
+        started_at: Revision((id >> 64) as u64),
         router: id as u64,
     };
     Some((anchor, txn))
 }
 
-/// Where the decisions lie whose anchors are in `span`.
+/// Returns the interval of the decisions whose anchors are in `span`.
 pub fn decisions(span: &Span) -> Interval {
-    by_escaped_key(DECISION, span)
+    escaped_span_interval(DECISION, span)
 }
 
-fn by_user_key(tag: u8, span: &Span) -> Interval {
+fn span_interval(tag: u8, span: &Span) -> Interval {
     let end = match span.end() {
         end if end.is_empty() => Bytes::copy_from_slice(&[tag + 1]),
         end => tagged(tag, end),
@@ -199,27 +205,27 @@ fn by_user_key(tag: u8, span: &Span) -> Interval {
     }
 }
 
-fn by_escaped_key(tag: u8, span: &Span) -> Interval {
+fn escaped_span_interval(tag: u8, span: &Span) -> Interval {
     let end = match span.end() {
         end if end.is_empty() => Bytes::copy_from_slice(&[tag + 1]),
-        end => escaped(tag, end, 0).into(),
+        end => escape(tag, end, 0).into(),
     };
     Interval {
-        start: escaped(tag, span.start(), 0).into(),
+        start: escape(tag, span.start(), 0).into(),
         end,
     }
 }
 
-/// A user key with something behind it.
-fn escaped_with(tag: u8, user_key: &[u8], rest: &[u8]) -> Bytes {
-    let mut key = escaped(tag, user_key, 2 + rest.len());
+/// Encodes the tag, the escaped user key, the terminator and `suffix`.
+fn escape_with_suffix(tag: u8, user_key: &[u8], suffix: &[u8]) -> Bytes {
+    let mut key = escape(tag, user_key, 2 + suffix.len());
     key.extend_from_slice(&[0x00, 0x01]);
-    key.extend_from_slice(rest);
+    key.extend_from_slice(suffix);
     Bytes::from(key)
 }
 
-fn escaped(tag: u8, user_key: &[u8], more: usize) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + user_key.len() + more);
+fn escape(tag: u8, user_key: &[u8], extra_capacity: usize) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + user_key.len() + extra_capacity);
     key.push(tag);
     for byte in user_key {
         key.push(*byte);
@@ -230,8 +236,8 @@ fn escaped(tag: u8, user_key: &[u8], more: usize) -> Vec<u8> {
     key
 }
 
-/// The user key of a key of this tag, and what is behind it.
-fn unescaped(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
+/// Decodes an escaped key with this tag into the user key and the suffix.
+fn unescape(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
     let mut rest = key.strip_prefix(&[tag])?;
     let mut user_key = Vec::with_capacity(rest.len());
     loop {
@@ -246,7 +252,7 @@ fn unescaped(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
     }
 }
 
-/// The smallest key behind `key`.
+/// Returns the smallest key greater than `key`.
 pub fn successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -261,11 +267,11 @@ fn tagged(tag: u8, rest: &[u8]) -> Bytes {
     Bytes::from(key)
 }
 
-/// The key of a record for a point read, on the stack unless it is long.
+/// A record's key for a point read, stored on the stack unless it is long.
 pub struct RecordKey(SmallVec<[u8; 128]>);
 
 impl RecordKey {
-    /// The key under which the record of `user_key` is stored.
+    /// Builds the key of the record for `user_key`.
     pub fn new(user_key: &[u8]) -> Self {
         let mut key = SmallVec::from_slice(&[RECORD]);
         key.extend_from_slice(user_key);
@@ -284,9 +290,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_of_rows_never_mix() {
+    fn row_kinds_do_not_overlap() {
         let records = records(&Span::everything());
-        for key in [&range_row(RangeId(u64::MAX))[..], &outcomes(RangeId(0), 0)[..]] {
+        for key in [
+            &range_row(RangeId(u64::MAX))[..],
+            &outcomes(RangeId(0), 0)[..],
+        ] {
             assert!(!records.contains(key));
         }
         assert!(records.contains(RecordKey::new(&[0xff; 4096]).as_ref()));
@@ -296,10 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_read_back() {
-        assert_eq!(range_of_row(&range_row(RangeId(9))), Some(RangeId(9)));
-        assert_eq!(range_of_row(&outcomes(RangeId(9), 1)), None);
-        assert_eq!(index_of_outcomes(&outcomes(RangeId(9), 77)), Some(77));
+    fn keys_round_trip() {
+        assert_eq!(
+            decode_range_row_key(&range_row(RangeId(9))),
+            Some(RangeId(9))
+        );
+        assert_eq!(decode_range_row_key(&outcomes(RangeId(9), 1)), None);
+        assert_eq!(decode_outcomes_index(&outcomes(RangeId(9), 77)), Some(77));
         for length in [1, 127, 128, 129, 4096] {
             let user = vec![b'k'; length];
             let buffer = record(&user);
@@ -309,63 +321,67 @@ mod tests {
     }
 
     #[test]
-    fn tokens_read_back_and_lie_in_the_order_of_their_keys() {
-        let users: [&[u8]; 8] = [b"\0", b"\0\0", b"\0\x01", b"\0\xff", b"a", b"a\0", b"a\0b", b"b"];
+    fn idempotency_keys_round_trip_and_sort_by_user_key() {
+        let user_keys: [&[u8]; 8] = [
+            b"\0", b"\0\0", b"\0\x01", b"\0\xff", b"a", b"a\0", b"a\0b", b"b",
+        ];
         let mut rows = Vec::new();
-        for user in users {
-            for name in [&b"\0"[..], b"x", b"\xff\0\x01"] {
-                let row = token(user, name);
-                let (key, found) = token_of_row(&row).expect("a token");
-                assert_eq!((&key[..], &found[..]), (user, name));
+        for user in user_keys {
+            for id in [&b"\0"[..], b"x", b"\xff\0\x01"] {
+                let row = idempotency_key(user, id);
+                let (key, decoded) =
+                    decode_idempotency_key(&row).expect("decode the idempotency key");
+                assert_eq!((&key[..], &decoded[..]), (user, id));
                 rows.push((user, row));
             }
         }
         for (user, row) in &rows {
-            for start in users {
+            for start in user_keys {
                 let span = Span::new(start, "").unwrap();
                 assert_eq!(
-                    tokens(&span).contains(row),
+                    idempotency_keys(&span).contains(row),
                     *user >= start,
                     "{user:?} from {start:?}"
                 );
                 let span = Span::new("", start).unwrap();
                 assert_eq!(
-                    tokens(&span).contains(row),
+                    idempotency_keys(&span).contains(row),
                     *user < start,
                     "{user:?} before {start:?}"
                 );
             }
         }
-        for damaged in [&b"\x04a"[..], b"\x04a\0", b"\x04a\0\x02", b"\x02a\0\x01"] {
-            assert_eq!(token_of_row(damaged), None);
+        for malformed in [&b"\x04a"[..], b"\x04a\0", b"\x04a\0\x02", b"\x02a\0\x01"] {
+            assert_eq!(decode_idempotency_key(malformed), None);
         }
     }
 
     #[test]
-    fn locks_and_decisions_lie_by_their_user_keys() {
+    fn locks_and_decisions_sort_by_user_key() {
         let txn = TxnId {
-            begun: Revision(0x0102_0304),
+            started_at: Revision(0x0102_0304),
             router: u64::MAX - 1,
         };
         for user in [&b"\0"[..], b"a", b"a\0b", b"b", b"\xff"] {
             let (lock, decision) = (lock(user), decision(user, txn));
             assert_eq!(locked_key(&lock).as_deref(), Some(user));
-            let (anchor, found) = decision_of_row(&decision).expect("a decision");
-            assert_eq!((&anchor[..], found), (user, txn));
+            let (anchor, decoded) =
+                decode_decision_key(&decision).expect("decode the decision key");
+            assert_eq!((&anchor[..], decoded), (user, txn));
             let span = Span::new("a", "b").unwrap();
             let is_inside = span.contains(user);
             assert_eq!(locks(&span).contains(&lock), is_inside, "{user:?}");
             assert_eq!(decisions(&span).contains(&decision), is_inside, "{user:?}");
             assert!(locks(&Span::everything()).contains(&lock));
             assert!(decisions(&Span::everything()).contains(&decision));
-            assert_eq!(decision_of_row(&decision[..decision.len() - 1]), None);
-            assert_eq!(token_of_row(&decision), None);
+            assert_eq!(decode_decision_key(&decision[..decision.len() - 1]), None);
+            assert_eq!(decode_idempotency_key(&decision), None);
         }
         assert_eq!(locked_key(&record(b"a")), None);
     }
 
     #[test]
-    fn the_interval_of_a_span_holds_exactly_its_keys() {
+    fn span_interval_contains_exactly_its_keys() {
         let span = Span::new("b", "d").unwrap();
         let interval = records(&span);
         for (key, inside) in [("a", false), ("b", true), ("c\u{7f}", true), ("d", false)] {

@@ -1,36 +1,37 @@
-//! A record: what is stored under a user key.
+//! Record encoding: the value stored under a user key.
 //!
 //! ```text
 //! format version u8 = 1 | flags u8 | revision u64 | expiry u64, if flag 0 | value, to the end
 //! ```
 //!
-//! The expiry is milliseconds since the Unix epoch. An expired record is absent to every reader although it is still
-//! stored; it goes when it is overwritten or deleted, which the range's leader sees to after a while (`expiry`).
+//! The expiry is in milliseconds since the Unix epoch. Readers treat an expired record as absent,
+//! but it stays on disk until it is overwritten or deleted. The range's leader eventually deletes
+//! it (TTL GC).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv;
 use holdfast_common::types::revision::Revision;
 
-use super::corruption::Damage;
+use super::corruption::Corruption;
 
 const VERSION: u8 = 1;
 const HAS_EXPIRY: u8 = 0b1;
-const WHAT: &str = "record";
+const OBJECT: &str = "record";
 
-/// Longest header, bytes.
+/// Maximum header length, in bytes.
 pub const MAX_HEADER_BYTES: usize = 18;
 
-/// What precedes the value.
+/// The metadata that precedes a record's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// When it was written.
+    /// Revision of the write.
     pub revision: Revision,
-    /// Milliseconds since the Unix epoch at which it ceases to exist; 0 for never.
+    /// Expiry time in milliseconds since the Unix epoch, or 0 if the record never expires.
     pub expires_ms: u64,
 }
 
 impl Header {
-    /// Whether the record has ceased to exist at `now_ms`.
+    /// Returns true if the record has expired at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && self.expires_ms <= now_ms
     }
@@ -45,15 +46,20 @@ impl Header {
         }
     }
 
-    /// Reads the header of a stored record; with it comes the length of the header.
-    pub fn read(stored: &[u8]) -> Result<(Self, usize), Damage> {
+    /// Decodes the header of a stored record and returns it with its encoded length.
+    pub fn read(stored: &[u8]) -> Result<(Self, usize), Corruption> {
         let (&[version, flags], rest) = stored
             .split_first_chunk()
-            .ok_or_else(|| Damage::truncated(WHAT))?;
+            .ok_or_else(|| Corruption::truncated(OBJECT))?;
         if version != VERSION || flags & !HAS_EXPIRY != 0 {
-            return Err(Damage::new(WHAT, format!("version {version}, flags {flags:#x}")));
+            return Err(Corruption::new(
+                OBJECT,
+                format!("unsupported version {version} or flags {flags:#x}"),
+            ));
         }
-        let (revision, rest) = rest.split_first_chunk().ok_or_else(|| Damage::truncated(WHAT))?;
+        let (revision, rest) = rest
+            .split_first_chunk()
+            .ok_or_else(|| Corruption::truncated(OBJECT))?;
         let revision = Revision(u64::from_le_bytes(*revision));
         if flags & HAS_EXPIRY == 0 {
             return Ok((
@@ -64,7 +70,9 @@ impl Header {
                 10,
             ));
         }
-        let (expiry, _) = rest.split_first_chunk().ok_or_else(|| Damage::truncated(WHAT))?;
+        let (expiry, _) = rest
+            .split_first_chunk()
+            .ok_or_else(|| Corruption::truncated(OBJECT))?;
         Ok((
             Self {
                 revision,
@@ -75,8 +83,8 @@ impl Header {
     }
 }
 
-/// Reads a stored record; the value shares its memory.
-pub fn decode(stored: &Bytes) -> Result<kv::Record, Damage> {
+/// Decodes a stored record without copying the value.
+pub fn decode(stored: &Bytes) -> Result<kv::Record, Corruption> {
     let (header, length) = Header::read(stored)?;
     Ok(kv::Record {
         revision: header.revision,
@@ -85,8 +93,12 @@ pub fn decode(stored: &Bytes) -> Result<kv::Record, Damage> {
     })
 }
 
-/// The record unless it has expired at `now_ms`: what a reader sees. The time is asked for only if the record expires at all.
-pub fn decode_live(stored: &Bytes, now_ms: impl FnOnce() -> u64) -> Result<Option<kv::Record>, Damage> {
+/// Decodes a record as a reader sees it: `None` if it has expired. Calls `now_ms` only if the
+/// record has an expiry.
+pub fn decode_live(
+    stored: &Bytes,
+    now_ms: impl FnOnce() -> u64,
+) -> Result<Option<kv::Record>, Corruption> {
     let (header, length) = Header::read(stored)?;
     if header.expires_ms != 0 && header.is_expired(now_ms()) {
         return Ok(None);
@@ -114,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn records_read_back() {
+    fn records_round_trip() {
         for (expires_ms, value) in [(0, &b""[..]), (0, b"v"), (77, b"v"), (u64::MAX, b"")] {
             let record = decode(&stored(u64::MAX, expires_ms, value)).unwrap();
             assert_eq!(
@@ -125,18 +137,25 @@ mod tests {
     }
 
     #[test]
-    fn a_record_ceases_at_its_expiry() {
+    fn record_is_absent_from_its_expiry_on() {
         let record = stored(1, 1_000, b"v");
         assert!(decode_live(&record, || 999).unwrap().is_some());
         assert!(decode_live(&record, || 1_000).unwrap().is_none());
-        assert!(decode_live(&stored(1, 0, b"v"), || u64::MAX).unwrap().is_some());
+        assert!(
+            decode_live(&stored(1, 0, b"v"), || u64::MAX)
+                .unwrap()
+                .is_some()
+        );
     }
 
     #[test]
-    fn damage_is_an_error() {
-        let whole = stored(1, 1_000, b"");
-        for cut in 0..whole.len() {
-            assert!(decode(&whole.slice(..cut)).is_err(), "cut to {cut}");
+    fn corrupt_record_is_an_error() {
+        let encoded = stored(1, 1_000, b"");
+        for length in 0..encoded.len() {
+            assert!(
+                decode(&encoded.slice(..length)).is_err(),
+                "truncated to {length}"
+            );
         }
         assert!(decode(&Bytes::from_static(&[2; 20])).is_err());
         assert!(decode(&Bytes::from_static(&[1, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0])).is_err());

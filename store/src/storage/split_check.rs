@@ -1,36 +1,39 @@
-//! Where to cut a range: the key that halves its bytes.
+//! Split key finder: scans a range for the key that divides its bytes in half.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};
 
-use super::corruption::Damage;
-use super::engine::{Error, View};
+use super::corruption::Corruption;
+use super::engine::{EngineSnapshot, Error};
 use super::keys;
 
-/// Most sample points held during the pass.
+/// Maximum number of candidate split keys held during the scan.
 const MAX_SAMPLES: usize = 2048;
 
-/// A cut, and what lies on both sides of it; sizes are bytes of keys and records, as [`crate::fsm::state::RangeState`] counts.
+/// A split key and the amount of data on each side. Sizes are key plus record bytes, as in
+/// [`crate::fsm::state::RangeState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Middle {
-    /// The first key of the right part.
+pub struct SplitPoint {
+    /// First key of the right range.
     pub at: Key,
-    /// Bytes left of it.
+    /// Bytes left of the split key.
     pub left_size: u64,
-    /// Rows left of it.
+    /// Number of keys left of the split key.
     pub left_keys: u64,
-    /// Bytes right of it.
+    /// Bytes at or right of the split key.
     pub right_size: u64,
-    /// Rows right of it.
+    /// Number of keys at or right of the split key.
     pub right_keys: u64,
 }
 
-impl Middle {
-    /// What lies right of the cut of a range that counts so much by now: bytes and rows.
+impl SplitPoint {
+    /// Estimates the right range's `(bytes, keys)`, given the current totals of the whole range.
     ///
-    /// Writes go on while the range is read, and nobody knows on which side: they are shared out as what was read is. Were they all left to the
-    /// left part, it could count more than a range may for ever, whatever it holds, and be split down to its last row.
-    pub(crate) fn right_of(&self, size_bytes: u64, keys: u64) -> (u64, u64) {
+    /// Writes continue during the scan and their side is unknown, so they are attributed in
+    /// proportion to the scanned data. If the left range got all of them, its size could
+    /// permanently exceed the split threshold regardless of its contents, and it would be split
+    /// down to a single key.
+    pub(crate) fn estimate_right(&self, size_bytes: u64, keys: u64) -> (u64, u64) {
         (
             share(size_bytes, self.left_size, self.right_size),
             share(keys, self.left_keys, self.right_keys),
@@ -38,33 +41,33 @@ impl Middle {
     }
 }
 
-fn share(counted: u64, left: u64, right: u64) -> u64 {
-    let read = u128::from(left) + u128::from(right);
-    let share = u128::from(counted) * u128::from(right) / read.max(1);
-    u64::try_from(share).unwrap_or(counted)
+fn share(current: u64, left: u64, right: u64) -> u64 {
+    let scanned = u128::from(left) + u128::from(right);
+    let share = u128::from(current) * u128::from(right) / scanned.max(1);
+    u64::try_from(share).unwrap_or(current)
 }
 
-/// Finds the key that best halves the bytes of `span`, in one pass over its rows. None when it has fewer than two rows.
-/// Reads all of the span: call it where blocking is allowed.
-pub fn middle(view: &View, span: &Span) -> Result<Option<Middle>, Error> {
-    let mut samples = Samples::default();
+/// Finds the key that best halves the bytes of `span`, in one scan. Returns `None` if the span has
+/// fewer than two rows. Scans the whole span, so call it on a blocking thread.
+pub fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
+    let mut samples = SplitKeySampler::default();
     let (mut size, mut keys) = (0, 0);
     for row in view.rows(&keys::records(span)) {
-        let (user_key, length) = record_row(row?)?;
+        let (user_key, length) = key_and_size(row?)?;
         samples.offer(&user_key, size, keys);
         size += length;
         keys += 1;
     }
     let best = samples
-        .kept
+        .candidates
         .into_iter()
         .min_by_key(|sample| sample.left_size.abs_diff(size / 2));
     Ok(best.map(
-        |Sample {
+        |SplitKeySample {
              at,
              left_size,
              left_keys,
-         }| Middle {
+         }| SplitPoint {
             at,
             left_size,
             left_keys,
@@ -74,14 +77,15 @@ pub fn middle(view: &View, span: &Span) -> Result<Option<Middle>, Error> {
     ))
 }
 
-/// What lies on both sides of `at`. None when `at` is not strictly inside the span. Reads all of the span.
-pub fn sizes_at(view: &View, span: &Span, at: &Key) -> Result<Option<Middle>, Error> {
+/// Measures the data on each side of `at`. Returns `None` unless `at` is strictly inside the span.
+/// Scans the whole span.
+pub fn sizes_at(view: &EngineSnapshot, span: &Span, at: &Key) -> Result<Option<SplitPoint>, Error> {
     let Some((left, right)) = span.split_at(at) else {
         return Ok(None);
     };
-    let (left_size, left_keys) = total(view, &left)?;
-    let (right_size, right_keys) = total(view, &right)?;
-    Ok(Some(Middle {
+    let (left_size, left_keys) = span_size(view, &left)?;
+    let (right_size, right_keys) = span_size(view, &right)?;
+    Ok(Some(SplitPoint {
         at: at.clone(),
         left_size,
         left_keys,
@@ -90,58 +94,59 @@ pub fn sizes_at(view: &View, span: &Span, at: &Key) -> Result<Option<Middle>, Er
     }))
 }
 
-/// What a span holds: bytes and rows. Reads all of it.
-pub(crate) fn total(view: &View, span: &Span) -> Result<(u64, u64), Error> {
+/// Returns the `(bytes, keys)` in `span`. Scans the whole span.
+pub(crate) fn span_size(view: &EngineSnapshot, span: &Span) -> Result<(u64, u64), Error> {
     let (mut size, mut keys) = (0, 0);
     for row in view.rows(&keys::records(span)) {
-        size += record_row(row?)?.1;
+        size += key_and_size(row?)?.1;
         keys += 1;
     }
     Ok((size, keys))
 }
 
-/// The user key and the size of a stored row.
-fn record_row((stored, value): (Bytes, Bytes)) -> Result<(Key, u64), Error> {
+/// Returns the user key and the size of a stored row.
+fn key_and_size((stored, value): (Bytes, Bytes)) -> Result<(Key, u64), Error> {
     let user_key = keys::user_key(&stored).and_then(|key| Key::new(key).ok());
-    let user_key = user_key.ok_or_else(|| Damage::new("record", "its key is none"))?;
+    let user_key = user_key.ok_or_else(|| Corruption::new("record", "invalid key"))?;
     let size = (user_key.as_bytes().len() + value.len()) as u64;
     Ok((user_key, size))
 }
 
-/// Possible cuts, evenly spaced in bytes. When there are too many, every other one goes and the spacing doubles.
+/// Candidate split keys, evenly spaced in bytes. When the buffer fills, every other candidate is
+/// dropped and the spacing doubles.
 #[derive(Default)]
-struct Samples {
-    kept: Vec<Sample>,
+struct SplitKeySampler {
+    candidates: Vec<SplitKeySample>,
     spacing: u64,
-    next: u64,
+    next_offset: u64,
 }
 
-struct Sample {
+struct SplitKeySample {
     at: Key,
     left_size: u64,
     left_keys: u64,
 }
 
-impl Samples {
+impl SplitKeySampler {
     fn offer(&mut self, key: &Key, left_size: u64, left_keys: u64) {
-        // A cut at the first key would leave nothing to its left.
-        if left_keys == 0 || left_size < self.next {
+        // Splitting at the first key would leave the left range empty.
+        if left_keys == 0 || left_size < self.next_offset {
             return;
         }
-        self.kept.push(Sample {
+        self.candidates.push(SplitKeySample {
             at: key.clone(),
             left_size,
             left_keys,
         });
-        if self.kept.len() == MAX_SAMPLES {
+        if self.candidates.len() == MAX_SAMPLES {
             let mut keep = false;
-            self.kept.retain(|_| {
+            self.candidates.retain(|_| {
                 keep = !keep;
                 keep
             });
             self.spacing = (2 * self.spacing).max(2 * left_size / MAX_SAMPLES as u64);
         }
-        self.next = left_size + self.spacing;
+        self.next_offset = left_size + self.spacing;
     }
 }
 
@@ -150,18 +155,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_while_the_range_was_read_is_not_the_left_parts_alone() {
-        let cut = |left_size, right_size| Middle {
+    fn writes_during_scan_are_shared_proportionally() {
+        let split = |left_size, right_size| SplitPoint {
             at: Key::new("m").unwrap(),
             left_size,
             left_keys: 1,
             right_size,
             right_keys: 3,
         };
-        assert_eq!(cut(40, 60).right_of(100, 4), (60, 3), "nothing was");
-        assert_eq!(cut(40, 60).right_of(200, 8), (120, 6));
-        assert_eq!(cut(40, 60).right_of(50, 2), (30, 1), "it was removed");
-        assert_eq!(cut(0, 0).right_of(100, 4), (0, 3));
-        assert_eq!(cut(0, u64::MAX).right_of(u64::MAX, 4), (u64::MAX, 3));
+        assert_eq!(
+            split(40, 60).estimate_right(100, 4),
+            (60, 3),
+            "no concurrent writes"
+        );
+        assert_eq!(split(40, 60).estimate_right(200, 8), (120, 6));
+        assert_eq!(
+            split(40, 60).estimate_right(50, 2),
+            (30, 1),
+            "concurrent deletes"
+        );
+        assert_eq!(split(0, 0).estimate_right(100, 4), (0, 3));
+        assert_eq!(
+            split(0, u64::MAX).estimate_right(u64::MAX, 4),
+            (u64::MAX, 3)
+        );
     }
 }

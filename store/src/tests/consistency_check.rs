@@ -1,22 +1,23 @@
-//! Replicas are compared: what is the same agrees whatever became of the range, what is not is found and told.
+//! Consistency check tests: identical replicas pass whatever the range's history, and divergence is
+//! detected and reported.
 
 use bytes::Bytes;
-use holdfast_common::proto::consistency_check::{Report, Verdict};
-use holdfast_common::proto::kv::{Mutation, Once, OnceRequest, WriteOutcome};
+use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
+use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 
 use super::split::{RIGHT, split};
 use super::*;
-use crate::storage::engine::Batch;
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
 impl Cluster {
-    /// Compares the replicas of a range, by whoever leads it, until it can be done.
-    async fn compare(&self, range: RangeId) -> Report {
-        eventually("a comparison", || async {
+    /// Runs a consistency check on the current leader, retrying until it returns a report.
+    async fn check_consistency(&self, range: RangeId) -> CheckReport {
+        eventually("a consistency check", || async {
             let leader = self.leader(range)?;
-            match self.store(leader).host.compare(range).await {
+            match self.store(leader).host.check_consistency(range).await {
                 Ok(report) => Some(report),
                 Err(StepError::Busy(_) | StepError::NotLeader(_)) => None,
                 Err(error) => panic!("{error}"),
@@ -25,20 +26,20 @@ impl Cluster {
         .await
     }
 
-    /// Compares until every replica could tell, and all hold the same.
-    async fn all_agree(&self, range: RangeId) {
-        eventually("all to agree", || async {
-            let report = self.compare(range).await;
-            match report.verdict {
-                Verdict::Agree => Some(()),
-                Verdict::Open => None,
-                Verdict::Differ { .. } => panic!("{report:?}"),
+    /// Repeats the check until every replica returns a checksum and all are equal.
+    async fn await_consistent(&self, range: RangeId) {
+        eventually("all replicas to be consistent", || async {
+            let report = self.check_consistency(range).await;
+            match report.outcome {
+                CheckOutcome::Consistent => Some(()),
+                CheckOutcome::Inconclusive => None,
+                CheckOutcome::Diverged { .. } => panic!("{report:?}"),
             }
         })
         .await;
     }
 
-    /// Writes with everything that leaves rows behind: values, times to live, names of clients, deletions.
+    /// Issues every kind of write that leaves rows: values, TTLs, idempotency keys and deletes.
     async fn write_all_kinds(&self, prefix: &str) {
         for n in 0..20 {
             let name = format!("{prefix}{n:02}");
@@ -55,14 +56,17 @@ impl Cluster {
                 }
                 _ => {}
             }
-            let once = Once {
-                token: Bytes::from(name),
+            let idempotency = IdempotencyKey {
+                bytes: Bytes::from(name),
                 window_ms: 60_000,
-                done: 0,
+                done_below: 0,
             };
-            let request = OnceRequest { write, once };
+            let request = IdempotentWriteRequest {
+                write,
+                idempotency_key: idempotency,
+            };
             let written: Result<WriteOutcome, Error> = self
-                .call(&address, method::KV_WRITE_ONCE, &request)
+                .call(&address, method::KV_WRITE_IDEMPOTENT, &request)
                 .await
                 .unwrap();
             written.unwrap();
@@ -76,34 +80,36 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Writes a row straight into one store's data, past the log, or deletes it.
-    fn plant(&self, store: usize, name: &str, value: Option<&'static [u8]>) {
+    /// Writes or deletes a row directly in one store's engine, bypassing the Raft log.
+    fn inject_row(&self, store: usize, name: &str, value: Option<&'static [u8]>) {
         let key = Bytes::from([&[keys::RECORD], name.as_bytes()].concat());
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         match value {
             Some(value) => batch.put(key, Bytes::from_static(value)),
             None => batch.delete(key),
         }
-        self.store(store).host.site.engine.write(batch);
+        self.store(store).host.ctx.engine.write(batch);
     }
 
-    /// The stores that believe that replicas differ.
-    fn believers(&self) -> Vec<u64> {
-        let believes = |store: &Store| !store.host.differing().is_empty();
-        let believers = self.running().filter(|(_, store)| believes(store));
-        believers.map(|(id, _)| id.0).collect()
+    /// Returns the ids of the stores that report diverged replicas.
+    fn stores_reporting_divergence(&self) -> Vec<u64> {
+        let reports_divergence = |store: &Store| !store.host.diverged_ranges().is_empty();
+        let stores_reporting_divergence = self
+            .running()
+            .filter(|(_, store)| reports_divergence(store));
+        stores_reporting_divergence.map(|(id, _)| id.0).collect()
     }
 }
 
-fn suspects(report: &Report) -> Option<&[ReplicaId]> {
-    match &report.verdict {
-        Verdict::Differ { suspects } => Some(suspects),
-        Verdict::Agree | Verdict::Open => None,
+fn suspects(report: &CheckReport) -> Option<&[ReplicaId]> {
+    match &report.outcome {
+        CheckOutcome::Diverged { suspects } => Some(suspects),
+        CheckOutcome::Consistent | CheckOutcome::Inconclusive => None,
     }
 }
 
 #[tokio::test]
-async fn replicas_agree_after_snapshots_splits_merges_and_restarts() {
+async fn consistent_after_snapshots_splits_merges_and_restarts() {
     let mut cluster = Cluster::of(3).await;
     let (range, first) = (FIRST, replica(FIRST, 1));
     cluster
@@ -117,17 +123,17 @@ async fn replicas_agree_after_snapshots_splits_merges_and_restarts() {
         .await;
     cluster.await_leader(FIRST).await;
     cluster.write_all_kinds("b").await;
-    cluster.all_agree(FIRST).await;
-    // Whoever joins gets a snapshot.
+    cluster.await_consistent(FIRST).await;
+    // Each new replica is initialized from a Raft snapshot.
     for store in [2, 3] {
         cluster.add_voter(FIRST, store).await;
-        cluster.all_agree(FIRST).await;
+        cluster.await_consistent(FIRST).await;
     }
     cluster.write_all_kinds("t").await;
-    cluster.led_step(FIRST, split(Some("m"))).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
     cluster.await_leader(RIGHT).await;
     for part in [FIRST, RIGHT] {
-        cluster.all_agree(part).await;
+        cluster.await_consistent(part).await;
     }
     cluster.write_all_kinds("c").await;
     cluster.write_all_kinds("v").await;
@@ -136,14 +142,14 @@ async fn replicas_agree_after_snapshots_splits_merges_and_restarts() {
     cluster.write_all_kinds("d").await;
     cluster.start(restarted).await;
     for part in [FIRST, RIGHT] {
-        cluster.all_agree(part).await;
+        cluster.await_consistent(part).await;
     }
     let merge = Step::Merge {
         range: RIGHT,
         bounds: 2,
     };
-    cluster.led_step(RIGHT, merge).await;
-    cluster.all_agree(FIRST).await;
+    cluster.step_on_leader(RIGHT, merge).await;
+    cluster.await_consistent(FIRST).await;
     cluster.write_all_kinds("v").await;
     for store in 1..=3 {
         cluster.stop(store).await;
@@ -151,14 +157,14 @@ async fn replicas_agree_after_snapshots_splits_merges_and_restarts() {
     for store in 1..=3 {
         cluster.start(store).await;
     }
-    cluster.all_agree(FIRST).await;
-    assert!(cluster.believers().is_empty());
+    cluster.await_consistent(FIRST).await;
+    assert!(cluster.stores_reporting_divergence().is_empty());
     cluster.stop_all().await;
 }
 
-/// A view that held a little more or less than the entries up to the check's would not be the same everywhere.
+/// Fails if an engine snapshot does not reflect exactly the entries up to the check entry.
 #[tokio::test]
-async fn replicas_agree_while_they_are_written_to() {
+async fn consistent_under_concurrent_writes() {
     let cluster = Cluster::with_first_range(3).await;
     let writing = async |writer: u32| {
         for n in 0.. {
@@ -166,97 +172,105 @@ async fn replicas_agree_while_they_are_written_to() {
             cluster.write(&name, &n.to_string()).await;
         }
     };
-    let comparing = async {
+    let checking = async {
         for _ in 0..10 {
-            cluster.all_agree(FIRST).await;
+            cluster.await_consistent(FIRST).await;
         }
     };
     tokio::select! {
         () = writing(1) => {}
         () = writing(2) => {}
         () = writing(3) => {}
-        () = comparing => {}
+        () = checking => {}
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_row_that_one_replica_alone_has_is_found_and_told_everywhere() {
+async fn extra_row_on_one_replica_is_reported_to_all_stores() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write_all_kinds("k").await;
-    cluster.all_agree(FIRST).await;
-    for planted in [cluster.follower(FIRST), cluster.leader(FIRST).unwrap()] {
-        cluster.plant(
-            planted,
+    cluster.await_consistent(FIRST).await;
+    for store in [cluster.follower(FIRST), cluster.leader(FIRST).unwrap()] {
+        cluster.inject_row(
+            store,
             "planted",
             Some(b"\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00"),
         );
-        let report = cluster.compare(FIRST).await;
+        let report = cluster.check_consistency(FIRST).await;
         assert_eq!(
             suspects(&report),
-            Some(&[replica(FIRST, planted)][..]),
+            Some(&[replica(FIRST, store)][..]),
             "{report:?}"
         );
-        assert_eq!(cluster.believers(), [1, 2, 3]);
-        // Said again it is no news, and stands.
-        assert!(suspects(&cluster.compare(FIRST).await).is_some());
-        cluster.plant(planted, "planted", None);
-        cluster.all_agree(FIRST).await;
-        assert!(cluster.believers().is_empty(), "put right, and found to be so");
+        assert_eq!(cluster.stores_reporting_divergence(), [1, 2, 3]);
+        // A second check reports the same divergence.
+        assert!(suspects(&cluster.check_consistency(FIRST).await).is_some());
+        cluster.inject_row(store, "planted", None);
+        cluster.await_consistent(FIRST).await;
+        assert!(
+            cluster.stores_reporting_divergence().is_empty(),
+            "a passing check clears the divergence"
+        );
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn without_a_majority_nobody_is_suspected_and_all_are_told() {
+async fn divergence_without_a_majority_has_no_suspects() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     for (store, value) in [(1, b"one"), (2, b"two")] {
-        cluster.plant(store, "planted", Some(value));
+        cluster.inject_row(store, "planted", Some(value));
     }
-    let report = cluster.compare(FIRST).await;
+    let report = cluster.check_consistency(FIRST).await;
     assert_eq!(suspects(&report), Some(&[][..]), "{report:?}");
-    assert_eq!(cluster.believers(), [1, 2, 3]);
+    assert_eq!(cluster.stores_reporting_divergence(), [1, 2, 3]);
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_difference_goes_with_the_replica_that_differs() {
+async fn removing_the_diverged_replica_clears_the_divergence() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let (leader, bad) = (cluster.leader(FIRST).unwrap(), cluster.follower(FIRST));
-    cluster.plant(bad, "planted", Some(b"more"));
-    assert!(suspects(&cluster.compare(FIRST).await).is_some());
-    cluster.change_voters(FIRST, &[], &[replica(FIRST, bad)]).await;
-    assert!(cluster.store(leader).host.differing().is_empty());
+    let (leader, diverged) = (cluster.leader(FIRST).unwrap(), cluster.follower(FIRST));
+    cluster.inject_row(diverged, "planted", Some(b"more"));
+    assert!(suspects(&cluster.check_consistency(FIRST).await).is_some());
+    cluster
+        .change_voters(FIRST, &[], &[replica(FIRST, diverged)])
+        .await;
+    assert!(cluster.store(leader).host.diverged_ranges().is_empty());
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn who_is_away_proves_nothing() {
+async fn unreachable_replica_makes_the_check_inconclusive() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let away = cluster.follower(FIRST);
-    cluster.cut_off(away).await;
-    let report = cluster.compare(FIRST).await;
-    assert_eq!(report.verdict, Verdict::Open, "{report:?}");
-    let known = report.replicas.iter().filter(|member| member.found.is_ok());
+    let unreachable = cluster.follower(FIRST);
+    cluster.isolate(unreachable).await;
+    let report = cluster.check_consistency(FIRST).await;
+    assert_eq!(report.outcome, CheckOutcome::Inconclusive, "{report:?}");
+    let known = report
+        .replicas
+        .iter()
+        .filter(|member| member.checksum.is_ok());
     assert_eq!(known.count(), 2, "{report:?}");
-    cluster.introduce().await;
-    cluster.all_agree(FIRST).await;
+    cluster.connect_all().await;
+    cluster.await_consistent(FIRST).await;
     cluster.stop_all().await;
 }
 
-/// Other ranges of its store wait their turn.
+/// A hanging check would block the checks of the store's other ranges.
 #[tokio::test]
-async fn a_range_that_has_just_lost_its_majority_is_not_waited_for() {
-    // Its leader's lease outlasts the majority by far: it still takes the entry, which is never committed.
+async fn check_times_out_after_quorum_loss() {
+    // The leader's lease long outlasts the quorum, so it accepts the proposal, which never commits.
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    cluster.all_agree(FIRST).await;
+    cluster.await_consistent(FIRST).await;
     let leader = cluster.await_leader(FIRST).await;
-    cluster.cut_off(leader).await;
-    let compared = clock::timeout(PATIENCE, cluster.store(leader).host.compare(FIRST)).await;
-    assert!(matches!(compared, Ok(Err(StepError::Busy(_)))), "{compared:?}");
-    cluster.introduce().await;
+    cluster.isolate(leader).await;
+    let result = clock::timeout(TIMEOUT, cluster.store(leader).host.check_consistency(FIRST)).await;
+    assert!(matches!(result, Ok(Err(StepError::Busy(_)))), "{result:?}");
+    cluster.connect_all().await;
     cluster.stop_all().await;
 }

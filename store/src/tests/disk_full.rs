@@ -1,4 +1,4 @@
-//! Stores that run short of room.
+//! Tests for stores whose disks are almost full.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -14,127 +14,136 @@ impl Cluster {
         self.members[store - 1].dir.path().join("ballast")
     }
 
-    /// Has a store's directory seem to take more than it may: the file is nothing but a hole.
-    pub(super) fn fill(&self, store: usize) {
+    /// Makes the store's directory exceed its capacity by creating a sparse file.
+    pub(super) fn fill_disk(&self, store: usize) {
         let ballast = File::create(self.ballast(store)).unwrap();
         ballast.set_len(2 * DISK_BYTES).unwrap();
     }
 
-    fn free(&self, store: usize) {
+    fn free_disk(&self, store: usize) {
         fs::remove_file(self.ballast(store)).unwrap();
     }
 
-    /// The end of a store's log of the first range.
-    fn last_entry(&self, store: usize) -> Option<u64> {
-        let metrics = self.store(store).host.replica(FIRST).unwrap().raft.metrics();
+    /// Returns the last log index of the first range on `store`.
+    fn last_log_index(&self, store: usize) -> Option<u64> {
+        let metrics = self
+            .store(store)
+            .host
+            .replica(FIRST)
+            .unwrap()
+            .raft
+            .metrics();
         metrics.borrow_watched().last_log_index
     }
 
-    /// Waits until every follower of the first store has all of its log.
-    async fn all_caught_up(&self) {
-        eventually("everybody has everything", || async {
-            let last = self.last_entry(1);
+    /// Waits until both followers have all of store 1's log.
+    async fn await_caught_up(&self) {
+        eventually("followers to catch up", || async {
+            let last = self.last_log_index(1);
             [2, 3]
                 .iter()
-                .all(|follower| self.last_entry(*follower) == last)
+                .all(|follower| self.last_log_index(*follower) == last)
                 .then_some(())
         })
         .await;
     }
 
-    /// Waits until the first range takes only what makes room, and has it take that.
-    async fn takes_removals_alone(&self) {
+    /// Waits until the first range rejects puts, then checks that it still accepts a delete.
+    async fn await_deletes_only(&self) {
         let (address, target) = self.target(&key("a")).unwrap();
-        eventually("puts are refused", || async {
+        eventually("puts to be rejected", || async {
             let put = self.put(target, "b", "1");
             (self.try_write(&address, &put).await == Err(Error::DiskFull)).then_some(())
         })
         .await;
-        self.remove("a").await;
+        self.delete_key("a").await;
     }
 
-    async fn remove(&self, name: &str) {
+    async fn delete_key(&self, name: &str) {
         let (address, target) = self.target(&key(name)).unwrap();
-        let mut removal = self.put(target, name, "");
-        removal.mutation = Mutation::Delete;
-        let removed = self.try_write(&address, &removal).await;
-        assert!(matches!(removed, Ok(WriteOutcome::Deleted(_))), "{removed:?}");
+        let mut delete = self.put(target, name, "");
+        delete.mutation = Mutation::Delete;
+        let result = self.try_write(&address, &delete).await;
+        assert!(matches!(result, Ok(WriteOutcome::Deleted(_))), "{result:?}");
     }
 
-    /// What a store's tables take on disk.
-    fn table_bytes(&self, store: usize) -> u64 {
-        let usage = self.store(store).host.site.engine.usage();
-        usage.disk_bytes.saturating_sub(usage.journal_bytes)
+    /// Returns the size of the store's SSTs on disk.
+    fn sst_bytes(&self, store: usize) -> u64 {
+        let usage = self.store(store).host.ctx.engine.usage();
+        usage.disk_bytes.saturating_sub(usage.wal_bytes)
     }
 }
 
 #[tokio::test]
-async fn a_store_without_room_is_left_alone_until_it_has_some_or_is_needed() {
+async fn full_follower_is_paused_until_freed_or_needed() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
-    cluster.all_caught_up().await;
+    cluster.await_caught_up().await;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
-    cluster.fill(2);
-    eventually("the second store is left alone", || async {
-        leader.leaves_alone(replica(FIRST, 2)).then_some(())
+    cluster.fill_disk(2);
+    eventually("replication to store 2 to pause", || async {
+        leader
+            .is_replication_paused(replica(FIRST, 2))
+            .then_some(())
     })
     .await;
-    let before = cluster.last_entry(2);
+    let before = cluster.last_log_index(2);
     for value in 0..20 {
         cluster.write("a", &value.to_string()).await;
     }
-    assert!(cluster.last_entry(1) > before);
-    assert_eq!(cluster.last_entry(2), before);
+    assert!(cluster.last_log_index(1) > before);
+    assert_eq!(cluster.last_log_index(2), before);
 
-    // There is no majority without them: only what makes room is taken, and they get it.
-    cluster.fill(3);
-    cluster.takes_removals_alone().await;
-    cluster.all_caught_up().await;
+    // The quorum now needs a full store, so only deletes are accepted, and the full stores receive
+    // them.
+    cluster.fill_disk(3);
+    cluster.await_deletes_only().await;
+    cluster.await_caught_up().await;
 
-    cluster.free(2);
-    cluster.free(3);
+    cluster.free_disk(2);
+    cluster.free_disk(3);
     cluster.write("a", "2").await;
-    cluster.all_caught_up().await;
+    cluster.await_caught_up().await;
     cluster.stop_all().await;
 }
 
-/// The third store answers, as far as anybody can tell, but its replica has nothing of what the leader has.
+/// The third store appears live, but its replica has none of the leader's entries.
 #[tokio::test]
-async fn a_store_without_room_is_needed_until_the_others_have_caught_up() {
+async fn full_follower_is_needed_while_others_lag() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
-    cluster.cut_off(3).await;
+    cluster.isolate(3).await;
     let to = replica(FIRST, 2);
     cluster
-        .led_step(FIRST, Step::TransferLeader { range: FIRST, to })
+        .step_on_leader(FIRST, Step::TransferLeader { range: FIRST, to })
         .await;
-    eventually("the second store leads", || async {
+    eventually("store 2 to become leader", || async {
         (cluster.leader(FIRST)? == 2).then_some(())
     })
     .await;
-    cluster.fill(1);
-    cluster.takes_removals_alone().await;
+    cluster.fill_disk(1);
+    cluster.await_deletes_only().await;
     cluster.stop_all().await;
 }
 
-/// It is not started again, and nothing is written that would have its tables merged.
+/// This must work without a restart and without writes that would trigger a compaction.
 #[tokio::test]
-async fn a_store_without_room_has_back_what_removed_keys_took() {
+async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
     let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
     for name in names {
         cluster.write(name, &"v".repeat(1 << 20)).await;
     }
-    cluster.fill(1);
-    eventually("everything lies in tables", || async {
-        (cluster.table_bytes(1) > 8 << 20).then_some(())
+    cluster.fill_disk(1);
+    eventually("all data to be flushed", || async {
+        (cluster.sst_bytes(1) > 8 << 20).then_some(())
     })
     .await;
     for name in names {
-        cluster.remove(name).await;
+        cluster.delete_key(name).await;
     }
-    eventually("its room is back", || async {
-        (cluster.table_bytes(1) < 1 << 20).then_some(())
+    eventually("space to be reclaimed", || async {
+        (cluster.sst_bytes(1) < 1 << 20).then_some(())
     })
     .await;
     cluster.stop_all().await;

@@ -1,24 +1,32 @@
-//! Writes while the engine is behind.
+//! Tests for write flow control.
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Error;
 
 use super::{Cluster, eventually, key};
-use crate::replica::flow::Limit;
+use crate::replica::flow::WriteLimit;
 
-/// Has a bunch of writes come at a store that takes ten of them a second, and sees that those are applied that it says are. Whether any was turned away:
-/// then half a second's worth of them have waited for their turn.
-async fn is_crowd_turned_away(cluster: &Cluster) -> bool {
+/// Sends a burst of writes to a store limited to ten per second, and checks that exactly the
+/// acknowledged ones are applied. Returns true if any was rejected, which means that half a
+/// second's worth were delayed.
+async fn burst_has_rejections(cluster: &Cluster) -> bool {
     let (address, target) = cluster.target(&key("a")).unwrap();
     let value = "v".repeat(1_000);
-    let crowd = clock::random_id();
-    let names: Vec<_> = (0..16).map(|number| format!("{crowd}-{number}")).collect();
+    let burst_id = clock::random_id();
+    let names: Vec<_> = (0..16)
+        .map(|number| format!("{burst_id}-{number}"))
+        .collect();
     let requests: Vec<_> = names
         .iter()
         .map(|name| cluster.put(target, name, &value))
         .collect();
-    cluster.store(1).host.site.flow.set(Limit::Paced(10_000));
+    cluster
+        .store(1)
+        .host
+        .ctx
+        .flow
+        .set_limit(WriteLimit::Rate(10_000));
     let outcomes = join_all(
         requests
             .iter()
@@ -27,8 +35,14 @@ async fn is_crowd_turned_away(cluster: &Cluster) -> bool {
     .await;
 
     for (name, outcome) in names.iter().zip(&outcomes) {
-        assert!(matches!(outcome, Ok(_) | Err(Error::Busy { .. })), "{outcome:?}");
-        assert_eq!(cluster.read(name).await, outcome.is_ok().then(|| value.clone()));
+        assert!(
+            matches!(outcome, Ok(_) | Err(Error::Busy { .. })),
+            "{outcome:?}"
+        );
+        assert_eq!(
+            cluster.read(name).await,
+            outcome.is_ok().then(|| value.clone())
+        );
     }
     let applied = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
     assert!(applied >= 4, "{outcomes:?}");
@@ -36,12 +50,12 @@ async fn is_crowd_turned_away(cluster: &Cluster) -> bool {
 }
 
 #[tokio::test]
-async fn writes_that_waited_for_their_turn_are_applied_and_those_without_one_are_not() {
+async fn delayed_writes_apply_and_rejected_writes_do_not() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "first").await;
-    // A limit lasts until the next look at the engine, which may come before the writes do.
-    eventually("writes under the limit", || async {
-        is_crowd_turned_away(&cluster).await.then_some(())
+    // The limit lasts only until the next flow control tick, which may come before the writes.
+    eventually("rate-limited writes", || async {
+        burst_has_rejections(&cluster).await.then_some(())
     })
     .await;
     cluster.stop_all().await;

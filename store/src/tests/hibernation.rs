@@ -1,4 +1,5 @@
-//! Ranges that are led undisturbed sleep, and work in their sleep; what needs timers wakes them, and so does the loss of their leader.
+//! Tests for hibernation: stable ranges hibernate and keep serving, and wake when they need timers
+//! or lose their leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,33 +11,36 @@ use holdfast_common::types::ids::StoreId;
 
 use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
-use crate::hibernate::liveness::Contact;
-use crate::metrics::Cause;
+use crate::hibernate::liveness::LivenessStatus;
+use crate::metrics::WakeCause;
 use crate::replica::Replica;
 use crate::replica::read::lease;
-use crate::replica::read::lease::Lease;
+use crate::replica::read::lease::LeaseState;
 
-/// How soon ranges fall asleep in these tests, milliseconds.
-const SOON: u64 = 300;
+/// Delay before ranges hibernate in these tests.
+const HIBERNATE_AFTER_MS: u64 = 300;
 
 impl Cluster {
-    /// As [`with_first_range`](Self::with_first_range), of stores whose ranges fall asleep soon.
-    pub(super) async fn drowsy(count: usize) -> Self {
+    /// Like [`with_first_range`](Self::with_first_range), but ranges hibernate quickly.
+    pub(super) async fn with_fast_hibernation(count: usize) -> Self {
         let timers = Timers {
-            hibernate_after: SOON,
+            hibernate_after: HIBERNATE_AFTER_MS,
             ..Timers::default()
         };
         Self::with_first_range_and(count, timers).await
     }
 
-    fn sleeps(&self, store: usize) -> bool {
+    fn is_hibernated(&self, store: usize) -> bool {
         let replica = self.store(store).host.replica(FIRST);
-        replica.is_some_and(|replica| replica.bed().is_some())
+        replica.is_some_and(|replica| replica.hibernate_state().is_some())
     }
 
-    pub(super) async fn all_asleep(&self, stores: &[usize]) {
-        eventually("sleep", || async {
-            stores.iter().all(|store| self.sleeps(*store)).then_some(())
+    pub(super) async fn await_hibernated(&self, stores: &[usize]) {
+        eventually("hibernation", || async {
+            stores
+                .iter()
+                .all(|store| self.is_hibernated(*store))
+                .then_some(())
         })
         .await;
     }
@@ -47,51 +51,64 @@ impl Cluster {
         applied.map(|applied| applied.index)
     }
 
-    pub(super) async fn same_applied(&self, stores: &[usize]) {
-        eventually("the same is applied", || async {
+    pub(super) async fn await_same_applied(&self, stores: &[usize]) {
+        eventually("equal applied indexes", || async {
             let applied = self.applied(stores[0])?;
-            let same = stores.iter().all(|store| self.applied(*store) == Some(applied));
+            let same = stores
+                .iter()
+                .all(|store| self.applied(*store) == Some(applied));
             same.then_some(())
         })
         .await;
     }
 
     pub(super) fn others(&self, store: usize) -> Vec<usize> {
-        (1..=self.members.len()).filter(|other| *other != store).collect()
+        (1..=self.members.len())
+            .filter(|other| *other != store)
+            .collect()
     }
 }
 
 #[tokio::test]
-async fn a_sleeping_range_reads_and_writes_in_its_sleep() {
-    let cluster = Cluster::drowsy(3).await;
+async fn hibernated_range_serves_reads_and_writes() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    let beds = || [1, 2, 3].map(|store| cluster.store(store).host.replica(FIRST).unwrap().bed());
-    let before = beds();
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    let states = || {
+        [1, 2, 3].map(|store| {
+            cluster
+                .store(store)
+                .host
+                .replica(FIRST)
+                .unwrap()
+                .hibernate_state()
+        })
+    };
+    let before = states();
     for round in 0..20 {
         cluster.write("a", &round.to_string()).await;
         assert_eq!(cluster.read("a").await, Some(round.to_string()));
     }
-    // Nothing follows the last commit, and no heartbeat tells of it by itself.
-    cluster.same_applied(&[1, 2, 3]).await;
-    // The lease has run out by the clock: a majority confirms it.
+    // Followers must learn the last commit index without a later entry or a periodic heartbeat.
+    cluster.await_same_applied(&[1, 2, 3]).await;
+    // The lease has expired, so the read needs a quorum.
     clock::sleep(Duration::from_millis(700)).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("19"));
     assert!(before.iter().all(Option::is_some));
-    assert_eq!(beds(), before, "nobody woke");
+    assert_eq!(states(), before, "no replica should have woken");
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_range_that_slept_does_as_it_is_told_at_once() {
-    let cluster = Cluster::drowsy(3).await;
+async fn hibernated_range_executes_step_immediately() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
     let replica = cluster.store(leader).host.replica(FIRST).unwrap();
-    let terms = replica.site.lease_terms();
-    eventually("the lease of its heartbeats runs out", || async {
-        (lease::judge(&replica.standing(), &terms) == Lease::Lapsed).then_some(())
+    let lease_config = replica.ctx.effective_lease_config();
+    eventually("expiry of the heartbeat lease", || async {
+        (lease::check(&replica.leader_status(), &lease_config) == LeaseState::Expired).then_some(())
     })
     .await;
     let replicas = (1..=3).map(|store| (StoreId(store as u64), super::replica(RIGHT, store)));
@@ -107,68 +124,78 @@ async fn a_range_that_slept_does_as_it_is_told_at_once() {
 }
 
 #[tokio::test]
-async fn a_sleeping_leader_whom_nobody_answers_wakes() {
-    let cluster = Cluster::drowsy(3).await;
+async fn hibernated_leader_wakes_without_quorum() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
     let (_, target) = cluster.target(&key("a")).unwrap();
-    cluster.cut_off(leader).await;
+    cluster.isolate(leader).await;
     let request = cluster.put(target, "a", "1");
     let address = cluster.address(leader);
     let write = cluster.try_write(&address, &request);
     let woke = eventually("the leader wakes", || async {
-        (!cluster.sleeps(leader)).then_some(())
+        (!cluster.is_hibernated(leader)).then_some(())
     });
     let (written, ()) = tokio::join!(write, woke);
-    assert!(written.is_err(), "no majority has it: {written:?}");
+    assert!(
+        written.is_err(),
+        "write succeeded without a quorum: {written:?}"
+    );
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_follower_that_wakes_has_its_leader_wake() {
-    let cluster = Cluster::drowsy(3).await;
+async fn waking_follower_wakes_leader() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
     let replica = |store| cluster.store(store).host.replica(FIRST).unwrap();
-    let before = replica(leader).bed().unwrap();
-    replica(cluster.others(leader)[0]).wake(Cause::Step);
+    let before = replica(leader).hibernate_state().unwrap();
+    replica(cluster.others(leader)[0]).wake(WakeCause::Step);
     eventually("the leader wakes", || async {
-        let bed = replica(leader).bed();
-        bed.is_none_or(|bed| !Arc::ptr_eq(&bed, &before)).then_some(())
+        let hibernate_state = replica(leader).hibernate_state();
+        hibernate_state
+            .is_none_or(|hibernate_state| !Arc::ptr_eq(&hibernate_state, &before))
+            .then_some(())
     })
     .await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_single_replica_sleeps_and_wakes() {
-    let cluster = Cluster::drowsy(1).await;
-    cluster.all_asleep(&[1]).await;
+async fn single_replica_hibernates_and_wakes() {
+    let cluster = Cluster::with_fast_hibernation(1).await;
+    cluster.await_hibernated(&[1]).await;
     cluster.write("a", "1").await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
-    cluster.all_asleep(&[1]).await;
+    cluster.await_hibernated(&[1]).await;
     cluster.stop_all().await;
 }
 
-/// openraft has a leader that has long heard of no majority keep silent for a while, and one that slept would be taken for
-/// such a one: the first to ask something of it would wait for the end of the silence, and in vain.
+/// openraft suppresses a leader's heartbeats for a while when it has had no quorum acknowledgement
+/// for a long time. A hibernated leader would look like that, so its first request would wait for
+/// the suppression to end and then fail.
 #[tokio::test]
-async fn a_leader_does_not_wake_into_a_silence() {
-    let cluster = Cluster::drowsy(3).await;
+async fn woken_leader_does_not_suppress_heartbeats() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
     let replica = cluster.store(leader).host.replica(FIRST).unwrap();
-    let lease = replica.site.terms.lease;
-    eventually("the end of the lease", || async {
-        let age = replica.standing().quorum_acked?;
+    let lease = replica.ctx.lease_config.duration;
+    eventually("lease expiry", || async {
+        let age = replica.leader_status().quorum_ack_age?;
         (age > lease + Duration::from_millis(100)).then_some(())
     })
     .await;
-    assert_eq!(replica.lease(), Lease::Lapsed, "the lease ends by the clock");
+    assert_eq!(
+        replica.lease(),
+        LeaseState::Expired,
+        "the lease expires by the clock"
+    );
     let (address, target) = cluster.target(&key("a")).unwrap();
     let read = cluster
         .try_read(&address, target, "a", Consistency::Linearizable)
@@ -178,125 +205,138 @@ async fn a_leader_does_not_wake_into_a_silence() {
 }
 
 #[tokio::test]
-async fn a_group_whose_sleeping_leader_is_lost_elects_another() {
-    let cluster = Cluster::drowsy(3).await;
+async fn hibernated_range_fails_over() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "old").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let lost = cluster.await_leader(FIRST).await;
     let (_, target) = cluster.target(&key("a")).unwrap();
-    cluster.cut_off(lost).await;
-    // Nobody asks anything of the range: it must come to this by itself.
-    let heir = eventually("another leader", || async {
-        let leads = |store: &usize| {
+    cluster.isolate(lost).await;
+    // The range gets no requests, so it must detect the failure by itself.
+    let successor = eventually("a new leader", || async {
+        let is_leader = |store: &usize| {
             let replica = cluster.store(*store).host.replica(FIRST);
-            replica.is_some_and(|replica| replica.leads())
+            replica.is_some_and(|replica| replica.is_leader())
         };
-        cluster.others(lost).into_iter().find(leads)
+        cluster.others(lost).into_iter().find(is_leader)
     })
     .await;
     let request = cluster.put(target, "a", "new");
     eventually("a write", || async {
-        cluster.try_write(&cluster.address(heir), &request).await.ok()
+        cluster
+            .try_write(&cluster.address(successor), &request)
+            .await
+            .ok()
     })
     .await;
     let stale = cluster
-        .try_read(&cluster.address(lost), target, "a", Consistency::Linearizable)
+        .try_read(
+            &cluster.address(lost),
+            target,
+            "a",
+            Consistency::Linearizable,
+        )
         .await;
-    assert!(stale.is_err(), "the lost leader answered: {stale:?}");
+    assert!(
+        stale.is_err(),
+        "the partitioned leader served a read: {stale:?}"
+    );
 
-    // The two of them sleep without the third, and wake for it.
-    cluster.all_asleep(&cluster.others(lost)).await;
-    cluster.introduce().await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    cluster.same_applied(&[lost, heir]).await;
+    // The other two hibernate without the third replica and wake when it returns.
+    cluster.await_hibernated(&cluster.others(lost)).await;
+    cluster.connect_all().await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    cluster.await_same_applied(&[lost, successor]).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("new"));
     cluster.stop_all().await;
 }
 
-/// Has the log of the range's leader hang until another store leads, and then go on. All the while somebody writes and reads there:
-/// whatever the other two acknowledge keeps them loyal.
-async fn lead_elsewhere_while_the_log_hangs(cluster: Cluster) {
-    let hung = cluster.await_leader(FIRST).await;
+/// Stalls the leader's log until another store leads, then resumes it. A client writes and reads at
+/// the old leader throughout, because every message that the followers acknowledge would keep them
+/// from campaigning.
+async fn check_failover_during_log_stall(cluster: Cluster) {
+    let stalled = cluster.await_leader(FIRST).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
-    let log = cluster.store(hung).log.progress();
+    let log = cluster.store(stalled).log.stall_monitor();
     let since = clock::now() - Duration::from_secs(60);
-    let heir = eventually("another leader", || async {
+    let successor = eventually("a new leader", || async {
         let request = cluster.put(target, "b", "meanwhile");
-        // Both may be refused.
+        // Both requests may be rejected.
         let _ = cluster.try_write(&address, &request).await;
         let _ = cluster
             .try_read(&address, target, "a", Consistency::Linearizable)
             .await;
-        // Again and again: whatever is written there comes to an end.
+        // Restart the stall every time, because any completed log write ends it.
         log.begin(since, since);
-        let leads = |store: &usize| {
+        let is_leader = |store: &usize| {
             let replica = cluster.store(*store).host.replica(FIRST);
-            replica.is_some_and(|replica| replica.leads())
+            replica.is_some_and(|replica| replica.is_leader())
         };
-        cluster.others(hung).into_iter().find(leads)
+        cluster.others(stalled).into_iter().find(is_leader)
     })
     .await;
     log.end();
     cluster.write("a", "new").await;
-    cluster.same_applied(&[hung, heir]).await;
+    cluster.await_same_applied(&[stalled, successor]).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("new"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_sleeping_range_is_led_elsewhere_while_its_leaders_log_hangs() {
-    let cluster = Cluster::drowsy(3).await;
+async fn hibernated_range_fails_over_on_log_stall() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "old").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    lead_elsewhere_while_the_log_hangs(cluster).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    check_failover_during_log_stall(cluster).await;
 }
 
 #[tokio::test]
-async fn a_range_that_never_sleeps_is_led_elsewhere_while_its_leaders_log_hangs() {
+async fn active_range_fails_over_on_log_stall() {
     let timers = Timers {
         hibernate_after: 0,
         ..Timers::default()
     };
     let cluster = Cluster::with_first_range_and(3, timers).await;
     cluster.write("a", "old").await;
-    lead_elsewhere_while_the_log_hangs(cluster).await;
+    check_failover_during_log_stall(cluster).await;
 }
 
 #[tokio::test]
-async fn a_follower_that_was_left_behind_is_told_what_it_missed() {
-    let mut cluster = Cluster::drowsy(3).await;
+async fn returning_follower_catches_up() {
+    let mut cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
-    let gone = cluster.others(leader)[0];
-    cluster.stop(gone).await;
+    let stopped = cluster.others(leader)[0];
+    cluster.stop(stopped).await;
     cluster.write("a", "1").await;
-    let stay: Vec<_> = (1..=3).filter(|store| *store != gone).collect();
-    cluster.all_asleep(&stay).await;
-    cluster.start(gone).await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    cluster.same_applied(&[gone, stay[0]]).await;
+    let remaining: Vec<_> = (1..=3).filter(|store| *store != stopped).collect();
+    cluster.await_hibernated(&remaining).await;
+    cluster.start(stopped).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    cluster.await_same_applied(&[stopped, remaining[0]]).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_stale_read_at_a_sleeping_follower_says_how_stale_and_wakes_the_group() {
-    let cluster = Cluster::drowsy(3).await;
+async fn stale_read_reports_staleness_and_wakes_group() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "1").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
     let (_, target) = cluster.target(&key("a")).unwrap();
     let address = cluster.address(follower);
     let read = || cluster.try_read(&address, target, "a", Consistency::Stale);
-    // A leader tells of its last commit in its sleep, which may fall into the first silence.
-    let first = eventually("an answer as stale as the silence was long", || async {
-        cluster.all_asleep(&[1, 2, 3]).await;
+    // A hibernated leader still broadcasts its last commit index, which may interrupt the first
+    // quiet period.
+    let first = eventually("staleness that covers the quiet period", || async {
+        cluster.await_hibernated(&[1, 2, 3]).await;
         clock::sleep(Duration::from_millis(700)).await;
-        Some(read().await.unwrap()).filter(|answer| answer.staleness_ms >= 700)
+        Some(read().await.unwrap()).filter(|response| response.staleness_ms >= 700)
     })
     .await;
-    eventually("a fresher answer", || async {
+    eventually("a fresher response", || async {
         let staleness_ms = read().await.ok()?.staleness_ms;
         (staleness_ms < first.staleness_ms).then_some(())
     })
@@ -305,10 +345,10 @@ async fn a_stale_read_at_a_sleeping_follower_says_how_stale_and_wakes_the_group(
 }
 
 #[tokio::test]
-async fn steps_find_a_sleeping_range_awake() {
-    let cluster = Cluster::drowsy(2).await;
+async fn steps_wake_hibernated_range() {
+    let cluster = Cluster::with_fast_hibernation(2).await;
     cluster.write("a", "1").await;
-    cluster.all_asleep(&[1, 2]).await;
+    cluster.await_hibernated(&[1, 2]).await;
     let leader = cluster.await_leader(FIRST).await;
     let other = cluster.others(leader)[0];
     let transfer = holdfast_common::proto::placement::Step::TransferLeader {
@@ -316,39 +356,48 @@ async fn steps_find_a_sleeping_range_awake() {
         to: super::replica(FIRST, other),
     };
     cluster.try_step(leader, transfer).await.unwrap();
-    eventually("the other leads", || async {
+    eventually("the leadership transfer", || async {
         (cluster.leader(FIRST) == Some(other)).then_some(())
     })
     .await;
-    cluster.all_asleep(&[1, 2]).await;
+    cluster.await_hibernated(&[1, 2]).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_client_that_asks_for_a_lost_leader_rouses_the_first_heir_ahead_of_the_watch() {
-    let cluster = Cluster::drowsy(3).await;
+async fn redirect_wakes_first_successor_before_failure_detector() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    let followers = cluster.others(cluster.await_leader(FIRST).await).into_iter();
-    let mut heirs: Vec<_> = followers
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    let followers = cluster
+        .others(cluster.await_leader(FIRST).await)
+        .into_iter();
+    let mut successors: Vec<_> = followers
         .filter_map(|store| cluster.store(store).host.replica(FIRST))
         .collect();
-    heirs.sort_by_key(|heir| heir.bed().unwrap().rank);
-    // All stores run on this thread: none answers meanwhile, and no watch looks.
-    let is_bereft = |heir: &Arc<Replica>| {
-        let (dormitory, (store, rank)) = (&heir.site.dormitory, heir.follows().unwrap());
-        let contact = dormitory.liveness.contact(store, clock::now());
-        matches!(contact, Contact::Suspected(since) if since >= rank * dormitory.heartbeat)
+    successors.sort_by_key(|successor| successor.hibernate_state().unwrap().rank);
+    // All stores run on this thread, so blocking it stops both ping responses and failure detector
+    // passes.
+    let has_lost_leader = |successor: &Arc<Replica>| {
+        let (hibernation, (store, rank)) = (
+            &successor.ctx.hibernation,
+            successor.leader_store_and_rank().unwrap(),
+        );
+        let liveness = hibernation.liveness.status(store, clock::now());
+        matches!(liveness, LivenessStatus::Suspected(since) if since >= rank * hibernation.heartbeat_interval)
     };
-    while !heirs.iter().all(is_bereft) {
+    while !successors.iter().all(has_lost_leader) {
         std::thread::sleep(Duration::from_millis(10));
     }
-    let is_roused = |heir: &Arc<Replica>| {
-        heir.refer();
-        !heir.is_still()
+    let wakes_on_redirect = |successor: &Arc<Replica>| {
+        successor.redirect();
+        !successor.is_hibernated()
     };
-    assert_eq!(heirs.iter().map(is_roused).collect::<Vec<_>>(), [true, false]);
+    assert_eq!(
+        successors.iter().map(wakes_on_redirect).collect::<Vec<_>>(),
+        [true, false]
+    );
     cluster.write("a", "1").await;
     cluster.stop_all().await;
 }

@@ -1,15 +1,15 @@
-//! For tests that go on where a process was killed.
+//! Test helper that simulates a process kill.
 
 use std::fs;
 use std::path::Path;
 
 use tempfile::TempDir;
 
-/// What a process that is killed now leaves in its directory: a copy, for the process lives on.
-pub(crate) fn left_behind(dir: &Path) -> TempDir {
-    let left = TempDir::new().unwrap();
-    copy(dir, left.path());
-    left
+/// Returns a copy of `dir` as it would be if the process were killed now.
+pub(crate) fn crash_image(dir: &Path) -> TempDir {
+    let image = TempDir::new().unwrap();
+    copy(dir, image.path());
+    image
 }
 
 fn copy(from: &Path, to: &Path) {

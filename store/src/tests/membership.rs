@@ -1,4 +1,4 @@
-//! Who holds and who leads a range.
+//! Tests of membership changes and leader transfers.
 
 use futures::FutureExt;
 use holdfast_common::env::clock;
@@ -8,20 +8,20 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Replica, Role};
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Cluster, FIRST, PATIENCE, Timers, eventually, key, replica};
-use crate::replica::read::lease::Lease;
+use super::{Cluster, FIRST, TIMEOUT, Timers, eventually, key, replica};
+use crate::replica::read::lease::LeaseState;
 
 #[tokio::test]
-async fn a_leadership_is_handed_over_and_the_lease_with_it() {
+async fn leader_transfer_gives_up_the_lease() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
     let old = cluster.await_leader(FIRST).await;
     let new = (1..=3).find(|store| *store != old).unwrap();
-    let leaving = cluster.store(old).host.replica(FIRST).unwrap();
+    let old_leader = cluster.store(old).host.replica(FIRST).unwrap();
 
     cluster
-        .led_step(
+        .step_on_leader(
             FIRST,
             Step::TransferLeader {
                 range: FIRST,
@@ -29,38 +29,41 @@ async fn a_leadership_is_handed_over_and_the_lease_with_it() {
             },
         )
         .await;
-    assert_ne!(leaving.lease(), Lease::Held);
+    assert_ne!(old_leader.lease(), LeaseState::Valid);
     eventually("the new leader", || async {
         (cluster.leader(FIRST)? == new).then_some(())
     })
     .await;
     cluster.write("a", "2").await;
-    let elsewhere = cluster
+    let old_leader_read = cluster
         .try_read(&address, target, "a", Consistency::Linearizable)
         .await;
-    assert!(matches!(elsewhere, Err(Error::NotLeader { .. })), "{elsewhere:?}");
+    assert!(
+        matches!(old_leader_read, Err(Error::NotLeader { .. })),
+        "{old_leader_read:?}"
+    );
     assert_eq!(cluster.read("a").await.as_deref(), Some("2"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_leadership_goes_to_another_if_the_chosen_one_does_not_take_it() {
+async fn transfer_falls_back_when_target_is_unreachable() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
     let old = cluster.await_leader(FIRST).await;
     let others: Vec<usize> = (1..=3).filter(|store| *store != old).collect();
-    cluster.cut_off(others[0]).await;
+    cluster.isolate(others[0]).await;
     let to = replica(FIRST, others[0]);
-    let refused = cluster
+    let rejected = cluster
         .try_step(old, Step::TransferLeader { range: FIRST, to })
         .await;
-    assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
+    assert!(matches!(rejected, Err(StepError::Busy(_))), "{rejected:?}");
     cluster.write("a", "still").await;
-    // As if it had been lost right after it had answered.
+    // Start the transfer directly, as if the target had failed right after responding.
     let leader = cluster.store(old).host.replica(FIRST).unwrap();
-    let transfer = clock::timeout(PATIENCE, leader.transfer(to));
+    let transfer = clock::timeout(TIMEOUT, leader.force_transfer_leader(to));
     assert_eq!(transfer.await, Ok(Ok(())));
-    eventually("the other leads", || async {
+    eventually("the other follower to become leader", || async {
         (cluster.leader(FIRST)? == others[1]).then_some(())
     })
     .await;
@@ -68,35 +71,38 @@ async fn a_leadership_goes_to_another_if_the_chosen_one_does_not_take_it() {
     cluster.stop_all().await;
 }
 
-/// Else the leader would never have a lease again, in whatever term.
+/// Otherwise the leader could never hold a lease again, in any term.
 #[tokio::test]
-async fn a_leadership_is_handed_over_though_nobody_waits_for_it_any_more() {
+async fn transfer_completes_after_caller_cancels() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
     let to = replica(FIRST, 2);
-    leader.wait_until_caught_up(to, PATIENCE).await;
-    eventually("the next leader has everything", || async {
+    leader.wait_until_caught_up(to, TIMEOUT).await;
+    eventually("the target to catch up", || async {
         let last = leader.raft.metrics().borrow_watched().last_log_index;
-        (leader.matched(to) >= last).then_some(())
+        (leader.match_index(to) >= last).then_some(())
     })
     .await;
-    assert!(leader.transfer(to).now_or_never().is_none());
-    eventually("another leads, and later leases will count", || async {
-        let renounced = leader.standing().renounced_term;
-        (cluster.leader(FIRST)? != 1 && renounced < u64::MAX).then_some(())
-    })
+    assert!(leader.force_transfer_leader(to).now_or_never().is_none());
+    eventually(
+        "a new leader, and leases to be allowed again in later terms",
+        || async {
+            let renounced = leader.leader_status().revoked_term;
+            (cluster.leader(FIRST)? != 1 && renounced < u64::MAX).then_some(())
+        },
+    )
     .await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_leadership_goes_to_nobody_who_could_not_take_it() {
+async fn transfer_to_ineligible_replica_is_rejected() {
     let mut cluster = Cluster::with_first_range(3).await;
     let leader = cluster.await_leader(FIRST).await;
-    let gone = (1..=3).find(|store| *store != leader).unwrap();
-    cluster.stop(gone).await;
-    let to = replica(FIRST, gone);
-    eventually("the leader to notice", || async {
+    let stopped = (1..=3).find(|store| *store != leader).unwrap();
+    cluster.stop(stopped).await;
+    let to = replica(FIRST, stopped);
+    eventually("the leader to detect the failure", || async {
         let replica = cluster.store(leader).host.replica(FIRST)?;
         replica
             .peers()
@@ -105,60 +111,67 @@ async fn a_leadership_goes_to_nobody_who_could_not_take_it() {
             .then_some(())
     })
     .await;
-    let refused = cluster
+    let rejected = cluster
         .try_step(leader, Step::TransferLeader { range: FIRST, to })
         .await;
-    assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
-    let stranger = Step::TransferLeader {
+    assert!(matches!(rejected, Err(StepError::Busy(_))), "{rejected:?}");
+    let to_non_member = Step::TransferLeader {
         range: FIRST,
         to: replica(FIRST, 9),
     };
     assert!(matches!(
-        cluster.try_step(leader, stranger).await,
-        Err(StepError::Refused(_))
+        cluster.try_step(leader, to_non_member).await,
+        Err(StepError::Rejected(_))
     ));
     cluster.write("a", "1").await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_voter_goes_only_while_a_majority_of_those_that_stay_answers() {
+async fn voter_removal_requires_live_quorum_of_remaining() {
     let mut cluster = Cluster::with_first_range(5).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
     let others = cluster.others(leader);
-    for gone in &others[..2] {
-        cluster.stop(*gone).await;
+    for stopped in &others[..2] {
+        cluster.stop(*stopped).await;
     }
-    let leading = cluster.store(leader).host.replica(FIRST).unwrap();
-    eventually("the leader to notice", || async {
-        let live = leading.peers().iter().filter(|peer| peer.live).count();
+    let leader_replica = cluster.store(leader).host.replica(FIRST).unwrap();
+    eventually("the leader to detect the failure", || async {
+        let live = leader_replica
+            .peers()
+            .iter()
+            .filter(|peer| peer.live)
+            .count();
         (live == 2).then_some(())
     })
     .await;
     let change = VoterChange {
-        from: leading.membership().voter_ids().collect(),
+        from: leader_replica.membership().voter_ids().collect(),
         promote: Vec::new(),
         remove: vec![replica(FIRST, others[2])],
     };
-    let step = Step::ChangeVoters { range: FIRST, change };
-    let refused = cluster.try_step(leader, step.clone()).await;
-    assert!(matches!(refused, Err(StepError::Busy(_))), "{refused:?}");
+    let step = Step::ChangeVoters {
+        range: FIRST,
+        change,
+    };
+    let rejected = cluster.try_step(leader, step.clone()).await;
+    assert!(matches!(rejected, Err(StepError::Busy(_))), "{rejected:?}");
     cluster.write("a", "2").await;
 
     cluster.start(others[0]).await;
-    cluster.led_step(FIRST, step).await;
+    cluster.step_on_leader(FIRST, step).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("2"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_replica_is_replaced_and_never_comes_back() {
+async fn removed_replica_cannot_be_recreated() {
     let cluster = Cluster::with_first_range(4).await;
     for n in 0..50 {
         cluster.write(&format!("{n}"), "value").await;
     }
-    // The leader itself is replaced: it makes way first.
+    // Remove the leader itself, which must transfer leadership first.
     let old = cluster.await_leader(FIRST).await;
     let remove = vec![replica(FIRST, old)];
     cluster.change_voters(FIRST, &[], &remove).await;
@@ -174,14 +187,17 @@ async fn a_replica_is_replaced_and_never_comes_back() {
         .await;
     assert!(cluster.store(old).host.replica(FIRST).is_none());
 
-    let again = Step::CreateReplica {
+    let recreate = Step::CreateReplica {
         range: FIRST,
         replica: replica(FIRST, old),
     };
-    let refused = cluster.try_step(old, again).await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
+    let rejected = cluster.try_step(old, recreate).await;
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
 
-    // Under another id the store may hold the range again, by snapshot.
+    // The store can hold the range again under a new replica ID, by snapshot.
     let id = replica(FIRST, 10 + old);
     let member = Replica {
         id,
@@ -198,7 +214,7 @@ async fn a_replica_is_replaced_and_never_comes_back() {
         )
         .await;
     cluster
-        .led_step(
+        .step_on_leader(
             FIRST,
             Step::AddLearner {
                 range: FIRST,
@@ -216,7 +232,7 @@ async fn a_replica_is_replaced_and_never_comes_back() {
 }
 
 #[tokio::test]
-async fn steps_that_are_done_do_nothing() {
+async fn completed_steps_are_idempotent() {
     let cluster = Cluster::with_first_range(3).await;
     cluster
         .step(
@@ -236,26 +252,31 @@ async fn steps_that_are_done_do_nothing() {
     };
     assert!(matches!(
         cluster.try_step(2, second_first).await,
-        Err(StepError::Refused(_))
+        Err(StepError::Rejected(_))
     ));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn the_heirs_of_a_lost_leader_stand_without_waiting_for_election_timeouts() {
+async fn fast_failover_does_not_wait_for_election_timeout() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let lost = cluster.await_leader(FIRST).await;
-    cluster.cut_off(lost).await;
-    eventually("an heir that leads", || async {
-        let others = (1..=3).filter(|store| *store != lost);
-        let mut heirs = others.filter_map(|store| cluster.store(store).host.replica(FIRST));
-        heirs
-            .any(|heir| {
-                // Nobody campaigns by himself while he has a leader to lose. Said each time: stores allow it once when they have been up
-                // for a while. Two heirs that a busy machine has stand at the same moment may both lose; that is for timers to settle.
-                heir.raft.runtime_config().elect(heir.follows().is_none());
-                heir.leads()
+    let isolated = cluster.await_leader(FIRST).await;
+    cluster.isolate(isolated).await;
+    eventually("a successor to become leader", || async {
+        let others = (1..=3).filter(|store| *store != isolated);
+        let mut successors = others.filter_map(|store| cluster.store(store).host.replica(FIRST));
+        successors
+            .any(|successor| {
+                // Disable timer-driven elections while the replica still follows a leader. This is
+                // repeated because the store enables them once, some time after startup. On a busy
+                // machine two successors may campaign simultaneously and both lose; timers then
+                // resolve the election.
+                successor
+                    .raft
+                    .runtime_config()
+                    .elect(successor.leader_store_and_rank().is_none());
+                successor.is_leader()
             })
             .then_some(())
     })
@@ -264,7 +285,7 @@ async fn the_heirs_of_a_lost_leader_stand_without_waiting_for_election_timeouts(
 }
 
 #[tokio::test]
-async fn a_leader_is_destroyed_only_when_nobody_follows_it() {
+async fn leader_is_destroyed_only_without_quorum() {
     let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
@@ -272,15 +293,21 @@ async fn a_leader_is_destroyed_only_when_nobody_follows_it() {
         range: FIRST,
         replica: replica(FIRST, leader),
     };
-    let refused = cluster.try_step(leader, destroy.clone()).await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
+    let rejected = cluster.try_step(leader, destroy.clone()).await;
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
 
     for other in (1..=3).filter(|store| *store != leader) {
         cluster.stop(other).await;
     }
-    let left = cluster.store(leader).host.replica(FIRST).unwrap();
-    assert!(left.leads(), "nobody told it otherwise");
+    let stale_leader = cluster.store(leader).host.replica(FIRST).unwrap();
+    assert!(
+        stale_leader.is_leader(),
+        "the isolated replica still considers itself leader"
+    );
     cluster.step(leader, destroy).await;
     assert!(cluster.store(leader).host.replica(FIRST).is_none());
     cluster.stop_all().await;

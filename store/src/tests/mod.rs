@@ -1,4 +1,5 @@
-//! Stores without a placement driver: several in one process, over real sockets and directories, told what to do directly.
+//! In-process cluster tests: several stores over real sockets and directories, with no placement
+//! driver. The tests send operator steps to the stores directly.
 
 mod consistency_check;
 mod disk_full;
@@ -32,8 +33,8 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
-    Condition, Consistency, Error, GetAnswer, GetRequest, Mutation, Record, Target, WriteOutcome,
-    WriteRequest,
+    Condition, Consistency, Error, GetRequest, GetResponse, Mutation, Record, TargetRange,
+    WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::placement::{Step, StepError, StoreRoute, VoterChange};
 use holdfast_common::proto::{self, method};
@@ -48,18 +49,18 @@ use tempfile::TempDir;
 use crate::server::config::Config;
 use crate::server::node::Store;
 
-/// How long anything may take before a test gives up on it.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for every wait in these tests.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const FIRST: RangeId = RangeId(1);
 
-/// What a store's directory may take: far more than any test has it take, but for those that fill it.
+/// Soft limit on a store's directory size. Only the disk-full tests come near it.
 const DISK_BYTES: u64 = 4 << 30;
 
-/// An address that nobody listens at.
-const NOWHERE: &str = "127.0.0.1:1";
+/// An address with no listener.
+const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
-struct Member {
+struct TestStore {
     id: StoreId,
     dir: TempDir,
     store: Option<Store>,
@@ -68,23 +69,23 @@ struct Member {
 struct Cluster {
     cluster: ClusterIdCell,
     client: Client,
-    members: Vec<Member>,
+    members: Vec<TestStore>,
     timers: Timers,
-    /// Of stores that are started from now on.
+    /// Memory budget for stores started from now on.
     memory_bytes: u64,
     sequence: AtomicU64,
 }
 
-/// What tests decide of the stores' configuration, in milliseconds.
+/// Store settings that tests can override. Durations are in milliseconds.
 #[derive(Clone, Copy)]
 struct Timers {
     heartbeat: u64,
     hibernate_after: u64,
-    /// In replicas.
-    crowd: usize,
-    /// Time between two passes over a range for what has expired.
-    expire_every: u64,
-    /// Shortest and longest silence of a leader after which a replica campaigns.
+    /// Number of active replicas above which a store is overloaded.
+    max_active_replicas: usize,
+    /// Interval between TTL GC scans of a range.
+    ttl_gc_interval: u64,
+    /// Minimum and maximum election timeout.
     election: (u64, u64),
 }
 
@@ -93,15 +94,15 @@ impl Default for Timers {
         Self {
             heartbeat: 60,
             hibernate_after: Config::default().hibernate_after_ms,
-            crowd: Config::default().hibernate_crowd,
-            expire_every: Config::default().expire_every_ms,
+            max_active_replicas: Config::default().hibernate_max_active_replicas,
+            ttl_gc_interval: Config::default().ttl_gc_interval_ms,
             election: (300, 500),
         }
     }
 }
 
 impl Timers {
-    /// Nobody campaigns by himself as long as a test runs.
+    /// Returns election timeouts so long that none fires during a test.
     fn without_elections() -> Self {
         let election = (10 * 60 * 1_000, 20 * 60 * 1_000);
         Self {
@@ -111,19 +112,19 @@ impl Timers {
     }
 }
 
-/// Waits until nobody has a store's databases open. A store that was stopped leaves calls behind that have yet to be answered, and they have a
-/// hold on it: elsewhere its process ends.
-pub(crate) async fn released(dir: &Path) {
-    let is_held = |database: &str| {
+/// Waits until both databases in `dir` are unlocked. Outstanding calls can keep a stopped store's
+/// databases open; in production the process exits instead.
+pub(crate) async fn await_dir_released(dir: &Path) {
+    let is_locked = |database: &str| {
         File::open(dir.join(database).join("lock")).is_ok_and(|lock| lock.try_lock().is_err())
     };
-    eventually("the directory is let go of", || async {
-        (!is_held("raft") && !is_held("data")).then_some(())
+    eventually("the directory locks to be released", || async {
+        (!is_locked("raft") && !is_locked("data")).then_some(())
     })
     .await;
 }
 
-/// The replica of a range on a store, as these tests number them.
+/// Returns the replica ID that these tests use for `range` on `store`.
 fn replica(range: RangeId, store: usize) -> ReplicaId {
     ReplicaId(range.0 * 100 + store as u64)
 }
@@ -144,7 +145,7 @@ fn config(store: StoreId) -> Config {
 }
 
 impl Cluster {
-    /// `count` stores, numbered from 1, that hold nothing.
+    /// Starts `count` empty stores, numbered from 1.
     async fn of(count: usize) -> Self {
         Self::with_timers(count, Timers::default()).await
     }
@@ -154,7 +155,7 @@ impl Cluster {
         let identity = PeerInfo::new(Role::Router, 0, "test");
         let client = Client::new(ClientConfig::default(), cluster.clone(), identity);
         let members = (1..=count)
-            .map(|id| Member {
+            .map(|id| TestStore {
                 id: StoreId(id as u64),
                 dir: tempfile::tempdir().unwrap(),
                 store: None,
@@ -174,7 +175,7 @@ impl Cluster {
         cluster
     }
 
-    /// `count` stores with the first range on all of them, led by the first.
+    /// Starts `count` stores that all replicate the first range, with store 1 as leader.
     async fn with_first_range(count: usize) -> Self {
         Self::with_first_range_and(count, Timers::default()).await
     }
@@ -207,14 +208,14 @@ impl Cluster {
         let config = Config {
             raft_heartbeat_ms: self.timers.heartbeat,
             hibernate_after_ms: self.timers.hibernate_after,
-            hibernate_crowd: self.timers.crowd,
-            expire_every_ms: self.timers.expire_every,
+            hibernate_max_active_replicas: self.timers.max_active_replicas,
+            ttl_gc_interval_ms: self.timers.ttl_gc_interval,
             raft_election_min_ms: self.timers.election.0,
             raft_election_max_ms: self.timers.election.1,
             memory_bytes: self.memory_bytes,
             ..config(member.id)
         };
-        released(member.dir.path()).await;
+        await_dir_released(member.dir.path()).await;
         let started = Store::start(
             &config,
             member.dir.path(),
@@ -223,7 +224,7 @@ impl Cluster {
             (client, None),
         );
         member.store = Some(started.await.unwrap());
-        self.introduce().await;
+        self.connect_all().await;
     }
 
     async fn stop(&mut self, store: usize) {
@@ -253,8 +254,8 @@ impl Cluster {
         self.store(store).rpc.to_string()
     }
 
-    /// Tells every store where every other is.
-    async fn introduce(&self) {
+    /// Gives every store the addresses of all running stores, which also heals a partition.
+    async fn connect_all(&self) {
         let routes: Vec<_> = self
             .running()
             .map(|(id, store)| route(id, &store.rpc.to_string()))
@@ -262,28 +263,36 @@ impl Cluster {
         for (_, store) in self.running() {
             store
                 .host
-                .site
+                .ctx
                 .addresses
-                .learn(&store.log, routes.clone())
+                .update(&store.log, routes.clone())
                 .await
                 .unwrap();
         }
     }
 
-    /// Cuts a store off from the others: neither finds the other any more. Clients still reach it.
-    async fn cut_off(&self, cut: usize) {
-        let cut = StoreId(cut as u64);
+    /// Partitions a store from all other stores in both directions. Clients can still reach it.
+    async fn isolate(&self, isolated: usize) {
+        let isolated = StoreId(isolated as u64);
         for (id, store) in self.running() {
-            let lost = self
+            let unreachable = self
                 .running()
                 .map(|(other, _)| other)
-                .filter(|other| (*other == cut) != (id == cut));
-            let lost = lost.map(|other| route(other, NOWHERE)).collect();
-            store.host.site.addresses.learn(&store.log, lost).await.unwrap();
+                .filter(|other| (*other == isolated) != (id == isolated));
+            let unreachable = unreachable
+                .map(|other| route(other, UNREACHABLE_ADDRESS))
+                .collect();
+            store
+                .host
+                .ctx
+                .addresses
+                .update(&store.log, unreachable)
+                .await
+                .unwrap();
         }
     }
 
-    /// Has a step carried out, asking again while the store is busy.
+    /// Executes a step on `store`, retrying while the store is busy.
     async fn step(&self, store: usize, step: Step) {
         eventually(&format!("{step:?}"), || async {
             match self.try_step(store, step.clone()).await {
@@ -301,7 +310,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Makes `store` a voter of `range`, whoever leads it.
+    /// Adds `store` as a voter of `range` through the current leader.
     async fn add_voter(&self, range: RangeId, store: usize) {
         let id = replica(range, store);
         let member = Replica {
@@ -309,8 +318,9 @@ impl Cluster {
             store: StoreId(store as u64),
             role: MemberRole::Learner,
         };
-        self.step(store, Step::CreateReplica { range, replica: id }).await;
-        self.led_step(
+        self.step(store, Step::CreateReplica { range, replica: id })
+            .await;
+        self.step_on_leader(
             range,
             Step::AddLearner {
                 range,
@@ -321,7 +331,7 @@ impl Cluster {
         self.change_voters(range, &[id], &[]).await;
     }
 
-    /// Changes who votes in a range, from whoever does.
+    /// Changes the voters of `range`, starting from its current membership.
     async fn change_voters(&self, range: RangeId, promote: &[ReplicaId], remove: &[ReplicaId]) {
         let leader = self.await_leader(range).await;
         let membership = self.store(leader).host.replica(range).unwrap().membership();
@@ -330,25 +340,33 @@ impl Cluster {
             promote: promote.to_vec(),
             remove: remove.to_vec(),
         };
-        self.led_step(range, Step::ChangeVoters { range, change }).await;
+        self.step_on_leader(range, Step::ChangeVoters { range, change })
+            .await;
     }
 
-    /// Has a step carried out by whoever leads the range.
-    async fn led_step(&self, range: RangeId, step: Step) {
+    /// Executes a step on the current leader of `range`.
+    async fn step_on_leader(&self, range: RangeId, step: Step) {
         eventually(&format!("{step:?}"), || async {
             let leader = self.leader(range)?;
             match self.try_step(leader, step.clone()).await {
                 Ok(()) => Some(()),
-                Err(StepError::Busy(_) | StepError::NotLeader(_) | StepError::NoSuchRange(_)) => None,
+                Err(StepError::Busy(_) | StepError::NotLeader(_) | StepError::NoSuchRange(_)) => {
+                    None
+                }
                 Err(error) => panic!("{step:?}: {error}"),
             }
         })
         .await;
     }
 
-    /// The store that leads a range, as far as one says so of itself.
+    /// Returns a store that considers itself the leader of `range`.
     fn leader(&self, range: RangeId) -> Option<usize> {
-        let leads = |store: &Store| store.host.replica(range).is_some_and(|replica| replica.leads());
+        let leads = |store: &Store| {
+            store
+                .host
+                .replica(range)
+                .is_some_and(|replica| replica.is_leader())
+        };
         self.running()
             .find(|(_, store)| leads(store))
             .map(|(id, _)| id.0 as usize)
@@ -358,17 +376,17 @@ impl Cluster {
         eventually("a leader", || async { self.leader(range) }).await
     }
 
-    /// The range that holds `key`, as its leader has it.
-    fn target(&self, key: &Key) -> Option<(String, Target)> {
+    /// Returns the leader's address and the request target for the range that contains `key`.
+    fn target(&self, key: &Key) -> Option<(String, TargetRange)> {
         self.running().find_map(|(_, store)| {
             let replicas = store.host.replicas();
             let replica = replicas.iter().find(|replica| {
-                let here = replica
+                let contains_key = replica
                     .descriptor()
                     .is_some_and(|range| range.span.contains(key.as_bytes()));
-                here && replica.leads()
+                contains_key && replica.is_leader()
             })?;
-            let target = Target {
+            let target = TargetRange {
                 range: replica.range,
                 bounds: replica.descriptor()?.epoch.bounds,
             };
@@ -376,7 +394,7 @@ impl Cluster {
         })
     }
 
-    fn put(&self, target: Target, name: &str, value: &str) -> WriteRequest {
+    fn put(&self, target: TargetRange, name: &str, value: &str) -> WriteRequest {
         WriteRequest {
             target,
             session: SessionId(1),
@@ -391,36 +409,40 @@ impl Cluster {
         }
     }
 
-    /// Writes, through whoever leads, until it is acknowledged.
+    /// Writes through the current leader, retrying until the write is acknowledged.
     async fn write(&self, name: &str, value: &str) -> WriteOutcome {
         let mut request = self.put(
-            Target {
+            TargetRange {
                 range: FIRST,
                 bounds: 0,
             },
             name,
             value,
         );
-        eventually(&format!("writing {name}"), || {
-            let found = self.target(&request.key);
-            if let Some((_, target)) = &found {
+        eventually(&format!("a write of {name}"), || {
+            let route = self.target(&request.key);
+            if let Some((_, target)) = &route {
                 request.target = *target;
             }
             let request = request.clone();
-            async move { self.try_write(&found?.0, &request).await.ok() }
+            async move { self.try_write(&route?.0, &request).await.ok() }
         })
         .await
     }
 
-    async fn try_write(&self, address: &str, request: &WriteRequest) -> Result<WriteOutcome, Error> {
+    async fn try_write(
+        &self,
+        address: &str,
+        request: &WriteRequest,
+    ) -> Result<WriteOutcome, Error> {
         self.call(address, method::KV_WRITE, request)
             .await
             .unwrap_or(Err(Error::OutcomeUnknown))
     }
 
-    /// Reads what is there, through whoever leads, until there is an answer.
+    /// Reads through the current leader, retrying until the read succeeds.
     async fn read(&self, name: &str) -> Option<String> {
-        eventually(&format!("reading {name}"), || async {
+        eventually(&format!("a read of {name}"), || async {
             let (address, target) = self.target(&key(name))?;
             self.try_read(&address, target, name, Consistency::Linearizable)
                 .await
@@ -434,10 +456,10 @@ impl Cluster {
     async fn try_read(
         &self,
         address: &str,
-        target: Target,
+        target: TargetRange,
         name: &str,
         consistency: Consistency,
-    ) -> Result<GetAnswer, Error> {
+    ) -> Result<GetResponse, Error> {
         let request = GetRequest {
             target,
             consistency,
@@ -455,11 +477,17 @@ impl Cluster {
         method: u16,
         request: &impl Serialize,
     ) -> Result<A, holdfast_common::rpc::Error> {
-        let answer = self
+        let response = self
             .client
-            .call(address, Lane::Fast, method, proto::encode(request), deadline())
+            .call(
+                address,
+                Lane::Fast,
+                method,
+                proto::encode(request),
+                deadline(),
+            )
             .await?;
-        Ok(proto::decode(&answer).unwrap())
+        Ok(proto::decode(&response).unwrap())
     }
 }
 
@@ -478,20 +506,20 @@ fn text(record: Record) -> String {
     String::from_utf8(record.value.to_vec()).unwrap()
 }
 
-/// Tries again until there is something, or patience ends.
+/// Retries `attempt` until it returns a value. Panics after [`TIMEOUT`].
 async fn eventually<T, F>(what: &str, mut attempt: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
-    let tries = async {
+    let poll = async {
         loop {
-            if let Some(found) = attempt().await {
-                return found;
+            if let Some(value) = attempt().await {
+                return value;
             }
             clock::sleep(Duration::from_millis(10)).await;
         }
     };
-    clock::timeout(PATIENCE, tries)
+    clock::timeout(TIMEOUT, poll)
         .await
-        .unwrap_or_else(|_| panic!("in vain: {what}"))
+        .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }

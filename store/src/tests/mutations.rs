@@ -1,6 +1,6 @@
-//! Damages the directory of a stopped store in ways that a seed decides, opens it as a start does, and reads everything: either the
-//! damage is found, or what is read is what was written. `HOLDFAST_MUTANTS` sets how many mutants there are, `HOLDFAST_SEED` where
-//! they begin.
+//! Randomized corruption test. Corrupts the directory of a stopped store, opens it as startup does
+//! and reads everything. Either the corruption is detected or the data is unchanged.
+//! `HOLDFAST_MUTANTS` sets the number of cases and `HOLDFAST_SEED` the seed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,7 +16,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use tempfile::TempDir;
 
 use crate::storage::engine;
-use crate::storage::engine::{Batch, Engine};
+use crate::storage::engine::{Engine, WriteBatch};
 
 const GROUPS: [(RangeId, ReplicaId); 3] = [
     (RangeId(1), ReplicaId(11)),
@@ -26,11 +26,11 @@ const GROUPS: [(RangeId, ReplicaId); 3] = [
 
 const PAGE: u64 = 4096;
 
-/// Splitmix64: small, and the same everywhere.
-struct Dice(u64);
+/// SplitMix64: small, and deterministic across platforms.
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self) -> u64 {
+impl Rng {
+    fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -39,18 +39,18 @@ impl Dice {
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.roll() % bound.max(1)
+        self.next_u64() % bound.max(1)
     }
 
     fn bytes(&mut self, len: usize) -> Bytes {
-        (0..len).map(|_| self.roll() as u8).collect()
+        (0..len).map(|_| self.next_u64() as u8).collect()
     }
 }
 
-fn log_options() -> log::Options {
-    log::Options {
+fn log_options() -> log::LogOptions {
+    log::LogOptions {
         memtable_bytes: 256 << 10,
-        ..log::Options::default()
+        ..log::LogOptions::default()
     }
 }
 
@@ -65,33 +65,33 @@ fn engine_options() -> engine::Options {
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
-/// All that can be read from a store's databases.
+/// Everything that can be read from a store's databases.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct StoreContents {
     rows: Rows,
     locals: Vec<(Bytes, Bytes)>,
     logs: Vec<(LogBounds, Vec<Entry>)>,
 }
 
-/// A store's databases with tables and journals, and what is in them.
-struct Original {
+/// Uncorrupted databases, with SSTs and WAL files, and their contents.
+struct Baseline {
     dir: TempDir,
-    content: Content,
+    content: StoreContents,
 }
 
 fn id(index: u64) -> LogId {
     LogId::new_term_index(1, index)
 }
 
-async fn write_log(dir: &Path, dice: &mut Dice) {
+async fn write_log(dir: &Path, rng: &mut Rng) {
     let log = LogEngine::open(&dir.join("raft"), log_options()).unwrap();
     for (number, (range, replica)) in GROUPS.into_iter().enumerate() {
         let mut group = log.group(range, replica, None);
         group.save_vote(&Vote::new(1, replica)).await.unwrap();
         for batch in 0..40 {
-            let entries = (1..=10).map(|of| Entry {
-                log_id: id(batch * 10 + of),
-                payload: Payload::Normal(Command(dice.bytes(1_500))),
+            let entries = (1..=10).map(|offset| Entry {
+                log_id: id(batch * 10 + offset),
+                payload: Payload::Normal(Command(rng.bytes(1_500))),
             });
             group
                 .append(entries.collect::<Vec<_>>(), IOFlushed::noop())
@@ -99,22 +99,22 @@ async fn write_log(dir: &Path, dice: &mut Dice) {
                 .unwrap();
         }
         group.purge(id(50 * number as u64 + 1)).await.unwrap();
-        let record = LocalWrite::Put(Bytes::from(format!("tombstone/{replica}")), dice.bytes(9));
+        let record = LocalWrite::Put(Bytes::from(format!("tombstone/{replica}")), rng.bytes(9));
         log.local_commit(vec![record]).await.unwrap();
     }
     log.close().await;
 }
 
-async fn write_data(dir: &Path, dice: &mut Dice) {
+async fn write_data(dir: &Path, rng: &mut Rng) {
     let engine = Engine::open(&dir.join("data"), engine_options()).unwrap();
     let key = |number: u64| Bytes::from(format!("\u{2}key{number:05}"));
-    // Until some of it is in tables, and more waits in the journal.
+    // Write until some data is in SSTs and more is only in the WAL.
     let mut number = 0;
-    while engine.usage().tables < 3 {
-        let mut batch = Batch::default();
+    while engine.usage().ssts < 3 {
+        let mut batch = WriteBatch::default();
         for _ in 0..20 {
-            let len = 200 + dice.below(3_000) as usize;
-            batch.put(key(number), dice.bytes(len));
+            let len = 200 + rng.below(3_000) as usize;
+            batch.put(key(number), rng.bytes(len));
             batch.delete(key(number / 2 + 1));
             number += 1;
         }
@@ -124,11 +124,11 @@ async fn write_data(dir: &Path, dice: &mut Dice) {
     engine.close().await;
 }
 
-impl Original {
-    async fn new(dice: &mut Dice) -> Self {
+impl Baseline {
+    async fn new(rng: &mut Rng) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        write_log(dir.path(), dice).await;
-        write_data(dir.path(), dice).await;
+        write_log(dir.path(), rng).await;
+        write_data(dir.path(), rng).await;
         let content = read(dir.path()).await.unwrap();
         assert!(content.rows.len() > 100 && content.logs.iter().all(|(_, log)| log.len() > 100));
         Self { dir, content }
@@ -136,22 +136,24 @@ impl Original {
 }
 
 async fn rows(engine: &Engine) -> Result<Rows, engine::Error> {
-    let view = engine.view().await?;
+    let view = engine.snapshot().await?;
     let rows: Rows = view.range(b"\x01", b"\xff").collect::<Result<_, _>>()?;
     for (key, value) in &rows {
         assert_eq!(
             engine.get(key)?.as_ref(),
             Some(value),
-            "a point read finds the same"
+            "point read must match the scan"
         );
     }
     Ok(rows)
 }
 
-/// Reads everything, or says what is damaged.
-async fn read(dir: &Path) -> Result<Content, String> {
-    let log = LogEngine::open(&dir.join("raft"), log_options()).map_err(|error| error.to_string())?;
-    let engine = Engine::open(&dir.join("data"), engine_options()).map_err(|error| error.to_string())?;
+/// Reads everything, or returns the error that reports the corruption.
+async fn read(dir: &Path) -> Result<StoreContents, String> {
+    let log =
+        LogEngine::open(&dir.join("raft"), log_options()).map_err(|error| error.to_string())?;
+    let engine =
+        Engine::open(&dir.join("data"), engine_options()).map_err(|error| error.to_string())?;
     let read = async {
         let mut logs = Vec::new();
         for (range, replica) in GROUPS {
@@ -163,7 +165,7 @@ async fn read(dir: &Path) -> Result<Content, String> {
                 .map_err(|error| error.to_string())?;
             logs.push((bounds, entries));
         }
-        Ok(Content {
+        Ok(StoreContents {
             rows: rows(&engine).await.map_err(|error| error.to_string())?,
             locals: log.local_scan(b"").map_err(|error| error.to_string())?,
             logs,
@@ -175,26 +177,27 @@ async fn read(dir: &Path) -> Result<Content, String> {
     content
 }
 
-/// All files under `dir` that have content, relative to it, in order.
+/// Returns the sorted, relative paths of all non-empty files under `dir`.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    fn walk(dir: &Path, root: &Path, found: &mut Vec<PathBuf>) {
+    fn walk(dir: &Path, root: &Path, paths: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                walk(&path, root, found);
+                walk(&path, root, paths);
             } else if path.metadata().unwrap().len() > 0 {
-                found.push(path.strip_prefix(root).unwrap().to_owned());
+                paths.push(path.strip_prefix(root).unwrap().to_owned());
             }
         }
     }
-    let mut found = Vec::new();
-    walk(dir, dir, &mut found);
-    found.sort();
-    found
+    let mut paths = Vec::new();
+    walk(dir, dir, &mut paths);
+    paths.sort();
+    paths
 }
 
-fn is_table(file: &Path) -> bool {
-    file.parent().is_some_and(|parent| parent.ends_with("tables"))
+fn is_sst(file: &Path) -> bool {
+    file.parent()
+        .is_some_and(|parent| parent.ends_with("tables"))
 }
 
 fn copy(from: &Path) -> TempDir {
@@ -204,114 +207,118 @@ fn copy(from: &Path) -> TempDir {
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         fs::copy(from.join(file), to).unwrap();
     }
-    // Fjall wants its lock, which is empty.
+    // fjall requires its lock file, which is empty and was therefore not copied.
     for database in ["raft", "data"] {
         File::create(to.path().join(database).join("lock")).unwrap();
     }
     to
 }
 
-/// Where the content ends: journals are allocated ahead with zeroes.
+/// Returns the length without trailing zeros. WAL files are preallocated with zeros.
 fn content_end(bytes: &[u8]) -> u64 {
     bytes
         .iter()
         .rposition(|byte| *byte != 0)
-        .map_or(0, |at| at as u64 + 1)
+        .map_or(0, |offset| offset as u64 + 1)
 }
 
-/// Damages one file; the answer says how.
-fn mutate(dir: &Path, dice: &mut Dice) -> (PathBuf, String) {
+/// Corrupts one file. Returns its path and a description of the change.
+fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> (PathBuf, String) {
     let files = files(dir);
-    // Half of the time a journal or a table, which are most of what a disk holds.
-    let is_large =
-        |file: &&PathBuf| is_table(file) || file.extension().is_some_and(|extension| extension == "jnl");
+    // Half of the time, pick a WAL file or an SST, since they make up most of the data on disk.
+    let is_large = |file: &&PathBuf| {
+        is_sst(file) || file.extension().is_some_and(|extension| extension == "jnl")
+    };
     let large: Vec<_> = files.iter().filter(is_large).collect();
-    let file = match dice.below(2) {
-        0 => large[dice.below(large.len() as u64) as usize].clone(),
-        _ => files[dice.below(files.len() as u64) as usize].clone(),
+    let file = match rng.below(2) {
+        0 => large[rng.below(large.len() as u64) as usize].clone(),
+        _ => files[rng.below(files.len() as u64) as usize].clone(),
     };
     let path = dir.join(&file);
     let bytes = fs::read(&path).unwrap();
     let end = content_end(&bytes);
     let opened = OpenOptions::new().write(true).open(&path).unwrap();
-    let how = match dice.below(10) {
+    let description = match rng.below(10) {
         0 => {
             fs::remove_file(&path).unwrap();
             "removed".to_owned()
         }
         1 | 2 => {
-            let at = dice.below(end);
-            opened.set_len(at).unwrap();
-            format!("cut to {at} of {end}")
+            let offset = rng.below(end);
+            opened.set_len(offset).unwrap();
+            format!("truncated to {offset} of {end}")
         }
         3..=5 => {
-            let page = dice.below(end.div_ceil(PAGE)) * PAGE;
+            let page = rng.below(end.div_ceil(PAGE)) * PAGE;
             let len = PAGE.min(bytes.len() as u64 - page);
             opened.write_all_at(&vec![0; len as usize], page).unwrap();
             format!("page at {page} of {end} zeroed")
         }
         _ => {
-            let (at, bit) = (dice.below(end), dice.below(8));
+            let (offset, bit) = (rng.below(end), rng.below(8));
             opened
-                .write_all_at(&[bytes[at as usize] ^ (1 << bit)], at)
+                .write_all_at(&[bytes[offset as usize] ^ (1 << bit)], offset)
                 .unwrap();
-            format!("bit {bit} of byte {at} of {end} flipped")
+            format!("bit {bit} of byte {offset} of {end} flipped")
         }
     };
-    (file, how)
+    (file, description)
 }
 
-/// Whether a table is not what its manifest says.
+/// Returns true if any SST does not match its manifest.
 fn scrub(dir: &Path) -> Result<bool, wal::OpenError> {
-    let mut found = false;
+    let mut detected = false;
     for database in ["raft", "data"] {
-        for table in wal::tables(&dir.join(database))? {
-            found |= wal::verify(&table, |_| {})?.is_some();
+        for table in wal::list_ssts(&dir.join(database))? {
+            detected |= wal::verify_sst(&table, |_| {})?.is_some();
         }
     }
-    Ok(found)
+    Ok(detected)
 }
 
-fn number(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |value| value.parse().expect("a number"))
+fn env_u64(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |value| value.parse().expect("a number"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_is_found_or_what_is_read_is_what_was_written() {
-    let seed = number("HOLDFAST_SEED", 1);
-    let mut dice = Dice(seed);
-    let original = Original::new(&mut dice).await;
-    let whole = copy(original.dir.path());
+async fn corruption_is_detected_or_harmless() {
+    let seed = env_u64("HOLDFAST_SEED", 1);
+    let mut rng = Rng(seed);
+    let baseline = Baseline::new(&mut rng).await;
+    let intact = copy(baseline.dir.path());
     assert_eq!(
-        read(whole.path()).await.as_ref(),
-        Ok(&original.content),
-        "a copy is as good"
+        read(intact.path()).await.as_ref(),
+        Ok(&baseline.content),
+        "an uncorrupted copy must have the same contents"
     );
-    let (mut found, mut harmless) = (0, Vec::new());
-    for mutant in 0..number("HOLDFAST_MUTANTS", 60) {
-        let dir = copy(original.dir.path());
-        let (file, how) = mutate(dir.path(), &mut dice);
-        let what = format!("seed {seed}, mutant {mutant}: {}: {how}", file.display());
+    let (mut detected, mut harmless) = (0, Vec::new());
+    for mutant in 0..env_u64("HOLDFAST_MUTANTS", 60) {
+        let dir = copy(baseline.dir.path());
+        let (file, description) = corrupt_random_file(dir.path(), &mut rng);
+        let case = format!(
+            "seed {seed}, mutant {mutant}: {}: {description}",
+            file.display()
+        );
         let is_changed =
-            fs::read(dir.path().join(&file)).ok() != fs::read(original.dir.path().join(&file)).ok();
-        if is_table(&file) && is_changed {
+            fs::read(dir.path().join(&file)).ok() != fs::read(baseline.dir.path().join(&file)).ok();
+        if is_sst(&file) && is_changed {
             assert!(
                 scrub(dir.path()).unwrap_or(true),
-                "{what}: its checksum does not tell"
+                "{case}: the SST checksum missed the corruption"
             );
         }
         let opened = dir.path().to_owned();
         let read = tokio::spawn(async move { read(&opened).await }).await;
-        match read.unwrap_or_else(|panic| panic!("{what}: {panic}")) {
-            Err(_) => found += 1,
-            Ok(content) if content == original.content => harmless.push(what),
-            Ok(_) => panic!("{what}: not found, and what is read is wrong"),
+        match read.unwrap_or_else(|panic| panic!("{case}: {panic}")) {
+            Err(_) => detected += 1,
+            Ok(content) if content == baseline.content => harmless.push(case),
+            Ok(_) => panic!("{case}: undetected corruption changed the data"),
         }
     }
     eprintln!(
-        "{found} found, {} harmless:\n{}",
+        "{detected} detected, {} harmless:\n{}",
         harmless.len(),
         harmless.join("\n")
     );
-    assert!(found > 0);
+    assert!(detected > 0);
 }

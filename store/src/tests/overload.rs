@@ -1,78 +1,82 @@
-//! Stores on which too many replicas are awake: here, one.
+//! Tests for overload mode (too many active replicas). The limit is zero, so one replica triggers
+//! it.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 
 use super::{Cluster, FIRST, Timers, eventually};
-use crate::metrics::Cause;
+use crate::metrics::WakeCause;
 
-/// Nobody would fall asleep by himself as long as a test runs.
-fn crowded() -> Timers {
+/// Timers under which no range would hibernate during a test except through overload.
+fn overloaded_timers() -> Timers {
     Timers {
         hibernate_after: 10 * 60 * 1_000,
-        crowd: 0,
+        max_active_replicas: 0,
         ..Timers::default()
     }
 }
 
 #[tokio::test]
-async fn a_crowd_falls_asleep_without_waiting_also_when_a_store_has_come_back() {
-    let mut cluster = Cluster::with_first_range_and(3, crowded()).await;
+async fn overload_hibernates_immediately_even_after_restart() {
+    let mut cluster = Cluster::with_first_range_and(3, overloaded_timers()).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    let away = cluster.others(cluster.await_leader(FIRST).await)[0];
-    cluster.stop(away).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    let stopped = cluster.others(cluster.await_leader(FIRST).await)[0];
+    cluster.stop(stopped).await;
     cluster.write("a", "1").await;
-    cluster.start(away).await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    cluster.same_applied(&[1, 2, 3]).await;
+    cluster.start(stopped).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    cluster.await_same_applied(&[1, 2, 3]).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn followers_in_a_crowd_bear_with_a_silent_leader_whose_store_lives_but_not_for_ever() {
+async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
     let timers = Timers {
-        // They would campaign after less than five seconds.
+        // Without overload, the followers would campaign within five seconds.
         election: (2_000, 2_200),
-        ..crowded()
+        ..overloaded_timers()
     };
     let cluster = Cluster::with_first_range_and(3, timers).await;
     cluster.write("a", "0").await;
     let old = cluster.await_leader(FIRST).await;
     let leader = cluster.store(old).host.replica(FIRST).unwrap();
-    // One that is busy sends nobody to sleep.
-    let busy = eventually("the slot", || async { leader.begin_step().ok() }).await;
+    // A busy leader does not ask its followers to hibernate.
+    let busy = eventually("the step guard", || async { leader.begin_step().ok() }).await;
     leader.raft.runtime_config().heartbeat(false);
     let followers = cluster.others(old).into_iter();
     let followers: Vec<_> = followers
         .filter_map(|store| cluster.store(store).host.replica(FIRST))
         .collect();
-    let (term, begun) = (leader.term(), clock::now());
-    eventually("another term", || async {
-        // A request to sleep may still have been under way.
+    let (term, started) = (leader.term(), clock::now());
+    eventually("a new term", || async {
+        // A hibernate request may still have been in flight.
         followers
             .iter()
-            .for_each(|follower| follower.wake(Cause::Changed));
+            .for_each(|follower| follower.wake(WakeCause::LeaderChanged));
         followers
             .iter()
             .any(|follower| follower.term() > term)
             .then_some(())
     })
     .await;
-    assert!(begun.elapsed() > Duration::from_secs(7), "they did not hold back");
+    assert!(
+        started.elapsed() > Duration::from_secs(7),
+        "followers campaigned too early"
+    );
     drop(busy);
     cluster.write("a", "1").await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_crowd_that_was_started_elects_without_its_timers() {
-    let mut cluster = Cluster::with_first_range_and(3, crowded()).await;
+async fn overloaded_stores_elect_without_timers_after_restart() {
+    let mut cluster = Cluster::with_first_range_and(3, overloaded_timers()).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let leader = cluster.await_leader(FIRST).await;
-    // Followers first: a leader that is stopped beside them would hand over.
+    // Stop the followers first. Otherwise the leader would transfer leadership as it stops.
     let order = [cluster.others(leader), vec![leader]].concat();
     for store in &order {
         cluster.stop(*store).await;
@@ -80,7 +84,7 @@ async fn a_crowd_that_was_started_elects_without_its_timers() {
     for store in &order {
         cluster.start(*store).await;
         let replica = cluster.store(*store).host.replica(FIRST).unwrap();
-        assert!(!replica.is_ticking() || replica.leads());
+        assert!(!replica.is_ticking() || replica.is_leader());
     }
     let leader = cluster.await_leader(FIRST).await;
     cluster.write("a", "1").await;
@@ -89,24 +93,25 @@ async fn a_crowd_that_was_started_elects_without_its_timers() {
         .host
         .replica(FIRST)
         .unwrap();
-    eventually("a follower that is awake without ticks", || async {
-        follower.wake(Cause::Changed);
+    eventually("an active follower with no timers", || async {
+        follower.wake(WakeCause::LeaderChanged);
         (!follower.is_ticking()).then_some(())
     })
     .await;
     cluster.stop_all().await;
 }
 
-/// It took itself for one that is read from, and so each election kept a range awake for seconds.
+/// Regression test: such a follower was treated as recently read, so every election kept the range
+/// active for seconds.
 #[tokio::test]
-async fn a_follower_that_a_message_woke_agrees_to_sleep_again_at_once() {
-    let cluster = Cluster::with_first_range_and(3, crowded()).await;
+async fn follower_woken_by_message_hibernates_again_immediately() {
+    let cluster = Cluster::with_first_range_and(3, overloaded_timers()).await;
     cluster.write("a", "0").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
     let follower = cluster.store(follower).host.replica(FIRST).unwrap();
-    follower.hear(None);
-    assert!(!follower.is_still());
-    cluster.all_asleep(&[1, 2, 3]).await;
+    follower.on_raft_message(None);
+    assert!(!follower.is_hibernated());
+    cluster.await_hibernated(&[1, 2, 3]).await;
     cluster.stop_all().await;
 }

@@ -1,4 +1,4 @@
-//! A whole store, from its configuration on, with a placement driver that a test plays.
+//! Tests of a complete store, started from its configuration, against a mock placement driver.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,16 +8,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{self, PlacementClient};
-use holdfast_common::proto::disk::DiskPace;
-use holdfast_common::proto::kv::{self, Condition, Mutation, Target, WriteOutcome, WriteRequest};
+use holdfast_common::proto::disk::SlowDiskReport;
+use holdfast_common::proto::kv::{
+    self, Condition, Mutation, TargetRange, WriteOutcome, WriteRequest,
+};
 use holdfast_common::proto::placement::{
-    Error as Refusal, Heartbeat, HeartbeatAnswer, IdBlock, MapEvent, MapVersion, Register, Registered, Step,
-    StoreRoute,
+    Error as PlacementError, IdBlock, MapEvent, MapVersion, RegisterRequest, RegisterResponse,
+    Step, StoreHeartbeat, StoreHeartbeatResponse, StoreRoute,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, ErrorCode, KeptPort, Lane, PeerInfo, Reply, Request, Role, Server,
-    ServerConfig, Service, StreamReply,
+    Client, ClientConfig, ClusterIdCell, ErrorCode, Lane, PeerInfo, Reply, Request, ReservedPort,
+    Role, Server, ServerConfig, Service, StreamReply,
 };
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
@@ -28,83 +30,87 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::released;
-use crate::placement::heartbeat::Heart;
+use super::await_dir_released;
+use crate::placement::heartbeat::Heartbeater;
 use crate::server::node::Store;
 use crate::{Config, Error, run};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(7);
 const FIRST: Step = Step::CreateFirst {
     range: RangeId(1),
     replica: ReplicaId(101),
 };
 
-/// A placement driver that knows one store.
+/// Mock placement driver that knows one store.
 #[derive(Default)]
-struct Driver {
-    refuses: AtomicBool,
+struct MockPlacement {
+    rejects: AtomicBool,
     has_removed: AtomicBool,
-    has_forgotten: AtomicBool,
-    introductions: Mutex<Vec<Register>>,
-    heartbeats: Mutex<Vec<Heartbeat>>,
-    paces: Mutex<Vec<DiskPace>>,
-    /// For the next answer.
+    has_lost_state: AtomicBool,
+    registrations: Mutex<Vec<RegisterRequest>>,
+    heartbeats: Mutex<Vec<StoreHeartbeat>>,
+    disk_reports: Mutex<Vec<SlowDiskReport>>,
+    /// Steps to return in the next heartbeat response.
     steps: Mutex<Vec<Step>>,
     watchers: Mutex<Vec<StreamReply>>,
 }
 
-impl Driver {
-    /// What the store is told once it is not known any more.
-    fn refusal(&self) -> Option<Refusal> {
+impl MockPlacement {
+    /// Returns the error to send if the store was removed or the mock has lost its state.
+    fn rejection(&self) -> Option<PlacementError> {
         if self.has_removed.load(Ordering::Relaxed) {
-            return Some(Refusal::UnknownStore(StoreId(1)));
+            return Some(PlacementError::UnknownStore(StoreId(1)));
         }
-        let forgotten = self.has_forgotten.load(Ordering::Relaxed);
-        forgotten.then_some(Refusal::Stranger(StoreId(1)))
+        let has_lost_state = self.has_lost_state.load(Ordering::Relaxed);
+        has_lost_state.then_some(PlacementError::StateLost(StoreId(1)))
     }
 }
 
-impl Service for Driver {
+impl Service for MockPlacement {
     fn call(&self, request: Request, reply: Reply) {
         match request.method {
             method::PLACEMENT_REGISTER => {
-                let introduction: Register = proto::decode(&request.body).unwrap();
-                let taken = Refusal::NameTaken {
-                    name: introduction.name.clone(),
+                let registration: RegisterRequest = proto::decode(&request.body).unwrap();
+                let name_taken = PlacementError::NameTaken {
+                    name: registration.name.clone(),
                     store: StoreId(9),
                 };
-                self.introductions.lock().push(introduction);
-                let known = Registered {
+                self.registrations.lock().push(registration);
+                let registered = RegisterResponse {
                     cluster: CLUSTER,
                     store: StoreId(1),
                 };
-                let answer = if self.refuses.load(Ordering::Relaxed) {
-                    Err(taken)
+                let response = if self.rejects.load(Ordering::Relaxed) {
+                    Err(name_taken)
                 } else {
-                    self.refusal().map_or(Ok(known), Err)
+                    self.rejection().map_or(Ok(registered), Err)
                 };
-                reply.send(proto::encode(&answer));
+                reply.send(proto::encode(&response));
             }
             method::PLACEMENT_HEARTBEAT => {
-                self.heartbeats.lock().push(proto::decode(&request.body).unwrap());
+                self.heartbeats
+                    .lock()
+                    .push(proto::decode(&request.body).unwrap());
                 let steps = std::mem::take(&mut *self.steps.lock());
-                let answer = HeartbeatAnswer {
-                    want_full: false,
+                let response = StoreHeartbeatResponse {
+                    needs_full: false,
                     interval_ms: 50,
                     split_bytes: 2_000,
                     steps,
-                    sample_above: u64::MAX,
+                    sample_threshold: u64::MAX,
                     move_bytes_per_second: 64 << 20,
                 };
-                reply.send(proto::encode(&self.refusal().map_or(Ok(answer), Err)));
+                reply.send(proto::encode(&self.rejection().map_or(Ok(response), Err)));
             }
-            method::PLACEMENT_DISK_PACE => {
-                self.paces.lock().push(proto::decode(&request.body).unwrap());
-                reply.send(proto::encode(&Ok::<_, Refusal>(())));
+            method::PLACEMENT_REPORT_SLOW_DISK => {
+                self.disk_reports
+                    .lock()
+                    .push(proto::decode(&request.body).unwrap());
+                reply.send(proto::encode(&Ok::<_, PlacementError>(())));
             }
             method::PLACEMENT_ALLOCATE_IDS => {
-                reply.send(proto::encode(&Ok::<_, Refusal>(IdBlock {
+                reply.send(proto::encode(&Ok::<_, PlacementError>(IdBlock {
                     first: 1_000,
                     count: 100,
                 })));
@@ -112,110 +118,117 @@ impl Service for Driver {
             method::PLACEMENT_WATCH_MAP => {
                 let mut stream = reply.into_stream();
                 let event = MapEvent {
-                    version: MapVersion { stream: 1, number: 1 },
+                    version: MapVersion {
+                        stream: 1,
+                        number: 1,
+                    },
                     full: true,
                     ranges: Vec::new(),
-                    gone: Vec::new(),
+                    removed_ranges: Vec::new(),
                     stores: vec![StoreRoute {
                         id: StoreId(1),
                         rpc_address: "127.0.0.1:1".to_owned(),
                     }],
                 };
-                stream.try_send(proto::encode(&Ok::<_, Refusal>(event))).unwrap();
+                stream
+                    .try_send(proto::encode(&Ok::<_, PlacementError>(event)))
+                    .unwrap();
                 self.watchers.lock().push(stream);
             }
-            _ => reply.fail(ErrorCode::UnknownMethod, "not here"),
+            _ => reply.fail(ErrorCode::UnknownMethod, "not implemented by the mock"),
         }
     }
 }
 
-/// A driver that is served, until it is told to fall silent.
-struct Served {
-    driver: Arc<Driver>,
+/// RPC server for a [`MockPlacement`].
+struct MockPlacementServer {
+    mock: Arc<MockPlacement>,
     address: String,
-    silence: CancellationToken,
+    shutdown: CancellationToken,
     server: JoinHandle<()>,
 }
 
-impl Served {
+impl MockPlacementServer {
     async fn start() -> Self {
-        let driver = Arc::new(Driver::default());
+        let mock = Arc::new(MockPlacement::default());
         let identity = PeerInfo::new(Role::Placement, 1, "placement-1");
         let config = ServerConfig::new(identity, ClusterIdCell::known(CLUSTER));
         let config = ServerConfig {
             accept_unknown_cluster: true,
-            grace: Duration::ZERO,
+            shutdown_grace: Duration::ZERO,
             ..config
         };
-        let server = Server::bind("127.0.0.1:0", config, driver.clone()).await.unwrap();
+        let server = Server::bind("127.0.0.1:0", config, mock.clone())
+            .await
+            .unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let silence = CancellationToken::new();
-        let server = tokio::spawn(server.serve(silence.clone()));
-        Self {
-            driver,
-            address,
-            silence,
-            server,
-        }
-    }
-
-    async fn fall_silent(self) {
-        self.silence.cancel();
-        self.server.await.unwrap();
-    }
-}
-
-/// A store under way.
-struct Running {
-    config: Config,
-    shutdown: CancellationToken,
-    ended: JoinHandle<Result<(), Error>>,
-}
-
-impl Running {
-    fn start(dir: &Path, placement: &str) -> Self {
-        Self::with(config(dir, placement))
-    }
-
-    /// One that was told to make the first range, and leads it.
-    async fn leading(dir: &Path, served: &Served) -> Self {
-        served.driver.steps.lock().push(FIRST);
-        let store = Self::start(dir, &served.address);
-        store.await_ready().await;
-        store.await_leader().await;
-        store
-    }
-
-    fn with(config: Config) -> Self {
         let shutdown = CancellationToken::new();
-        let render = Arc::new(|| Bytes::from_static(b"metrics"));
-        let ended = tokio::spawn(run(config.clone(), render, shutdown.clone()));
+        let server = tokio::spawn(server.serve(shutdown.clone()));
         Self {
-            config,
+            mock,
+            address,
             shutdown,
-            ended,
+            server,
         }
     }
 
     async fn stop(self) {
         self.shutdown.cancel();
-        self.ended.await.unwrap().unwrap();
-        released(&self.config.data_dir).await;
+        self.server.await.unwrap();
+    }
+}
+
+/// A store running in a background task.
+struct RunningStore {
+    config: Config,
+    shutdown: CancellationToken,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+impl RunningStore {
+    fn start(dir: &Path, placement: &str) -> Self {
+        Self::start_with(config(dir, placement))
     }
 
-    /// Status and body of a GET.
+    /// Starts a store, has it create the first range, and waits until it is the leader.
+    async fn start_as_leader(dir: &Path, placement_server: &MockPlacementServer) -> Self {
+        placement_server.mock.steps.lock().push(FIRST);
+        let store = Self::start(dir, &placement_server.address);
+        store.await_ready().await;
+        store.await_leader().await;
+        store
+    }
+
+    fn start_with(config: Config) -> Self {
+        let shutdown = CancellationToken::new();
+        let render = Arc::new(|| Bytes::from_static(b"metrics"));
+        let task = tokio::spawn(run(config.clone(), render, shutdown.clone()));
+        Self {
+            config,
+            shutdown,
+            task,
+        }
+    }
+
+    async fn stop(self) {
+        self.shutdown.cancel();
+        self.task.await.unwrap().unwrap();
+        await_dir_released(&self.config.data_dir).await;
+    }
+
+    /// Sends a GET request and returns the status and body.
     async fn get(&self, path: &str) -> Option<(u16, String)> {
-        self.get_from("localhost", path).await
+        self.get_with_host("localhost", path).await
     }
 
-    /// The same by another name.
-    async fn get_from(&self, host: &str, path: &str) -> Option<(u16, String)> {
+    /// Like [`get`](Self::get), with the given Host header.
+    async fn get_with_host(&self, host: &str, path: &str) -> Option<(u16, String)> {
         let mut socket = TcpStream::connect(&self.config.http).await.ok()?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
@@ -235,7 +248,9 @@ impl Running {
 
     async fn await_leader(&self) {
         eventually("a leader", || async {
-            self.ranges().await?.first()?["leads"].as_bool()?.then_some(())
+            self.ranges().await?.first()?["is_leader"]
+                .as_bool()?
+                .then_some(())
         })
         .await;
     }
@@ -248,7 +263,7 @@ impl Running {
             PeerInfo::new(Role::Router, 0, "test"),
         );
         let request = WriteRequest {
-            target: Target {
+            target: TargetRange {
                 range: RangeId(1),
                 bounds: 1,
             },
@@ -263,20 +278,26 @@ impl Running {
             },
         };
         let body = proto::encode(&request);
-        let deadline = clock::now() + PATIENCE;
-        let answer = client
-            .call(&self.config.rpc, Lane::Fast, method::KV_WRITE, body, deadline)
+        let deadline = clock::now() + TIMEOUT;
+        let response = client
+            .call(
+                &self.config.rpc,
+                Lane::Fast,
+                method::KV_WRITE,
+                body,
+                deadline,
+            )
             .await
             .unwrap();
-        proto::decode::<Result<WriteOutcome, kv::Error>>(&answer)
+        proto::decode::<Result<WriteOutcome, kv::Error>>(&response)
             .unwrap()
             .unwrap();
     }
 }
 
-/// An address that nobody else is given while these tests run.
+/// Returns an address that stays reserved while these tests run.
 fn free_address() -> String {
-    Box::leak(Box::new(KeptPort::new().unwrap())).address()
+    Box::leak(Box::new(ReservedPort::new().unwrap())).address()
 }
 
 fn config(dir: &Path, placement: &str) -> Config {
@@ -292,50 +313,62 @@ fn config(dir: &Path, placement: &str) -> Config {
     }
 }
 
-async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let tries = async {
+async fn eventually<T, F: Future<Output = Option<T>>>(
+    what: &str,
+    mut attempt: impl FnMut() -> F,
+) -> T {
+    let poll = async {
         loop {
-            if let Some(found) = attempt().await {
-                return found;
+            if let Some(value) = attempt().await {
+                return value;
             }
             clock::sleep(Duration::from_millis(10)).await;
         }
     };
-    clock::timeout(PATIENCE, tries)
+    clock::timeout(TIMEOUT, poll)
         .await
-        .unwrap_or_else(|_| panic!("in vain: {what}"))
+        .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
 #[tokio::test]
-async fn a_store_registers_does_as_told_and_works_on_without_the_driver() {
+async fn store_registers_and_survives_placement_outage() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let store = Running::leading(dir.path(), &served).await;
+    let placement_server = MockPlacementServer::start().await;
+    let store = RunningStore::start_as_leader(dir.path(), &placement_server).await;
     store.put(1, "a", "1").await;
-    let introduction = served.driver.introductions.lock()[0].clone();
+    let registration = placement_server.mock.registrations.lock()[0].clone();
     assert_eq!(
-        (introduction.name.as_str(), introduction.known),
+        (registration.name.as_str(), registration.identity),
         ("store-1", None)
     );
-    eventually("a report of what it leads", || async {
-        let heartbeats = served.driver.heartbeats.lock();
-        // Earlier heartbeats may have told of the range before the write.
+    eventually("a leader report", || async {
+        let heartbeats = placement_server.mock.heartbeats.lock();
+        // Earlier heartbeats may describe the range before the write.
         let mut leading = heartbeats
             .iter()
             .flat_map(|heartbeat| &heartbeat.replicas)
-            .filter_map(|report| report.leading.as_ref());
+            .filter_map(|report| report.leader_stats.as_ref());
         leading.any(|leading| leading.keys == 1).then_some(())
     })
     .await;
-    assert_eq!(store.get("/metrics").await, Some((200, "metrics".to_owned())));
-    let (status, refusal) = store.get_from("example.com", "/debug/ranges").await.unwrap();
-    assert!(status == 403 && refusal.contains("advertise_http"), "{refusal}");
-    assert_eq!(store.get("/health").await.map(|(status, _)| status), Some(200));
+    assert_eq!(
+        store.get("/metrics").await,
+        Some((200, "metrics".to_owned()))
+    );
+    let (status, body) = store
+        .get_with_host("example.com", "/debug/ranges")
+        .await
+        .unwrap();
+    assert!(status == 403 && body.contains("advertise_http"), "{body}");
+    assert_eq!(
+        store.get("/health").await.map(|(status, _)| status),
+        Some(200)
+    );
     store.stop().await;
 
-    let address = served.address.clone();
-    served.fall_silent().await;
-    let store = Running::start(dir.path(), &address);
+    let address = placement_server.address.clone();
+    placement_server.stop().await;
+    let store = RunningStore::start(dir.path(), &address);
     store.await_ready().await;
     store.await_leader().await;
     store.put(2, "b", "2").await;
@@ -343,137 +376,153 @@ async fn a_store_registers_does_as_told_and_works_on_without_the_driver() {
 }
 
 #[tokio::test]
-async fn a_known_store_tells_the_driver_who_it_is() {
+async fn restarted_store_registers_with_its_ids() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let store = Running::start(dir.path(), &served.address);
+    let placement_server = MockPlacementServer::start().await;
+    let store = RunningStore::start(dir.path(), &placement_server.address);
     store.await_ready().await;
     store.stop().await;
-    let store = Running::start(dir.path(), &served.address);
-    eventually("the second introduction", || async {
-        let introductions = served.driver.introductions.lock();
-        let second = introductions.get(1)?;
-        assert_eq!(second.known, Some((CLUSTER, StoreId(1))));
-        assert_eq!(second.directory, introductions[0].directory);
+    let store = RunningStore::start(dir.path(), &placement_server.address);
+    eventually("the second registration", || async {
+        let registrations = placement_server.mock.registrations.lock();
+        let second = registrations.get(1)?;
+        assert_eq!(second.identity, Some((CLUSTER, StoreId(1))));
+        assert_eq!(second.directory_id, registrations[0].directory_id);
         Some(())
     })
     .await;
     store.stop().await;
-    served.fall_silent().await;
+    placement_server.stop().await;
 }
 
 #[tokio::test]
-async fn a_store_that_is_refused_ends_with_the_reason() {
+async fn rejected_store_exits_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    served.driver.refuses.store(true, Ordering::Relaxed);
-    let store = Running::start(dir.path(), &served.address);
-    let ended = clock::timeout(PATIENCE, store.ended).await.unwrap().unwrap();
+    let placement_server = MockPlacementServer::start().await;
+    placement_server.mock.rejects.store(true, Ordering::Relaxed);
+    let store = RunningStore::start(dir.path(), &placement_server.address);
+    let result = clock::timeout(TIMEOUT, store.task).await.unwrap().unwrap();
     assert!(
         matches!(
-            ended,
-            Err(Error::Refused(placement_client::Error::Refused(
-                Refusal::NameTaken { .. }
+            result,
+            Err(Error::Rejected(placement_client::Error::Rejected(
+                PlacementError::NameTaken { .. }
             )))
         ),
-        "{ended:?}"
+        "{result:?}"
     );
-    served.fall_silent().await;
+    placement_server.stop().await;
 }
 
 #[tokio::test]
-async fn a_store_that_was_removed_says_so_and_serves_nothing() {
+async fn removed_store_is_unhealthy_and_stops_replicas() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let store = Running::leading(dir.path(), &served).await;
-    served.driver.has_removed.store(true, Ordering::Relaxed);
-    eventually("an alarm", || async {
+    let placement_server = MockPlacementServer::start().await;
+    let store = RunningStore::start_as_leader(dir.path(), &placement_server).await;
+    placement_server
+        .mock
+        .has_removed
+        .store(true, Ordering::Relaxed);
+    eventually("the health check to fail", || async {
         let (status, body) = store.get("/health").await?;
         (status == 503 && body.contains("can be stopped")).then_some(())
     })
     .await;
     let (status, body) = store.get("/ready").await.unwrap();
     assert!(status == 503 && body.contains("removed"), "{body}");
-    eventually("its replicas are stopped", || async {
+    eventually("the replicas to stop", || async {
         store.ranges().await?.is_empty().then_some(())
     })
     .await;
     store.stop().await;
-    served.fall_silent().await;
+    placement_server.stop().await;
 }
 
-/// What the stores have may be all there is.
+/// The stores may hold the only remaining copy of the data.
 #[tokio::test]
-async fn a_store_serves_on_whose_driver_has_lost_its_state() {
+async fn store_keeps_serving_after_placement_state_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let store = Running::leading(dir.path(), &served).await;
-    served.driver.has_forgotten.store(true, Ordering::Relaxed);
-    let heartbeats = || served.driver.heartbeats.lock().len();
+    let placement_server = MockPlacementServer::start().await;
+    let store = RunningStore::start_as_leader(dir.path(), &placement_server).await;
+    placement_server
+        .mock
+        .has_lost_state
+        .store(true, Ordering::Relaxed);
+    let heartbeats = || placement_server.mock.heartbeats.lock().len();
     let before = heartbeats();
-    // It has read the answer to the first when the second comes.
-    eventually("two heartbeats in vain", || async {
+    // The store has processed the first response by the time it sends the second heartbeat.
+    eventually("two rejected heartbeats", || async {
         (heartbeats() >= before + 2).then_some(())
     })
     .await;
-    assert_eq!(store.get("/health").await.map(|(status, _)| status), Some(200));
+    assert_eq!(
+        store.get("/health").await.map(|(status, _)| status),
+        Some(200)
+    );
     store.put(1, "a", "1").await;
     store.stop().await;
 
-    let introductions = || served.driver.introductions.lock().len();
-    let before = introductions();
-    let store = Running::start(dir.path(), &served.address);
-    eventually("an introduction in vain", || async {
-        (introductions() > before).then_some(())
+    let registrations = || placement_server.mock.registrations.lock().len();
+    let before = registrations();
+    let store = RunningStore::start(dir.path(), &placement_server.address);
+    eventually("a rejected registration", || async {
+        (registrations() > before).then_some(())
     })
     .await;
     store.await_leader().await;
     store.put(2, "b", "2").await;
     store.stop().await;
-    served.fall_silent().await;
+    placement_server.stop().await;
 }
 
 #[tokio::test]
-async fn a_foreign_directory_is_refused() {
+async fn unrelated_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("photo.jpg"), "not a store's").unwrap();
-    let refused = Running::start(dir.path(), "127.0.0.1:1").ended.await.unwrap();
-    assert!(matches!(refused, Err(Error::Identity(_))), "{refused:?}");
+    let result = RunningStore::start(dir.path(), "127.0.0.1:1")
+        .task
+        .await
+        .unwrap();
+    assert!(matches!(result, Err(Error::Identity(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn a_store_that_waits_for_the_driver_can_be_stopped() {
+async fn store_waiting_for_placement_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Running::start(dir.path(), "127.0.0.1:1");
+    let store = RunningStore::start(dir.path(), "127.0.0.1:1");
     eventually("health", || async {
         (store.get("/health").await?.0 == 200).then_some(())
     })
     .await;
-    assert_eq!(store.get("/ready").await.map(|(status, _)| status), Some(503));
+    assert_eq!(
+        store.get("/ready").await.map(|(status, _)| status),
+        Some(503)
+    );
     store.stop().await;
 }
 
 #[tokio::test]
-async fn a_range_that_grew_far_too_large_is_split_without_the_driver() {
+async fn oversized_range_splits_during_placement_outage() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    served.driver.steps.lock().push(FIRST);
-    let store = Running::with(Config {
-        split_alone_after_ms: 200,
-        ..config(dir.path(), &served.address)
+    let placement_server = MockPlacementServer::start().await;
+    placement_server.mock.steps.lock().push(FIRST);
+    let store = RunningStore::start_with(Config {
+        emergency_split_after_ms: 200,
+        ..config(dir.path(), &placement_server.address)
     });
     store.await_ready().await;
     store.await_leader().await;
-    // More than half of the size to split at, so that ids are asked for; then more than twice it.
+    // Exceed half the split size, so that the store allocates IDs. Later, exceed twice the split
+    // size.
     for n in 0..15 {
         store.put(n, &format!("{n:02}"), &"x".repeat(100)).await;
     }
-    let beats = served.driver.heartbeats.lock().len();
+    let heartbeats = placement_server.mock.heartbeats.lock().len();
     eventually("two more heartbeats", || async {
-        (served.driver.heartbeats.lock().len() > beats + 2).then_some(())
+        (placement_server.mock.heartbeats.lock().len() > heartbeats + 2).then_some(())
     })
     .await;
-    served.fall_silent().await;
+    placement_server.stop().await;
     for n in 15..60 {
         store.put(n, &format!("{n:02}"), &"x".repeat(100)).await;
     }
@@ -490,68 +539,82 @@ async fn a_range_that_grew_far_too_large_is_split_without_the_driver() {
     store.stop().await;
 }
 
-/// A store, and its heart, which beats when the test says so.
-async fn with_its_heart(dir: &Path, served: &Served) -> (Store, Heart) {
+/// Starts a store and returns it with a heartbeater that the test drives manually.
+async fn store_with_heartbeater(
+    dir: &Path,
+    placement_server: &MockPlacementServer,
+) -> (Store, Heartbeater) {
     let cluster = ClusterIdCell::known(CLUSTER);
     let identity = PeerInfo::new(Role::Store, 1, "store-1");
     let client = Client::new(ClientConfig::default(), cluster.clone(), identity);
-    let placement = PlacementClient::new(vec![served.address.clone()], client.clone());
-    let config = config(dir, &served.address);
-    let introduction = Register {
+    let placement = PlacementClient::new(vec![placement_server.address.clone()], client.clone());
+    let config = config(dir, &placement_server.address);
+    let registration = RegisterRequest {
         name: config.name.clone(),
-        known: Some((CLUSTER, StoreId(1))),
-        directory: 1,
+        identity: Some((CLUSTER, StoreId(1))),
+        directory_id: 1,
         rpc_address: config.rpc.clone(),
         http_address: config.http.clone(),
         labels: config.labels.clone(),
     };
     let started = Store::start(&config, dir, StoreId(1), cluster, (client, None)).await;
     let store = started.unwrap();
-    let heart = Heart::new(store.host.clone(), placement, introduction, Duration::ZERO);
-    (store, heart)
+    let heartbeater = Heartbeater::new(store.host.clone(), placement, registration, Duration::ZERO);
+    (store, heartbeater)
 }
 
-/// It kept its place in ranges that it could write nothing for.
+/// Otherwise the store would keep its replicas although it cannot write for them.
 #[tokio::test]
-async fn a_store_whose_log_hangs_says_nothing_until_that_goes_on() {
+async fn heartbeats_pause_while_log_is_stalled() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let (store, mut heart) = with_its_heart(dir.path(), &served).await;
-    let (log, heartbeats) = (store.log.progress(), || served.driver.heartbeats.lock().len());
+    let placement_server = MockPlacementServer::start().await;
+    let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
+    let (log, heartbeats) = (store.log.stall_monitor(), || {
+        placement_server.mock.heartbeats.lock().len()
+    });
     let since = clock::now() - Duration::from_secs(60);
     log.begin(since, since);
-    heart.exchange().await;
+    heartbeater.heartbeat().await;
     assert_eq!(heartbeats(), 0);
     log.end();
-    heart.exchange().await;
+    heartbeater.heartbeat().await;
     assert_eq!(heartbeats(), 1);
-    drop(heart);
+    drop(heartbeater);
     store.stop().await;
-    served.fall_silent().await;
+    placement_server.stop().await;
 }
 
 #[tokio::test]
-async fn the_driver_hears_that_a_disk_is_slow_and_that_it_is_over() {
+async fn slow_disk_and_its_recovery_are_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let served = Served::start().await;
-    let (store, mut heart) = with_its_heart(dir.path(), &served).await;
-    let (log, paces) = (store.log.progress(), &served.driver.paces);
-    heart.exchange().await;
-    assert_eq!(*paces.lock(), []);
+    let placement_server = MockPlacementServer::start().await;
+    let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
+    let (log, disk_reports) = (
+        store.log.stall_monitor(),
+        &placement_server.mock.disk_reports,
+    );
+    heartbeater.heartbeat().await;
+    assert_eq!(*disk_reports.lock(), []);
     for is_slow in [true, false] {
-        let told = async {
-            while paces.lock().last().map(|pace| (pace.store, pace.is_slow)) != Some((StoreId(1), is_slow)) {
-                // Batches go on, so the log does not hang; what is in them has waited for long.
+        let reported = async {
+            while disk_reports
+                .lock()
+                .last()
+                .map(|report| (report.store, report.is_slow))
+                != Some((StoreId(1), is_slow))
+            {
+                // Batches keep starting, so the log is not stalled, but their writes have waited a
+                // long time.
                 let now = clock::now();
-                log.begin(now - if is_slow { PATIENCE } else { Duration::ZERO }, now);
+                log.begin(now - if is_slow { TIMEOUT } else { Duration::ZERO }, now);
                 clock::sleep(Duration::from_millis(10)).await;
-                heart.exchange().await;
+                heartbeater.heartbeat().await;
             }
         };
-        clock::timeout(PATIENCE, told).await.unwrap();
+        clock::timeout(TIMEOUT, reported).await.unwrap();
     }
     log.end();
-    drop(heart);
+    drop(heartbeater);
     store.stop().await;
-    served.fall_silent().await;
+    placement_server.stop().await;
 }

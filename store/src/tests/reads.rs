@@ -1,33 +1,44 @@
-//! Reads: by lease, by quorum, stale; and never an old value where a new one was acknowledged.
+//! Tests for lease, ReadIndex and stale reads. A linearizable read never returns a value older than
+//! an acknowledged write.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Consistency, Error, ScanAnswer, ScanRequest};
+use holdfast_common::proto::kv::{Consistency, Error, ScanRequest, ScanResponse};
 use holdfast_common::proto::method;
 use holdfast_common::types::key::Span;
 
-use super::{Cluster, FIRST, PATIENCE, eventually, key, text};
-use crate::replica::read::lease::Lease;
+use super::{Cluster, FIRST, TIMEOUT, eventually, key, text};
+use crate::replica::read::lease::LeaseState;
 
-/// Cuts off the leader of the first range, which holds its lease, and has "a" overwritten elsewhere: until it is, the leader may
-/// answer with the old value; from then on it may not.
-pub(super) async fn overwrite_behind_the_leader(cluster: &Cluster) {
+/// Partitions the first range's leader while it holds its lease, then overwrites "a" through a new
+/// leader. The old leader may return the old value only until that write is acknowledged.
+pub(super) async fn check_no_stale_read_after_partition(cluster: &Cluster) {
     let (address, target) = cluster.target(&key("a")).unwrap();
-    let cut = cluster.await_leader(FIRST).await;
+    let partitioned = cluster.await_leader(FIRST).await;
     assert_eq!(
-        cluster.store(cut).host.replica(FIRST).unwrap().lease(),
-        Lease::Held
+        cluster
+            .store(partitioned)
+            .host
+            .replica(FIRST)
+            .unwrap()
+            .lease(),
+        LeaseState::Valid
     );
 
-    cluster.cut_off(cut).await;
+    cluster.isolate(partitioned).await;
     let overwritten = AtomicBool::new(false);
     let overwrite = async {
-        // Not through `target`: the store that is cut off still believes that it leads.
+        // Try the other stores directly, because the partitioned store still considers itself the
+        // leader.
         let request = cluster.put(target, "a", "new");
-        eventually("a write elsewhere", || async {
-            for store in (1..=3).filter(|store| *store != cut) {
-                if cluster.try_write(&cluster.address(store), &request).await.is_ok() {
+        eventually("a write through the new leader", || async {
+            for store in (1..=3).filter(|store| *store != partitioned) {
+                if cluster
+                    .try_write(&cluster.address(store), &request)
+                    .await
+                    .is_ok()
+                {
                     return Some(());
                 }
             }
@@ -36,7 +47,7 @@ pub(super) async fn overwrite_behind_the_leader(cluster: &Cluster) {
         .await;
         overwritten.store(true, Ordering::SeqCst);
     };
-    let watch = async {
+    let read_loop = async {
         let mut served = 0;
         loop {
             let was_overwritten = overwritten.load(Ordering::SeqCst);
@@ -44,10 +55,10 @@ pub(super) async fn overwrite_behind_the_leader(cluster: &Cluster) {
                 .try_read(&address, target, "a", Consistency::Linearizable)
                 .await
             {
-                Ok(answer) => {
+                Ok(response) => {
                     assert!(
                         !was_overwritten,
-                        "an old value after the new one was acknowledged: {answer:?}"
+                        "read the old value after the new one was acknowledged: {response:?}"
                     );
                     served += 1;
                 }
@@ -56,59 +67,64 @@ pub(super) async fn overwrite_behind_the_leader(cluster: &Cluster) {
             }
         }
     };
-    let (served, ()) = futures::future::join(watch, overwrite).await;
-    assert!(served > 0, "the lease served nothing before it ended");
+    let (served, ()) = futures::future::join(read_loop, overwrite).await;
+    assert!(served > 0, "no read was served before the lease expired");
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_never_answers_with_what_was_overwritten_elsewhere() {
+async fn partitioned_leader_never_returns_overwritten_value() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "old").await;
-    overwrite_behind_the_leader(&cluster).await;
+    check_no_stale_read_after_partition(&cluster).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_leader_without_a_lease_asks_a_quorum() {
+async fn leader_without_lease_uses_read_index() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
     let replica = cluster.store(leader).host.replica(FIRST).unwrap();
-    replica.renounce_leases();
-    assert_eq!(replica.lease(), Lease::Lapsed);
+    replica.revoke_all_leases();
+    assert_eq!(replica.lease(), LeaseState::Expired);
     let reads = futures::future::join_all((0..100).map(|_| cluster.read("a"))).await;
     assert!(reads.iter().all(|read| read.as_deref() == Some("1")));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn any_replica_answers_a_stale_read_and_says_how_stale() {
+async fn any_replica_serves_stale_reads_with_staleness() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let (_, target) = cluster.target(&key("a")).unwrap();
     for store in 1..=3 {
         let address = cluster.address(store);
-        let answer = eventually("a stale read", || async {
-            let answer = cluster
+        let response = eventually("a stale read", || async {
+            let response = cluster
                 .try_read(&address, target, "a", Consistency::Stale)
                 .await
                 .ok()?;
-            (answer.record.is_some() && answer.staleness_ms < 5_000).then_some(answer)
+            (response.record.is_some() && response.staleness_ms < 5_000).then_some(response)
         })
         .await;
-        assert_eq!(answer.record.map(text).as_deref(), Some("1"));
+        assert_eq!(response.record.map(text).as_deref(), Some("1"));
     }
     let leader = cluster.await_leader(FIRST).await;
     let follower = (1..=3).find(|store| *store != leader).unwrap();
     let linearizable = cluster
-        .try_read(&cluster.address(follower), target, "a", Consistency::Linearizable)
+        .try_read(
+            &cluster.address(follower),
+            target,
+            "a",
+            Consistency::Linearizable,
+        )
         .await;
     assert!(matches!(linearizable, Err(Error::NotLeader { .. })));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_follower_that_has_heard_from_nobody_since_its_start_does_not_know_how_stale_it_is() {
+async fn restarted_follower_without_leader_has_unknown_staleness() {
     let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let (_, target) = cluster.target(&key("a")).unwrap();
@@ -119,31 +135,35 @@ async fn a_follower_that_has_heard_from_nobody_since_its_start_does_not_know_how
     }
     cluster.start(others[0]).await;
     let address = cluster.address(others[0]);
-    let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
-    assert_eq!(answer.unwrap().staleness_ms, u64::MAX);
+    let response = cluster
+        .try_read(&address, target, "a", Consistency::Stale)
+        .await;
+    assert_eq!(response.unwrap().staleness_ms, u64::MAX);
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_follower_that_has_just_gone_on_does_not_take_what_it_hears_for_news() {
+async fn messages_after_pause_do_not_reduce_staleness() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let (_, target) = cluster.target(&key("a")).unwrap();
     let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
     let address = cluster.address(follower);
     let staleness_ms = || async {
-        let answer = cluster.try_read(&address, target, "a", Consistency::Stale).await;
-        Some(answer.ok()?.staleness_ms)
+        let response = cluster
+            .try_read(&address, target, "a", Consistency::Stale)
+            .await;
+        Some(response.ok()?.staleness_ms)
     };
     let second = 1_000;
-    eventually("a fresh answer", || async {
+    eventually("a fresh response", || async {
         (staleness_ms().await? < second).then_some(())
     })
     .await;
-    // As if it went on only now, for as long as this test runs.
-    let pulse = &cluster.store(follower).host.site.dormitory.pulse;
-    pulse.beat(clock::now() + 2 * PATIENCE);
-    eventually("an older one, though its leader is heard", || async {
+    // Make the process look as if it had just resumed from a pause, for the rest of the test.
+    let pulse = &cluster.store(follower).host.ctx.hibernation.pause_detector;
+    pulse.tick(clock::now() + 2 * TIMEOUT);
+    eventually("growing staleness despite leader heartbeats", || async {
         (staleness_ms().await? > second).then_some(())
     })
     .await;
@@ -151,7 +171,7 @@ async fn a_follower_that_has_just_gone_on_does_not_take_what_it_hears_for_news()
 }
 
 #[tokio::test]
-async fn a_scan_is_read_page_by_page() {
+async fn scan_is_paginated() {
     let cluster = Cluster::with_first_range(1).await;
     for name in ["a", "b", "c", "d", "e"] {
         cluster.write(name, name).await;
@@ -170,11 +190,13 @@ async fn a_scan_is_read_page_by_page() {
                 limit: 2,
                 max_bytes: 1_000,
             };
-            let answer: Result<ScanAnswer, Error> =
-                cluster.call(&address, method::KV_SCAN, &request).await.unwrap();
-            let answer = answer.unwrap();
-            names.extend(answer.rows.iter().map(|row| row.key.to_string()));
-            span = match answer.resume {
+            let response: Result<ScanResponse, Error> = cluster
+                .call(&address, method::KV_SCAN, &request)
+                .await
+                .unwrap();
+            let response = response.unwrap();
+            names.extend(response.rows.iter().map(|row| row.key.to_string()));
+            span = match response.resume_key {
                 None => break,
                 Some(resume) if reverse => Span::new(span.start().clone(), resume).unwrap(),
                 Some(resume) => Span::new(resume, span.end().clone()).unwrap(),
@@ -189,13 +211,13 @@ async fn a_scan_is_read_page_by_page() {
 }
 
 #[tokio::test]
-async fn stores_whose_disks_are_slow_fetch_rows_before_they_read_them() {
+async fn slow_disk_reads_use_read_pool() {
     let cluster = Cluster::with_first_range(3).await;
     let mut before = Vec::new();
     for (id, store) in cluster.running() {
-        let engine = store.host.replica(FIRST).unwrap().site.engine.clone();
-        engine.seem_slow();
-        before.push((id, engine.mean_search_ns(), engine));
+        let engine = store.host.replica(FIRST).unwrap().ctx.engine.clone();
+        engine.simulate_slow_reads();
+        before.push((id, engine.mean_lookup_ns(), engine));
     }
     for name in ["a", "b", "c"] {
         assert_eq!(cluster.read(name).await, None);
@@ -205,10 +227,13 @@ async fn stores_whose_disks_are_slow_fetch_rows_before_they_read_them() {
     }
     let leader = cluster.await_leader(FIRST).await;
     let replica = cluster.store(leader).host.replica(FIRST).unwrap();
-    assert!(replica.site.engine.is_slow(), "it was slow all along");
+    assert!(
+        replica.ctx.engine.is_slow(),
+        "the engine should still count as slow"
+    );
     for (id, before, engine) in &before {
-        let fetched = || async { (engine.mean_search_ns() < *before).then_some(()) };
-        eventually(&format!("fetches on store {id}"), fetched).await;
+        let fetched = || async { (engine.mean_lookup_ns() < *before).then_some(()) };
+        eventually(&format!("read pool reads on store {id}"), fetched).await;
     }
     drop(before);
     cluster.stop_all().await;

@@ -1,13 +1,13 @@
-//! Restarts: what was acknowledged is there, promises are kept, what was created is there again.
+//! Tests of restarts: acknowledged writes, lease promises and created replicas all survive.
 
 use holdfast_common::proto::placement::Step;
-use holdfast_common::raft::network::Groups;
+use holdfast_common::raft::network::RaftGroups;
 
 use super::{Cluster, FIRST, Timers, eventually, replica};
 use crate::server::{graceful_shutdown, quarantine};
 
 #[tokio::test]
-async fn what_was_acknowledged_outlives_a_restart_of_all() {
+async fn acknowledged_writes_survive_full_restart() {
     let mut cluster = Cluster::with_first_range(3).await;
     for n in 0..50 {
         cluster.write(&format!("{n}"), &n.to_string()).await;
@@ -26,7 +26,7 @@ async fn what_was_acknowledged_outlives_a_restart_of_all() {
 }
 
 #[tokio::test]
-async fn a_single_replica_serves_again_at_once() {
+async fn single_replica_serves_after_restart() {
     let mut cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
     cluster.stop(1).await;
@@ -35,20 +35,24 @@ async fn a_single_replica_serves_again_at_once() {
     cluster.stop_all().await;
 }
 
-/// All that it has is read from the disk before any of it is used.
+/// The store verifies all its data on disk before using it.
 #[tokio::test]
-async fn a_store_that_has_failed_before_serves_again() {
+async fn store_serves_after_startup_verification() {
     let mut cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
     cluster.stop(1).await;
-    quarantine::set_doubt(cluster.members[0].dir.path(), "the log: Input/output error").unwrap();
+    quarantine::request_verification(
+        cluster.members[0].dir.path(),
+        "Raft log engine: Input/output error",
+    )
+    .unwrap();
     cluster.start(1).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_restarted_replica_does_not_vote_while_a_promise_may_be_in_force() {
+async fn restarted_replica_does_not_vote_during_embargo() {
     let mut cluster = Cluster::with_first_range(3).await;
     let follower = (1..=3)
         .find(|store| Some(*store) != cluster.leader(FIRST))
@@ -56,7 +60,7 @@ async fn a_restarted_replica_does_not_vote_while_a_promise_may_be_in_force() {
     let id = replica(FIRST, follower);
     assert!(
         cluster.store(follower).host.may_vote(FIRST, id, None),
-        "it was fresh"
+        "a new replica has no vote embargo"
     );
     cluster.stop(follower).await;
     cluster.start(follower).await;
@@ -68,7 +72,7 @@ async fn a_restarted_replica_does_not_vote_while_a_promise_may_be_in_force() {
             .may_vote(FIRST, replica(FIRST, 9), None),
         "there is no such replica"
     );
-    eventually("the end of the grace", || async {
+    eventually("the vote embargo to end", || async {
         cluster
             .store(follower)
             .host
@@ -80,7 +84,7 @@ async fn a_restarted_replica_does_not_vote_while_a_promise_may_be_in_force() {
 }
 
 #[tokio::test]
-async fn a_replica_that_nothing_was_sent_to_is_there_again() {
+async fn uninitialized_replica_survives_restart() {
     let mut cluster = Cluster::of(1).await;
     cluster
         .step(
@@ -113,42 +117,55 @@ async fn a_replica_that_nothing_was_sent_to_is_there_again() {
 }
 
 #[tokio::test]
-async fn a_store_that_stops_hands_its_leaderships_over() {
+async fn graceful_shutdown_transfers_leaders() {
     let mut cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
     let old = cluster.await_leader(FIRST).await;
     let replica = cluster.store(old).host.replica(FIRST).unwrap();
     let term = replica.term();
     cluster.stop(old).await;
-    assert!(replica.term() > term, "it has heard of the election");
-    // Nobody would campaign by himself so soon.
+    assert!(
+        replica.term() > term,
+        "the old leader must have seen the election"
+    );
+    // No election timeout fires this early.
     cluster.await_leader(FIRST).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_store_that_is_about_to_stop_is_handed_no_leadership() {
+async fn stopping_store_is_not_a_transfer_target() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
-    let [leaving, staying] = cluster.others(leader)[..] else {
-        panic!("three stores")
+    let [stopping, staying] = cluster.others(leader)[..] else {
+        panic!("expected three stores")
     };
-    let led = cluster.store(leader).host.replica(FIRST).unwrap();
-    let is_fit = || led.successor(&[replica(FIRST, staying)]).is_some();
-    eventually("it could take over", || async { is_fit().then_some(()) }).await;
+    let leader_replica = cluster.store(leader).host.replica(FIRST).unwrap();
+    let is_eligible = || {
+        leader_replica
+            .best_successor(&[replica(FIRST, staying)])
+            .is_some()
+    };
+    eventually("the store to be an eligible target", || async {
+        is_eligible().then_some(())
+    })
+    .await;
 
-    // What it says may be late.
-    let host = &cluster.store(leaving).host;
-    eventually("it is passed over", || async {
+    // The status message may be delayed.
+    let host = &cluster.store(stopping).host;
+    eventually("the store to become ineligible", || async {
         graceful_shutdown::begin(host).await;
-        (!is_fit()).then_some(())
+        (!is_eligible()).then_some(())
     })
     .await;
     cluster.write("a", "2").await;
-    cluster.same_applied(&[1, 2, 3]).await;
+    cluster.await_same_applied(&[1, 2, 3]).await;
     graceful_shutdown::end(host).await;
-    eventually("it could again", || async { is_fit().then_some(()) }).await;
+    eventually("the store to be eligible again", || async {
+        is_eligible().then_some(())
+    })
+    .await;
     cluster.stop_all().await;
 }

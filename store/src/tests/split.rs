@@ -1,4 +1,4 @@
-//! Splits: both parts serve, old epochs are refused, nothing is lost.
+//! Tests of splits: both halves serve, stale epochs are rejected and no data is lost.
 
 use futures::FutureExt as _;
 use holdfast_common::proto::kv::{Consistency, Error};
@@ -31,27 +31,32 @@ fn split_off(right: RangeId, at: Option<&str>) -> Step {
 }
 
 #[tokio::test]
-async fn both_parts_serve_what_was_there_and_what_comes() {
+async fn both_halves_serve_old_and_new_data() {
     let cluster = Cluster::with_first_range(3).await;
     for name in ["a", "g", "m", "z"] {
         cluster.write(name, name).await;
     }
     let (_, before) = cluster.target(&key("z")).unwrap();
-    cluster.led_step(FIRST, split(Some("m"))).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
     let leader = cluster.await_leader(FIRST).await;
 
-    // Whoever asks with the old bounds learns both parts.
+    // A request with the old epoch gets the descriptors of both halves.
     match cluster
-        .try_read(&cluster.address(leader), before, "z", Consistency::Linearizable)
+        .try_read(
+            &cluster.address(leader),
+            before,
+            "z",
+            Consistency::Linearizable,
+        )
         .await
     {
         Err(Error::StaleEpoch { current }) => {
-            let mut known: Vec<_> = current
+            let mut epochs: Vec<_> = current
                 .iter()
                 .map(|range| (range.id, range.epoch.bounds))
                 .collect();
-            known.sort_unstable();
-            assert_eq!(known, [(FIRST, 2), (RIGHT, 2)]);
+            epochs.sort_unstable();
+            assert_eq!(epochs, [(FIRST, 2), (RIGHT, 2)]);
         }
         other => panic!("{other:?}"),
     }
@@ -61,13 +66,13 @@ async fn both_parts_serve_what_was_there_and_what_comes() {
         cluster.write(name, "again").await;
         assert_eq!(cluster.read(name).await.as_deref(), Some("again"));
     }
-    // A repeated step does nothing; the right part is a range like any other.
-    cluster.led_step(FIRST, split(Some("m"))).await;
+    // Repeating the step is a no-op, and the right half behaves like any other range.
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
     let to = (1..=3)
         .find(|store| Some(*store) != cluster.leader(RIGHT))
         .unwrap();
     cluster
-        .led_step(
+        .step_on_leader(
             RIGHT,
             Step::TransferLeader {
                 range: RIGHT,
@@ -80,18 +85,19 @@ async fn both_parts_serve_what_was_there_and_what_comes() {
 }
 
 #[tokio::test]
-async fn the_right_part_has_a_leader_without_an_election_timeout() {
+async fn split_child_elects_leader_without_timeout() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    cluster.led_step(FIRST, split(Some("m"))).await;
-    // Its replica beside the leader campaigns once, before the others are born.
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
+    // The child replica on the parent leader's store campaigns once, before the other replicas
+    // exist.
     cluster.await_leader(RIGHT).await;
     cluster.write("z", "served").await;
     cluster.stop_all().await;
 }
 
-/// It may have acknowledged a leader of its range then, and does not remember.
+/// It may have acknowledged a leader in its earlier run and no longer remember it.
 #[tokio::test]
-async fn a_right_part_that_has_run_before_does_not_campaign_at_once() {
+async fn split_child_that_ran_before_does_not_campaign() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     let leader = cluster.await_leader(FIRST).await;
     let other = replica(RIGHT, cluster.others(leader)[0]);
@@ -101,8 +107,8 @@ async fn a_right_part_that_has_run_before_does_not_campaign_at_once() {
         .group(RIGHT, replica(RIGHT, leader), None);
     log.save_vote(&Vote::new(5, other)).await.unwrap();
     drop(log);
-    cluster.led_step(FIRST, split(Some("m"))).await;
-    let right = eventually("the right part", || async {
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
+    let right = eventually("the right half", || async {
         cluster.store(leader).host.replica(RIGHT)
     })
     .await;
@@ -115,31 +121,34 @@ async fn a_right_part_that_has_run_before_does_not_campaign_at_once() {
 }
 
 #[tokio::test]
-async fn without_a_key_the_middle_of_the_data_is_found() {
+async fn split_without_key_halves_the_data() {
     let cluster = Cluster::with_first_range(3).await;
     for n in 0..100 {
         cluster.write(&format!("{n:03}"), "value").await;
     }
-    cluster.led_step(FIRST, split(None)).await;
+    cluster.step_on_leader(FIRST, split(None)).await;
     cluster.await_leader(RIGHT).await;
     let keys = |range| {
         let leader = cluster.leader(range)?;
         Some(cluster.store(leader).host.replica(range)?.shared.get().keys)
     };
-    let (left, right) = eventually("both parts", || async { Some((keys(FIRST)?, keys(RIGHT)?)) }).await;
+    let (left, right) = eventually("both halves", || async {
+        Some((keys(FIRST)?, keys(RIGHT)?))
+    })
+    .await;
     assert_eq!(left + right, 100);
     assert!(left.abs_diff(right) <= 10, "{left} and {right}");
     cluster.stop_all().await;
 }
 
-/// To find the cut of a large range takes longer than anybody waits.
+/// Finding the split key of a large range takes longer than any caller waits.
 #[tokio::test]
-async fn a_split_goes_on_without_whoever_asked_for_it() {
+async fn split_completes_after_caller_cancels() {
     let cluster = Cluster::with_first_range(3).await;
-    eventually("both parts", || async {
+    eventually("both halves", || async {
         let leader = cluster.leader(FIRST)?;
-        let asked = cluster.store(leader).host.take_step(split(Some("m")));
-        let _given_up = asked.now_or_never();
+        let request = cluster.store(leader).host.execute_step(split(Some("m")));
+        let _cancelled = request.now_or_never();
         cluster.leader(RIGHT)
     })
     .await;
@@ -147,7 +156,7 @@ async fn a_split_goes_on_without_whoever_asked_for_it() {
 }
 
 #[tokio::test]
-async fn a_split_that_makes_no_sense_changes_nothing() {
+async fn invalid_split_changes_nothing() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
@@ -162,7 +171,7 @@ async fn a_split_that_makes_no_sense_changes_nothing() {
         unreachable!()
     };
     let too_few = vec![(StoreId(1), replica(RIGHT, 1))];
-    let refused = cluster
+    let rejected = cluster
         .try_step(
             leader,
             Step::Split {
@@ -174,88 +183,113 @@ async fn a_split_that_makes_no_sense_changes_nothing() {
             },
         )
         .await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
-    // The fence is down again.
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
+    // The split fence has been lifted.
     cluster.write("z", "2").await;
     assert_eq!(cluster.read("z").await.as_deref(), Some("2"));
     cluster.stop_all().await;
 }
 
-/// Its right part will never be: whoever waits for that must not be told that all is well.
+/// Its right half will never exist, so the step must not report success.
 #[tokio::test]
-async fn a_split_that_another_has_overtaken_is_not_done() {
+async fn superseded_split_fails() {
     let cluster = Cluster::with_first_range(3).await;
-    cluster.led_step(FIRST, split(Some("m"))).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
     let leader = cluster.await_leader(FIRST).await;
-    let answer = cluster.try_step(leader, split_off(RangeId(3), Some("g"))).await;
-    assert!(answer.is_err());
+    let result = cluster
+        .try_step(leader, split_off(RangeId(3), Some("g")))
+        .await;
+    assert!(result.is_err());
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_replica_that_was_away_during_the_split_catches_up_with_both_parts() {
+async fn offline_replica_catches_up_with_both_halves() {
     let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let away = (1..=3)
+    let lagging = (1..=3)
         .find(|store| Some(*store) != cluster.leader(FIRST))
         .unwrap();
-    cluster.stop(away).await;
-    cluster.led_step(FIRST, split(Some("m"))).await;
+    cluster.stop(lagging).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
     cluster.await_leader(RIGHT).await;
     cluster.write("z", "2").await;
-    cluster.start(away).await;
-    eventually("both parts on the store that was away", || async {
-        let keys = |range| Some(cluster.store(away).host.replica(range)?.shared.get().keys);
+    cluster.start(lagging).await;
+    eventually("both halves on the restarted store", || async {
+        let keys = |range| {
+            Some(
+                cluster
+                    .store(lagging)
+                    .host
+                    .replica(range)?
+                    .shared
+                    .get()
+                    .keys,
+            )
+        };
         (keys(FIRST)? == 1 && keys(RIGHT)? == 1).then_some(())
     })
     .await;
     cluster.stop_all().await;
 }
 
-/// The right part moved away from a store and back before that store had got to the split that it comes of. Which store, and its replica there.
+/// Moves the right half off a store and back before that store has applied the split. Returns the
+/// cluster, the store and its new replica ID.
 async fn moved_away_and_back() -> (Cluster, usize, ReplicaId) {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let away = (1..=3)
+    let lagging = (1..=3)
         .find(|store| Some(*store) != cluster.leader(FIRST))
         .unwrap();
-    cluster.cut_off(away).await;
-    cluster.led_step(FIRST, split(Some("m"))).await;
-    cluster.change_voters(RIGHT, &[], &[replica(RIGHT, away)]).await;
+    cluster.isolate(lagging).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
+    cluster
+        .change_voters(RIGHT, &[], &[replica(RIGHT, lagging)])
+        .await;
     cluster.write("z", "2").await;
-    let later = ReplicaId(replica(RIGHT, 3).0 + 7);
+    let newer_replica = ReplicaId(replica(RIGHT, 3).0 + 7);
     cluster
         .step(
-            away,
+            lagging,
             Step::CreateReplica {
                 range: RIGHT,
-                replica: later,
+                replica: newer_replica,
             },
         )
         .await;
-    let before = cluster.store(away).host.replica(FIRST).unwrap();
-    assert_eq!(before.descriptor().unwrap().span, Span::everything(), "it lags");
-    (cluster, away, later)
+    let before = cluster.store(lagging).host.replica(FIRST).unwrap();
+    assert_eq!(
+        before.descriptor().unwrap().span,
+        Span::everything(),
+        "the store must not have applied the split"
+    );
+    (cluster, lagging, newer_replica)
 }
 
 #[tokio::test]
-async fn the_child_of_a_split_gives_way_to_a_later_replica_of_its_range() {
-    let (mut cluster, away, later) = moved_away_and_back().await;
-    let (range, store) = (RIGHT, StoreId(away as u64));
-    let before = cluster.store(away).host.replica(FIRST).unwrap();
-    cluster.introduce().await;
-    eventually("the split on the store that was cut off", || async {
+async fn split_child_does_not_replace_newer_replica() {
+    let (mut cluster, lagging, newer_replica) = moved_away_and_back().await;
+    let (range, store) = (RIGHT, StoreId(lagging as u64));
+    let before = cluster.store(lagging).host.replica(FIRST).unwrap();
+    cluster.connect_all().await;
+    eventually("the lagging store to apply the split", || async {
         (before.descriptor()?.epoch.bounds == 2).then_some(())
     })
     .await;
-    assert_eq!(cluster.store(away).host.replica(RIGHT).unwrap().id, later);
+    assert_eq!(
+        cluster.store(lagging).host.replica(RIGHT).unwrap().id,
+        newer_replica
+    );
     let member = Replica {
-        id: later,
+        id: newer_replica,
         store,
         role: Role::Learner,
     };
     cluster
-        .led_step(
+        .step_on_leader(
             RIGHT,
             Step::AddLearner {
                 range,
@@ -263,37 +297,57 @@ async fn the_child_of_a_split_gives_way_to_a_later_replica_of_its_range() {
             },
         )
         .await;
-    cluster.change_voters(RIGHT, &[later], &[]).await;
+    cluster.change_voters(RIGHT, &[newer_replica], &[]).await;
     let both = |cluster: &Cluster| {
-        let keys = |range| Some(cluster.store(away).host.replica(range)?.shared.get().keys);
+        let keys = |range| {
+            Some(
+                cluster
+                    .store(lagging)
+                    .host
+                    .replica(range)?
+                    .shared
+                    .get()
+                    .keys,
+            )
+        };
         (keys(FIRST) == Some(1) && keys(RIGHT) == Some(1)).then_some(())
     };
-    eventually("both parts there", || async { both(&cluster) }).await;
+    eventually("both halves on the lagging store", || async {
+        both(&cluster)
+    })
+    .await;
     drop(before);
-    cluster.stop(away).await;
-    cluster.start(away).await;
-    eventually("both parts after a restart", || async { both(&cluster) }).await;
-    assert_eq!(cluster.store(away).host.replica(RIGHT).unwrap().id, later);
+    cluster.stop(lagging).await;
+    cluster.start(lagging).await;
+    eventually("both halves after a restart", || async { both(&cluster) }).await;
+    assert_eq!(
+        cluster.store(lagging).host.replica(RIGHT).unwrap().id,
+        newer_replica
+    );
     cluster.stop_all().await;
 }
 
-/// By then it had voted, and its store was started again.
+/// Here the newer replica has voted and its store has restarted.
 #[tokio::test]
-async fn the_child_of_a_split_gives_way_after_a_restart_too() {
-    let (mut cluster, away, later) = moved_away_and_back().await;
-    let mut log = cluster.store(away).log.group(RIGHT, later, None);
-    log.save_vote(&Vote::new(1, later)).await.unwrap();
+async fn split_child_does_not_replace_newer_after_restart() {
+    let (mut cluster, lagging, newer_replica) = moved_away_and_back().await;
+    let mut log = cluster.store(lagging).log.group(RIGHT, newer_replica, None);
+    log.save_vote(&Vote::new(1, newer_replica)).await.unwrap();
     drop(log);
-    cluster.stop(away).await;
-    cluster.start(away).await;
-    eventually("the split on the store that was cut off", || async {
-        let parent = cluster.store(away).host.replica(FIRST)?;
+    cluster.stop(lagging).await;
+    cluster.start(lagging).await;
+    eventually("the lagging store to apply the split", || async {
+        let parent = cluster.store(lagging).host.replica(FIRST)?;
         (parent.descriptor()?.epoch.bounds == 2).then_some(())
     })
     .await;
     assert_eq!(
-        cluster.store(away).host.replica(RIGHT).map(|right| right.id),
-        Some(later)
+        cluster
+            .store(lagging)
+            .host
+            .replica(RIGHT)
+            .map(|right| right.id),
+        Some(newer_replica)
     );
     cluster.stop_all().await;
 }

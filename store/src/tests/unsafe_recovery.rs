@@ -1,56 +1,57 @@
-//! A majority is lost for good: the range goes on with one survivor, and nothing that comes back disturbs it.
+//! Tests of unsafe recovery: after a permanent quorum loss, a range continues from one survivor,
+//! and returning replicas cannot disturb it.
 
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::proto::recovery::{LogEnd, Recover, Survivor};
+use holdfast_common::proto::recovery::{LogEnd, RecoverRequest, SurvivingReplica};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
-use super::merge::halves;
+use super::merge::two_ranges;
 use super::split::RIGHT;
 use super::{Cluster, FIRST, eventually, key, replica};
-use crate::fsm::apply::MergeAnswer;
-use crate::fsm::command::{Absorb, Command};
+use crate::fsm::apply::MergeResult;
+use crate::fsm::command::{Command, CommitMerge};
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::Merge;
-use crate::lifecycle::local_state::Succession;
+use crate::fsm::state::MergeState;
+use crate::lifecycle::local_state::RecoveryIntent;
 use crate::storage::{keys, split_check};
 
-/// The replica that takes a survivor's place, as these tests number it.
+/// ID of the replica that replaces the survivor.
 const SUCCESSOR: ReplicaId = ReplicaId(900);
 
 impl Cluster {
-    async fn survivor(&self, store: usize) -> Survivor {
-        let said = self.store(store).host.survey(&[FIRST]).await;
-        said.unwrap().remove(0)
+    async fn survivor(&self, store: usize) -> SurvivingReplica {
+        let survivors = self.store(store).host.survey(&[FIRST]).await;
+        survivors.unwrap().remove(0)
     }
 
-    /// The order to go on with what `survivor` has.
-    fn order(&self, survivor: &Survivor) -> Step {
-        let order = Recover {
+    /// Builds the step that recovers the range from `survivor`.
+    fn recover_step(&self, survivor: &SurvivingReplica) -> Step {
+        let order = RecoverRequest {
             from: survivor.replica,
             to: SUCCESSOR,
-            last: survivor.last,
-            epoch: survivor.descriptor.epoch.after_loss(),
+            log_end: survivor.log_end,
+            epoch: survivor.descriptor.epoch.after_unsafe_recovery(),
             span: Span::everything(),
         };
         Step::Recover {
             range: FIRST,
-            order: Box::new(order),
+            request: Box::new(order),
         }
     }
 
-    /// Stops the last two of three stores, so that the first has no majority, and an entry of its log that it can't commit.
-    async fn lose_two(&mut self) {
+    /// Stops stores 2 and 3, leaving store 1 without a quorum and with an uncommitted log entry.
+    async fn lose_quorum(&mut self) {
         for n in 0..20 {
             self.write(&format!("k{n}"), &n.to_string()).await;
         }
         assert_eq!(self.leader(FIRST), Some(1));
-        let before = self.survivor(1).await.last;
+        let before = self.survivor(1).await.log_end;
         self.stop(2).await;
         self.stop(3).await;
         let (address, target) = self.target(&key("tail")).unwrap();
@@ -62,76 +63,92 @@ impl Cluster {
             let lane = holdfast_common::rpc::Lane::Fast;
             drop(client.call(&address, lane, write, body, deadline).await);
         });
-        self.await_tail(before).await;
+        self.await_uncommitted_entry(before).await;
     }
 
-    /// Waits until the first store's log goes on behind `before`, and nobody answers its leader.
-    async fn await_tail(&self, before: LogEnd) {
-        eventually("the entry is in the log", || async {
-            (self.survivor(1).await.last > before).then_some(())
+    /// Waits until store 1's log extends past `before` and it reports that it has no quorum.
+    async fn await_uncommitted_entry(&self, before: LogEnd) {
+        eventually("the entry to be appended", || async {
+            (self.survivor(1).await.log_end > before).then_some(())
         })
         .await;
-        eventually("the leader knows that nobody answers", || async {
-            (!self.survivor(1).await.has_majority).then_some(())
+        eventually("the leader to detect quorum loss", || async {
+            (!self.survivor(1).await.has_quorum).then_some(())
         })
         .await;
     }
 
-    /// Nobody is told that it could go on with this store's replica alone, and whoever tries all the same is refused.
-    async fn assert_left_alone(&self, store: usize) {
-        let survivor = eventually(&format!("a majority answers store {store}"), || async {
-            Some(self.survivor(store).await).filter(|survivor| survivor.has_majority)
+    /// Asserts that the store's replica reports a live quorum and that a recovery step is rejected.
+    async fn assert_recovery_rejected(&self, store: usize) {
+        let survivor = eventually(&format!("store {store} to report a quorum"), || async {
+            Some(self.survivor(store).await).filter(|survivor| survivor.has_quorum)
         })
         .await;
-        let refused = self.try_step(store, self.order(&survivor)).await;
-        assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
-        assert_eq!(self.survivor(store).await.replica, survivor.replica, "it runs on");
+        let rejected = self.try_step(store, self.recover_step(&survivor)).await;
+        assert!(
+            matches!(rejected, Err(StepError::Rejected(_))),
+            "{rejected:?}"
+        );
+        assert_eq!(
+            self.survivor(store).await.replica,
+            survivor.replica,
+            "the replica must keep running"
+        );
     }
 
-    /// Whether the first store remembers nothing of a range's changes until then, and lets no transaction commit that is as old. Others
-    /// may have had other changes, and may have given it up.
-    fn has_forgotten(&self, range: RangeId, until: Revision) -> bool {
-        let engine = &self.store(1).host.site.engine;
+    /// Returns true if store 1 has invalidated the range's change history, and aborts its
+    /// transactions, up to `until`. The lost replicas may have had other changes and may have
+    /// aborted those transactions.
+    fn has_invalidated_history(&self, range: RangeId, until: Revision) -> bool {
+        let engine = &self.store(1).host.ctx.engine;
         let row = engine.get(&keys::range_row(range)).unwrap().unwrap();
         let row = RangeRow::decode(row).unwrap();
-        row.last_revision >= until && row.given_up.floor >= until
+        row.last_revision >= until && row.txn_watermarks.abort_floor >= until
     }
 
-    async fn assert_all_there(&self) {
+    async fn assert_data_intact(&self) {
         for n in 0..20 {
             assert_eq!(self.read(&format!("k{n}")).await, Some(n.to_string()));
         }
         assert_eq!(
             self.read("tail").await.as_deref(),
             Some("maybe"),
-            "it may have been acknowledged"
+            "the uncommitted entry may have been acknowledged"
         );
     }
 }
 
 #[tokio::test]
-async fn the_range_goes_on_with_all_that_the_survivor_had() {
+async fn recovery_keeps_the_survivors_entire_log() {
     let mut cluster = Cluster::with_first_range(3).await;
-    cluster.lose_two().await;
-    // Chosen, but then its log went on.
+    cluster.lose_quorum().await;
+    // The survivor's log grew after the survivor was chosen.
     let mut stale = cluster.survivor(1).await;
-    stale.last.index -= 1;
-    let refused = cluster.try_step(1, cluster.order(&stale)).await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
-    assert_eq!(cluster.survivor(1).await.replica, stale.replica, "it runs on");
+    stale.log_end.index -= 1;
+    let rejected = cluster.try_step(1, cluster.recover_step(&stale)).await;
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
+    assert_eq!(
+        cluster.survivor(1).await.replica,
+        stale.replica,
+        "the replica must keep running"
+    );
 
-    let order = cluster.order(&cluster.survivor(1).await);
-    let lost = Revision::at_millis(clock::wall_ms());
+    let order = cluster.recover_step(&cluster.survivor(1).await);
+    let loss_time = Revision::at_millis(clock::wall_ms());
     cluster.step(1, order.clone()).await;
-    assert!(cluster.has_forgotten(FIRST, lost));
-    cluster.assert_all_there().await;
+    assert!(cluster.has_invalidated_history(FIRST, loss_time));
+    cluster.assert_data_intact().await;
     cluster.write("after", "1").await;
-    // A repeated order is done already, and one that comes when all is over names a buried replica.
+    // Repeating the step is a no-op, although it now names a tombstoned replica.
     cluster.step(1, order).await;
     let epoch = cluster.survivor(1).await.descriptor.epoch;
     assert_eq!(epoch.generation(), 1);
 
-    // The lost two have a majority of the old group between them. They are fenced, whoever of them leads it.
+    // The two lost replicas form a quorum of the old group. Both are fenced, even the one that
+    // leads.
     cluster.start(2).await;
     cluster.start(3).await;
     for store in [2, 3] {
@@ -155,7 +172,7 @@ async fn the_range_goes_on_with_all_that_the_survivor_had() {
                 .is_empty()
         );
     }
-    // They are welcome as new replicas.
+    // Their stores can rejoin with new replicas.
     for store in [2, 3] {
         let id = ReplicaId(900 + store as u64);
         let member = holdfast_common::types::range::Replica {
@@ -173,7 +190,7 @@ async fn the_range_goes_on_with_all_that_the_survivor_had() {
             )
             .await;
         cluster
-            .led_step(
+            .step_on_leader(
                 FIRST,
                 Step::AddLearner {
                     range: FIRST,
@@ -184,18 +201,18 @@ async fn the_range_goes_on_with_all_that_the_survivor_had() {
         cluster.change_voters(FIRST, &[id], &[]).await;
     }
     cluster.stop(1).await;
-    cluster.assert_all_there().await;
+    cluster.assert_data_intact().await;
     assert_eq!(cluster.read("after").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_range_that_is_not_dead_is_left_alone() {
+async fn recovery_of_live_range_is_rejected() {
     let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
     for store in 1..=3 {
-        cluster.assert_left_alone(store).await;
+        cluster.assert_recovery_rejected(store).await;
     }
     cluster.stop(leader).await;
     cluster.write("b", "2").await;
@@ -204,202 +221,264 @@ async fn a_range_that_is_not_dead_is_left_alone() {
 }
 
 #[tokio::test]
-async fn a_range_that_has_split_unseen_by_a_replica_is_not_dead() {
+async fn recovery_is_rejected_on_replica_with_stale_epoch() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
-    let behind = cluster.others(leader)[0];
+    let lagging = cluster.others(leader)[0];
     let replica = |store: usize| cluster.store(store).host.replica(FIRST).unwrap();
-    eventually("it has applied all", || async {
-        (replica(behind).shared.get().applied == replica(leader).shared.get().applied).then_some(())
+    eventually("the follower to catch up", || async {
+        (replica(lagging).shared.get().applied == replica(leader).shared.get().applied)
+            .then_some(())
     })
     .await;
-    // As if the last change of the range's bounds were yet to come here.
-    replica(behind).shared.update(|view| {
+    // Simulate a follower that has not yet applied the latest bounds change.
+    replica(lagging).shared.update(|view| {
         let descriptor = view.descriptor.as_mut().map(Arc::make_mut);
         descriptor.unwrap().epoch.bounds -= 1;
     });
-    cluster.assert_left_alone(behind).await;
-    // And as if the range were about to go into its neighbour: it serves nothing then, and its log stands still.
-    let frozen = Merge::Frozen { at: 1 };
+    cluster.assert_recovery_rejected(lagging).await;
+    // Also simulate a freeze for a merge: the range serves nothing and its log does not advance.
+    let frozen = MergeState::Frozen { freeze_index: 1 };
     replica(leader).shared.update(|view| view.merge = frozen);
-    cluster.assert_left_alone(behind).await;
+    cluster.assert_recovery_rejected(lagging).await;
     cluster.stop_all().await;
 }
 
-/// Nobody hears from anybody in it, its leader has no lease, and no log moves.
+/// A hibernated group exchanges no messages, its leader has no lease and its log does not advance.
 #[tokio::test]
-async fn a_range_that_sleeps_is_not_dead() {
-    let cluster = Cluster::drowsy(3).await;
+async fn recovery_of_hibernated_range_is_rejected() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
-    let order = cluster.order(&cluster.survivor(leader).await);
-    cluster.all_asleep(&[1, 2, 3]).await;
+    let order = cluster.recover_step(&cluster.survivor(leader).await);
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let replica = cluster.store(leader).host.replica(FIRST).unwrap();
-    eventually("the end of the lease", || async {
-        let age = replica.standing().quorum_acked?;
-        (age > replica.site.terms.lease).then_some(())
+    eventually("the lease to expire", || async {
+        let age = replica.leader_status().quorum_ack_age?;
+        (age > replica.ctx.lease_config.duration).then_some(())
     })
     .await;
-    let refused = cluster.try_step(leader, order).await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
+    let rejected = cluster.try_step(leader, order).await;
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
     for store in 1..=3 {
-        cluster.assert_left_alone(store).await;
+        cluster.assert_recovery_rejected(store).await;
     }
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_crash_anywhere_in_the_middle_is_finished_at_the_next_start() {
+async fn interrupted_recovery_completes_at_restart() {
     let mut cluster = Cluster::with_first_range(3).await;
-    cluster.lose_two().await;
+    cluster.lose_quorum().await;
     let survivor = cluster.survivor(1).await;
-    let succession = Succession {
+    let intent = RecoveryIntent {
         from: survivor.replica,
         to: SUCCESSOR,
-        epoch: survivor.descriptor.epoch.after_loss(),
+        epoch: survivor.descriptor.epoch.after_unsafe_recovery(),
         span: Span::everything(),
     };
-    // The intent is recorded, and nothing else has been done.
+    // Crash right after recording the intent.
     let store = cluster.store(1);
-    let ledger = store.host.ledger_for_tests();
-    ledger.begin_recovery(FIRST, succession.clone()).await.unwrap();
-    drop(ledger);
+    let local_state = store.host.local_state_for_tests();
+    local_state
+        .begin_recovery(FIRST, intent.clone())
+        .await
+        .unwrap();
+    drop(local_state);
     cluster.stop(1).await;
     cluster.start(1).await;
-    cluster.assert_all_there().await;
+    cluster.assert_data_intact().await;
     assert_eq!(cluster.survivor(1).await.replica, SUCCESSOR);
-    let born = cluster.survivor(1).await.descriptor;
+    let recovered = cluster.survivor(1).await.descriptor;
 
-    // All is done but for the intent.
-    let ledger = cluster.store(1).host.ledger_for_tests();
-    ledger.begin_recovery(FIRST, succession).await.unwrap();
-    drop(ledger);
+    // Crash with only the intent left to delete.
+    let local_state = cluster.store(1).host.local_state_for_tests();
+    local_state.begin_recovery(FIRST, intent).await.unwrap();
+    drop(local_state);
     cluster.write("after", "1").await;
     cluster.stop(1).await;
     cluster.start(1).await;
-    cluster.assert_all_there().await;
+    cluster.assert_data_intact().await;
     assert_eq!(
         cluster.read("after").await.as_deref(),
         Some("1"),
-        "it did not begin anew"
+        "recovery must not run twice"
     );
-    assert_eq!(cluster.survivor(1).await.descriptor, born);
+    assert_eq!(cluster.survivor(1).await.descriptor, recovered);
     cluster.stop_all().await;
 }
 
-/// What the others had split off unseen counted as the range's own for good. So it seemed large however little it had, and was split again and
-/// again.
+/// If data that the lost replicas had split off stayed in the range's stats, the range would always
+/// look large and be split repeatedly.
 #[tokio::test]
-async fn what_a_survivor_does_not_keep_is_not_counted() {
+async fn dropped_span_is_excluded_from_range_stats() {
     let mut cluster = Cluster::with_first_range(3).await;
-    cluster.lose_two().await;
-    let Step::Recover { range, mut order } = cluster.order(&cluster.survivor(1).await) else {
-        unreachable!("that is the order");
+    cluster.lose_quorum().await;
+    let Step::Recover {
+        range,
+        request: mut order,
+    } = cluster.recover_step(&cluster.survivor(1).await)
+    else {
+        unreachable!("expected a recovery step");
     };
     order.span = Span::new("", "k5").unwrap();
-    cluster.step(1, Step::Recover { range, order }).await;
-    let counted = cluster.store(1).host.replica(FIRST).unwrap().shared.get();
-    let view = cluster.store(1).host.site.engine.view().await.unwrap();
-    let (bytes, rows) = split_check::total(&view, &Span::everything()).unwrap();
+    cluster
+        .step(
+            1,
+            Step::Recover {
+                range,
+                request: order,
+            },
+        )
+        .await;
+    let stats = cluster.store(1).host.replica(FIRST).unwrap().shared.get();
+    let view = cluster.store(1).host.ctx.engine.snapshot().await.unwrap();
+    let (bytes, rows) = split_check::span_size(&view, &Span::everything()).unwrap();
     assert_eq!(rows, 15);
-    assert_eq!((counted.size_bytes, counted.keys), (bytes, rows));
+    assert_eq!((stats.size_bytes, stats.keys), (bytes, rows));
     drop(view);
     cluster.stop_all().await;
 }
 
-/// The first store is left alone with both halves, and the log of the left one, whose survivor is returned as it was before, ends in taking
-/// the right one over.
-async fn left_alone_in_a_merge() -> (Cluster, Survivor) {
-    let mut cluster = halves().await;
-    cluster.lead(FIRST, 1).await;
-    cluster.lead(RIGHT, 1).await;
-    cluster.give_up().await;
-    let merge = cluster.store(1).host.replica(RIGHT).unwrap().shared.merge();
-    let Merge::Yielded { frozen } = merge else {
+/// Leaves store 1 as the only survivor of both ranges, with an uncommitted commit-merge entry at
+/// the end of the left range's log. Returns the left survivor as it was before that entry.
+async fn lose_quorum_during_merge() -> (Cluster, SurvivingReplica) {
+    let mut cluster = two_ranges().await;
+    cluster.transfer_leader_to(FIRST, 1).await;
+    cluster.transfer_leader_to(RIGHT, 1).await;
+    cluster.freeze_and_yield().await;
+    let merge = cluster
+        .store(1)
+        .host
+        .replica(RIGHT)
+        .unwrap()
+        .shared
+        .merge_state();
+    let MergeState::Yielded {
+        freeze_index: frozen,
+    } = merge
+    else {
         panic!("{merge:?}");
     };
     cluster.stop(2).await;
     cluster.stop(3).await;
     let before = cluster.survivor(1).await;
-    let absorb = Command::Absorb(Absorb {
+    let commit_merge = Command::CommitMerge(CommitMerge {
         bounds: before.descriptor.epoch.bounds,
         membership: before.descriptor.epoch.membership,
         source: RIGHT,
-        frozen,
+        freeze_index: frozen,
     });
     let left = cluster.store(1).host.replica(FIRST).unwrap();
     tokio::spawn(async move {
-        let term = left.standing().term;
-        drop(left.propose_in::<MergeAnswer>(term, &absorb, || {}).await);
+        let term = left.leader_status().term;
+        drop(
+            left.propose_in_term::<MergeResult>(term, &commit_merge, || {})
+                .await,
+        );
     });
-    cluster.await_tail(before.last).await;
+    cluster.await_uncommitted_entry(before.log_end).await;
     (cluster, before)
 }
 
-/// Nobody had told the placement driver of it, and what had just been taken over was deleted.
+/// The placement driver has not heard of the merge, but the merged data must not be deleted.
 #[tokio::test]
-async fn what_the_survivors_log_takes_over_at_its_end_is_kept() {
-    let (cluster, before) = left_alone_in_a_merge().await;
-    let Step::Recover { range, mut order } = cluster.order(&cluster.survivor(1).await) else {
-        unreachable!("that is the order");
+async fn merge_at_end_of_survivors_log_is_kept() {
+    let (cluster, before) = lose_quorum_during_merge().await;
+    let Step::Recover {
+        range,
+        request: mut order,
+    } = cluster.recover_step(&cluster.survivor(1).await)
+    else {
+        unreachable!("expected a recovery step");
     };
     order.span = before.descriptor.span;
-    cluster.step(1, Step::Recover { range, order }).await;
-    assert_eq!(cluster.survivor(1).await.descriptor.span, Span::everything());
+    cluster
+        .step(
+            1,
+            Step::Recover {
+                range,
+                request: order,
+            },
+        )
+        .await;
+    assert_eq!(
+        cluster.survivor(1).await.descriptor.span,
+        Span::everything()
+    );
     assert_eq!(cluster.read("a").await.as_deref(), Some("left"));
     assert_eq!(cluster.read("z").await.as_deref(), Some("right"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn neighbours_that_were_both_being_brought_back_may_be_one_after_a_crash() {
-    let (mut cluster, left) = left_alone_in_a_merge().await;
+async fn recovering_neighbours_may_merge_after_crash() {
+    let (mut cluster, left) = lose_quorum_during_merge().await;
     let host = cluster.store(1).host.clone();
     let right = host.survey(&[RIGHT]).await.unwrap().remove(0);
-    let ledger = host.ledger_for_tests();
+    let local_state = host.local_state_for_tests();
     drop(host);
-    // Both intents are recorded, and nothing else has been done.
+    // Crash right after recording both intents.
     for (survivor, to) in [(left, SUCCESSOR), (right, ReplicaId(901))] {
-        let Descriptor { id, span, epoch, .. } = survivor.descriptor;
-        let succession = Succession {
+        let Descriptor {
+            id, span, epoch, ..
+        } = survivor.descriptor;
+        let intent = RecoveryIntent {
             from: survivor.replica,
             to,
-            epoch: epoch.after_loss(),
+            epoch: epoch.after_unsafe_recovery(),
             span,
         };
-        ledger.begin_recovery(id, succession).await.unwrap();
+        local_state.begin_recovery(id, intent).await.unwrap();
     }
-    drop(ledger);
+    drop(local_state);
     cluster.stop(1).await;
     cluster.start(1).await;
-    assert_eq!(cluster.survivor(1).await.descriptor.span, Span::everything());
+    assert_eq!(
+        cluster.survivor(1).await.descriptor.span,
+        Span::everything()
+    );
     assert_eq!(cluster.read("a").await.as_deref(), Some("left"));
     assert_eq!(cluster.read("z").await.as_deref(), Some("right"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_range_of_which_nothing_is_left_begins_anew() {
+async fn range_without_survivors_is_recreated_empty() {
     let mut cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
-    let order = Recover {
+    let order = RecoverRequest {
         from: ReplicaId::NONE,
         to: SUCCESSOR,
-        last: LogEnd::default(),
-        epoch: cluster.survivor(1).await.descriptor.epoch.after_loss(),
+        log_end: LogEnd::default(),
+        epoch: cluster
+            .survivor(1)
+            .await
+            .descriptor
+            .epoch
+            .after_unsafe_recovery(),
         span: Span::new("k", "").unwrap(),
     };
     let step = |range| Step::Recover {
         range,
-        order: Box::new(order.clone()),
+        request: Box::new(order.clone()),
     };
-    let refused = cluster.try_step(1, step(FIRST)).await;
-    assert!(refused.is_err(), "another replica of it is here");
+    let rejected = cluster.try_step(1, step(FIRST)).await;
+    assert!(
+        rejected.is_err(),
+        "another replica of the range is on this store"
+    );
     let other = RangeId(2);
-    let refused = cluster.try_step(1, step(other)).await;
-    assert!(refused.is_err(), "its keys are held by another range here");
+    let rejected = cluster.try_step(1, step(other)).await;
+    assert!(
+        rejected.is_err(),
+        "another range on this store holds its keys"
+    );
     cluster
         .step(
             1,
@@ -409,10 +488,10 @@ async fn a_range_of_which_nothing_is_left_begins_anew() {
             },
         )
         .await;
-    let lost = Revision::at_millis(clock::wall_ms());
+    let loss_time = Revision::at_millis(clock::wall_ms());
     cluster.step(1, step(other)).await;
     cluster.step(1, step(other)).await;
-    assert!(cluster.has_forgotten(other, lost));
+    assert!(cluster.has_invalidated_history(other, loss_time));
     assert_eq!(cluster.read("m").await, None);
     cluster.write("m", "2").await;
     cluster.stop(1).await;
@@ -426,6 +505,9 @@ async fn a_range_of_which_nothing_is_left_begins_anew() {
         .unwrap()
         .remove(0)
         .descriptor;
-    assert_eq!((descriptor.span, descriptor.epoch), (order.span, order.epoch));
+    assert_eq!(
+        (descriptor.span, descriptor.epoch),
+        (order.span, order.epoch)
+    );
     cluster.stop_all().await;
 }

@@ -1,9 +1,10 @@
-//! Watching: who comes back goes on where he was, whatever has become of the range and its leader.
+//! Watch tests: a reconnecting watcher resumes where it left off, across splits, merges and leader
+//! changes.
 
 use std::collections::VecDeque;
 
 use futures::StreamExt;
-use holdfast_common::proto::feed::{FeedRequest, News, Refused, Told};
+use holdfast_common::proto::feed::{ChangeKind, FeedBatch, FeedError, FeedRequest};
 use holdfast_common::rpc::ResponseStream;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
@@ -18,49 +19,51 @@ struct Watcher<'a> {
     cluster: &'a Cluster,
     name: &'static str,
     stream: Option<ResponseStream>,
-    /// Up to which revision he was told everything.
-    at: Option<Revision>,
-    /// What he was told and nobody asked for yet.
-    news: VecDeque<News>,
+    /// The watcher has received all changes up to this revision.
+    revision: Option<Revision>,
+    /// Events received and not yet consumed by the test.
+    events: VecDeque<ChangeKind>,
 }
 
 impl<'a> Watcher<'a> {
-    /// One who is told all that is written from now on.
-    async fn of(cluster: &'a Cluster, name: &'static str) -> Self {
-        let mut watcher = Self::since(cluster, name, None);
-        let begun = async {
-            while watcher.at.is_none() {
-                watcher.hear().await.unwrap();
+    /// Starts a watcher that receives every write from now on.
+    async fn start(cluster: &'a Cluster, name: &'static str) -> Self {
+        let mut watcher = Self::resume(cluster, name, None);
+        let first_item = async {
+            while watcher.revision.is_none() {
+                watcher.receive().await.unwrap();
             }
         };
-        clock::timeout(PATIENCE, begun).await.expect("a beginning");
+        clock::timeout(TIMEOUT, first_item)
+            .await
+            .expect("the watch to start");
         watcher
     }
 
-    fn since(cluster: &'a Cluster, name: &'static str, at: Option<Revision>) -> Self {
+    fn resume(cluster: &'a Cluster, name: &'static str, revision: Option<Revision>) -> Self {
         Self {
             cluster,
             name,
             stream: None,
-            at,
-            news: VecDeque::new(),
+            revision,
+            events: VecDeque::new(),
         }
     }
 
-    /// What the key comes to next.
-    async fn next(&mut self) -> Result<String, Refused> {
+    /// Returns the key's next value.
+    async fn next(&mut self) -> Result<String, FeedError> {
         let next = async {
             loop {
-                match self.news.pop_front() {
-                    Some(News::Put { value, .. }) => {
+                match self.events.pop_front() {
+                    Some(ChangeKind::Put { value, .. }) => {
                         return Ok(String::from_utf8(value.to_vec()).unwrap());
                     }
                     Some(other) => panic!("{other:?}"),
-                    None => drop(self.hear().await?),
+                    None => drop(self.receive().await?),
                 }
             }
         };
-        clock::timeout(PATIENCE, next).await.expect("news")
+        clock::timeout(TIMEOUT, next).await.expect("an event")
     }
 
     async fn expect(&mut self, values: &[&str]) {
@@ -69,27 +72,27 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    /// Takes in the next item; the reason why his stream ended, if that is what came.
+    /// Receives the next item. If the stream ended with a rejection instead, returns that.
     ///
     /// # Errors
-    /// What he has missed is forgotten.
-    async fn hear(&mut self) -> Result<Option<Refused>, Refused> {
+    /// Fails if the missed changes have been evicted.
+    async fn receive(&mut self) -> Result<Option<FeedError>, FeedError> {
         if self.stream.is_none() {
-            self.stream = self.ask().await;
+            self.stream = self.subscribe().await;
         }
-        let item = match &mut self.stream {
+        let frame = match &mut self.stream {
             Some(stream) => stream.next().await,
             None => None,
         };
-        let told = item.and_then(Result::ok);
-        match told.map(|item| proto::decode::<Result<Told, Refused>>(&item).unwrap()) {
-            Some(Ok(told)) => {
-                self.at = self.at.max(Some(told.through));
-                let news = told.changes.into_iter().map(|change| change.news);
-                self.news.extend(news);
+        let item = frame.and_then(Result::ok);
+        match item.map(|frame| proto::decode::<Result<FeedBatch, FeedError>>(&frame).unwrap()) {
+            Some(Ok(item)) => {
+                self.revision = self.revision.max(Some(item.through));
+                let events = item.changes.into_iter().map(|change| change.kind);
+                self.events.extend(events);
                 Ok(None)
             }
-            Some(Err(Refused::Forgotten)) => Err(Refused::Forgotten),
+            Some(Err(FeedError::Compacted)) => Err(FeedError::Compacted),
             ended => {
                 self.stream = None;
                 clock::sleep(Duration::from_millis(10)).await;
@@ -98,44 +101,46 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    /// Asks who leads the key's range; of several who believe so, the latest.
-    async fn ask(&self) -> Option<ResponseStream> {
+    /// Subscribes at the leader of the key's range, choosing the newest if several replicas claim
+    /// to lead.
+    async fn subscribe(&self) -> Option<ResponseStream> {
         let key = key(self.name);
         let leaders = self.cluster.running().flat_map(|(_, store)| {
             let replicas = store.host.replicas().to_vec().into_iter();
-            let leaders = replicas.filter(|replica| replica.leads());
+            let leaders = replicas.filter(|replica| replica.is_leader());
             leaders.map(move |replica| (replica, store.rpc.to_string()))
         });
-        let holds = |range: &Descriptor| range.span.contains(key.as_bytes());
-        let holders = leaders.filter_map(|(replica, address)| {
-            let range = replica.descriptor().filter(|range| holds(range))?;
+        let contains_key = |range: &Descriptor| range.span.contains(key.as_bytes());
+        let candidates = leaders.filter_map(|(replica, address)| {
+            let range = replica.descriptor().filter(|range| contains_key(range))?;
             Some((range.epoch.bounds, replica.term(), range.id, address))
         });
-        let (bounds, _, range, address) = holders.max()?;
+        let (bounds, _, range, address) = candidates.max()?;
         let request = FeedRequest {
-            target: Target { range, bounds },
+            target: TargetRange { range, bounds },
             span: Span::new(key.as_bytes().clone(), format!("{}\0", self.name)).unwrap(),
-            after: self.at,
+            after: self.revision,
             keys_only: false,
         };
         let client = &self.cluster.client;
         let body = proto::encode(&request);
-        let asked = client.stream(&address, Lane::Bulk, method::KV_FEED, body, deadline());
-        asked.await.ok()
+        let stream = client.stream(&address, Lane::Bulk, method::KV_FEED, body, deadline());
+        stream.await.ok()
     }
 
-    /// Loses his connection.
-    fn leave(&mut self) {
+    /// Drops the connection.
+    fn disconnect(&mut self) {
         self.stream = None;
     }
 }
 
 impl Cluster {
-    /// Waits until every replica of a range remembers what changes.
-    async fn all_remember(&self, range: RangeId) {
-        eventually("all replicas to remember", || async {
+    /// Waits until every replica of a range retains changes.
+    async fn await_feeds_enabled(&self, range: RangeId) {
+        eventually("all replicas to retain changes", || async {
             let mut replicas = self.running().map(|(_, store)| store.host.replica(range));
-            let all = replicas.all(|replica| replica.is_some_and(|replica| replica.shared.feed().is_kept()));
+            let all = replicas
+                .all(|replica| replica.is_some_and(|replica| replica.shared.feed().is_enabled()));
             all.then_some(())
         })
         .await;
@@ -143,24 +148,24 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn what_was_missed_is_told_after_a_split_and_a_merge() {
+async fn missed_changes_are_delivered_after_split_and_merge() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("z", "before").await;
-    let mut watcher = Watcher::of(&cluster, "z").await;
+    let mut watcher = Watcher::start(&cluster, "z").await;
     cluster.write("z", "1").await;
     watcher.expect(&["1"]).await;
-    cluster.all_remember(FIRST).await;
+    cluster.await_feeds_enabled(FIRST).await;
 
-    watcher.leave();
+    watcher.disconnect();
     cluster.write("z", "2").await;
-    cluster.part(FIRST, 1, "m", RIGHT).await;
+    cluster.split_range(FIRST, 1, "m", RIGHT).await;
     cluster.write("z", "3").await;
     watcher.expect(&["2", "3"]).await;
 
-    watcher.leave();
+    watcher.disconnect();
     cluster.write("z", "4").await;
     cluster.write("a", "of somebody else").await;
-    cluster.led_step(RIGHT, merge(2)).await;
+    cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
     cluster.write("z", "5").await;
     watcher.expect(&["4", "5"]).await;
@@ -169,15 +174,17 @@ async fn what_was_missed_is_told_after_a_split_and_a_merge() {
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_the_leadership_and_the_next_leader_goes_on() {
+async fn watch_resumes_on_the_next_leader() {
     let cluster = Cluster::with_first_range(3).await;
-    let mut watcher = Watcher::of(&cluster, "a").await;
-    cluster.all_remember(FIRST).await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
+    cluster.await_feeds_enabled(FIRST).await;
     for round in 0..3 {
         let leader = cluster.await_leader(FIRST).await;
         let values = [0, 1].map(|value| format!("{round}.{value}"));
         cluster.write("a", &values[0]).await;
-        cluster.lead(FIRST, cluster.others(leader)[0]).await;
+        cluster
+            .transfer_leader_to(FIRST, cluster.others(leader)[0])
+            .await;
         cluster.write("a", &values[1]).await;
         watcher.expect(&[&values[0], &values[1]]).await;
     }
@@ -185,88 +192,94 @@ async fn a_stream_ends_with_the_leadership_and_the_next_leader_goes_on() {
     cluster.stop_all().await;
 }
 
-/// What changed before it was started, only the others remember.
+/// Only the other replicas retain the changes from before the restart.
 #[tokio::test]
-async fn a_leader_that_was_started_anew_tells_what_the_others_remember() {
+async fn restarted_leader_catches_up_from_followers() {
     let mut cluster = Cluster::with_first_range(3).await;
-    let watcher = Watcher::of(&cluster, "a").await;
-    cluster.all_remember(FIRST).await;
-    let at = watcher.at;
+    let watcher = Watcher::start(&cluster, "a").await;
+    cluster.await_feeds_enabled(FIRST).await;
+    let revision = watcher.revision;
     drop(watcher);
     cluster.write("a", "1").await;
     let leader = cluster.await_leader(FIRST).await;
     cluster.stop(leader).await;
     cluster.write("a", "2").await;
     cluster.start(leader).await;
-    cluster.lead(FIRST, leader).await;
+    cluster.transfer_leader_to(FIRST, leader).await;
     cluster.write("a", "3").await;
-    let mut back = Watcher::since(&cluster, "a", at);
-    back.expect(&["1", "2", "3"]).await;
+    let mut resumed = Watcher::resume(&cluster, "a", revision);
+    resumed.expect(&["1", "2", "3"]).await;
     cluster.write("a", "4").await;
-    back.expect(&["4"]).await;
-    drop(back);
+    resumed.expect(&["4"]).await;
+    drop(resumed);
     cluster.stop_all().await;
 }
 
-/// What it has yet to be sent, the leader remembers.
+/// The leader retains the changes that the lagging replica has not received yet.
 #[tokio::test]
-async fn a_replica_that_lags_tells_what_it_alone_remembers() {
+async fn lagging_replica_serves_changes_that_only_it_retains() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    let watcher = Watcher::of(&cluster, "a").await;
-    cluster.all_remember(FIRST).await;
-    let at = watcher.at;
+    let watcher = Watcher::start(&cluster, "a").await;
+    cluster.await_feeds_enabled(FIRST).await;
+    let revision = watcher.revision;
     drop(watcher);
     cluster.write("a", "1").await;
-    cluster.same_applied(&[1, 2, 3]).await;
+    cluster.await_same_applied(&[1, 2, 3]).await;
     let [leader, other] = [1, 2].map(|store| cluster.store(store).host.replica(FIRST).unwrap());
-    for forgetful in [&leader, &other] {
-        forgetful.shared.feed().forget();
+    for member in [&leader, &other] {
+        member.shared.feed().reset();
     }
-    cluster.fill(3);
-    eventually("the third store is sent nothing more", || async {
-        leader.leaves_alone(replica(FIRST, 3)).then_some(())
+    cluster.fill_disk(3);
+    eventually("replication to store 3 to pause", || async {
+        leader
+            .is_replication_paused(replica(FIRST, 3))
+            .then_some(())
     })
     .await;
     cluster.write("a", "2").await;
-    let mut back = Watcher::since(&cluster, "a", at);
-    back.expect(&["1", "2"]).await;
-    drop((back, leader, other));
+    let mut resumed = Watcher::resume(&cluster, "a", revision);
+    resumed.expect(&["1", "2"]).await;
+    drop((resumed, leader, other));
     cluster.stop_all().await;
 }
 
-/// Whoever leads next may remember less than what has changed since he last heard something.
+/// The next leader's history may not reach back to the last revision that the watcher received.
 #[tokio::test]
-async fn all_readers_hear_how_far_they_are_before_their_store_stops() {
+async fn watchers_get_progress_before_the_store_stops() {
     let mut cluster = Cluster::with_first_range(1).await;
-    let stream = Watcher::of(&cluster, "x").await.stream.unwrap();
+    let stream = Watcher::start(&cluster, "x").await.stream.unwrap();
     let WriteOutcome::Created(last) = cluster.write("a", "of somebody else").await else {
-        panic!("it was there")
+        panic!("the key already existed")
     };
     cluster.stop(1).await;
     let items = stream.filter_map(|item| std::future::ready(item.ok()));
     let items: Vec<_> = items.collect().await;
     let through = items.iter().filter_map(|item| {
-        let told: Result<Told, Refused> = proto::decode(item).unwrap();
-        Some(told.ok()?.through)
+        let item: Result<FeedBatch, FeedError> = proto::decode(item).unwrap();
+        Some(item.ok()?.through)
     });
     assert_eq!(through.max(), Some(last));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn who_watches_a_leader_that_is_cut_off_is_sent_away_and_misses_nothing() {
+async fn watcher_of_a_partitioned_leader_misses_nothing() {
     let cluster = Cluster::with_first_range(3).await;
-    let mut watcher = Watcher::of(&cluster, "a").await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
     cluster.write("a", "1").await;
     watcher.expect(&["1"]).await;
-    cluster.all_remember(FIRST).await;
+    cluster.await_feeds_enabled(FIRST).await;
     let (_, target) = cluster.target(&key("a")).unwrap();
-    let lost = cluster.await_leader(FIRST).await;
-    cluster.cut_off(lost).await;
+    let isolated = cluster.await_leader(FIRST).await;
+    cluster.isolate(isolated).await;
     let request = cluster.put(target, "a", "2");
-    eventually("a write elsewhere", || async {
-        for store in cluster.others(lost) {
-            if cluster.try_write(&cluster.address(store), &request).await.is_ok() {
+    eventually("a write on the new leader", || async {
+        for store in cluster.others(isolated) {
+            if cluster
+                .try_write(&cluster.address(store), &request)
+                .await
+                .is_ok()
+            {
                 return Some(());
             }
         }
@@ -279,29 +292,38 @@ async fn who_watches_a_leader_that_is_cut_off_is_sent_away_and_misses_nothing() 
 }
 
 #[tokio::test]
-async fn who_comes_too_late_is_told_so() {
+async fn resuming_from_an_evicted_revision_is_rejected() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
-    let mut late = Watcher::since(&cluster, "a", Some(Revision(1)));
-    assert_eq!(late.next().await, Err(Refused::Forgotten));
+    let mut late = Watcher::resume(&cluster, "a", Some(Revision(1)));
+    assert_eq!(late.next().await, Err(FeedError::Compacted));
     drop(late);
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_watched_range_sleeps_and_tells_in_its_sleep() {
-    let cluster = Cluster::drowsy(3).await;
-    let mut watcher = Watcher::of(&cluster, "a").await;
-    cluster.all_asleep(&[1, 2, 3]).await;
-    let beds = || [1, 2, 3].map(|store| cluster.store(store).host.replica(FIRST).unwrap().bed());
-    let before = beds();
-    // A sign of life, for which a majority is asked: the lease has long ended.
-    let sign = clock::timeout(PATIENCE, watcher.hear()).await;
-    assert_eq!(sign.expect("a sign of life"), Ok(None));
+async fn watched_range_hibernates_and_still_delivers_events() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    let hibernate_states = || {
+        [1, 2, 3].map(|store| {
+            cluster
+                .store(store)
+                .host
+                .replica(FIRST)
+                .unwrap()
+                .hibernate_state()
+        })
+    };
+    let before = hibernate_states();
+    // The lease has long expired, so the keepalive needs a quorum confirmation.
+    let keepalive = clock::timeout(TIMEOUT, watcher.receive()).await;
+    assert_eq!(keepalive.expect("a keepalive"), Ok(None));
     cluster.write("a", "1").await;
     watcher.expect(&["1"]).await;
     assert!(before.iter().all(Option::is_some));
-    assert_eq!(beds(), before, "nobody woke");
+    assert_eq!(hibernate_states(), before, "no replica woke");
     drop(watcher);
     cluster.stop_all().await;
 }

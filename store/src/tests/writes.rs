@@ -1,14 +1,15 @@
-//! Writes: acknowledged, ordered, applied once, bounded.
+//! Tests of writes: acknowledgement, ordering, deduplication and rejection.
 
 use holdfast_common::proto::kv::{
-    Act, Action, Condition, Error, Mutation, Once, OnceRequest, Target, Txn, WriteOutcome,
+    Action, ActionKind, Condition, Error, IdempotencyKey, IdempotentWriteRequest, Mutation,
+    TargetRange, Txn, WriteOutcome,
 };
 use holdfast_common::proto::method;
 
 use super::{Cluster, FIRST, key};
 
 #[tokio::test]
-async fn a_write_is_read_back_and_its_revision_grows() {
+async fn write_is_readable_and_revision_increases() {
     let cluster = Cluster::with_first_range(3).await;
     let WriteOutcome::Created(first) = cluster.write("a", "1").await else {
         panic!("not created")
@@ -23,7 +24,7 @@ async fn a_write_is_read_back_and_its_revision_grows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_at_once_all_succeed_on_several_threads() {
+async fn concurrent_writes_succeed_on_multiple_threads() {
     let cluster = Cluster::with_first_range(3).await;
     let names: Vec<String> = (0..300).map(|n| format!("key-{n:03}")).collect();
     futures::future::join_all(names.iter().map(|name| cluster.write(name, name))).await;
@@ -34,7 +35,7 @@ async fn many_writers_at_once_all_succeed_on_several_threads() {
 }
 
 #[tokio::test]
-async fn a_write_that_is_sent_again_is_applied_once() {
+async fn retried_write_is_applied_once() {
     let cluster = Cluster::with_first_range(3).await;
     let (address, target) = cluster.target(&key("counter")).unwrap();
     let create = cluster.put(target, "counter", "1");
@@ -45,9 +46,9 @@ async fn a_write_that_is_sent_again_is_applied_once() {
     cluster.stop_all().await;
 }
 
-/// It was told that what it had read was lost, for as long as its name was remembered.
+/// Otherwise retries would fail with `ReadsLost` for as long as the idempotency key is retained.
 #[tokio::test]
-async fn a_transaction_that_only_reads_is_carried_out_anew_under_its_name() {
+async fn read_only_txn_is_reexecuted_on_retry() {
     let cluster = Cluster::with_first_range(1).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
     for value in ["1", "2"] {
@@ -57,22 +58,25 @@ async fn a_transaction_that_only_reads_is_carried_out_anew_under_its_name() {
             conditions: Vec::new(),
             then: vec![Action {
                 key: key("a"),
-                act: Act::Get,
+                kind: ActionKind::Get,
             }],
             otherwise: Vec::new(),
         }));
-        let once = Once {
-            token: "t".into(),
+        let idempotency_key = IdempotencyKey {
+            bytes: "t".into(),
             window_ms: 60_000,
-            done: 0,
+            done_below: 0,
         };
-        let request = OnceRequest { write, once };
-        let done: Result<WriteOutcome, Error> = cluster
-            .call(&address, method::KV_WRITE_ONCE, &request)
+        let request = IdempotentWriteRequest {
+            write,
+            idempotency_key,
+        };
+        let result: Result<WriteOutcome, Error> = cluster
+            .call(&address, method::KV_WRITE_IDEMPOTENT, &request)
             .await
             .unwrap();
-        let Ok(WriteOutcome::Committed(committed)) = done else {
-            panic!("{done:?}")
+        let Ok(WriteOutcome::Committed(committed)) = result else {
+            panic!("{result:?}")
         };
         assert_eq!(committed.reads[0].as_ref().unwrap().value, value);
     }
@@ -80,7 +84,7 @@ async fn a_transaction_that_only_reads_is_carried_out_anew_under_its_name() {
 }
 
 #[tokio::test]
-async fn conditions_are_decided_in_order() {
+async fn conditions_are_evaluated_in_order() {
     let cluster = Cluster::with_first_range(1).await;
     let (address, target) = cluster.target(&key("lock")).unwrap();
     let claims = (0..20).map(|claim| {
@@ -89,8 +93,12 @@ async fn conditions_are_decided_in_order() {
         request
     });
     let claims: Vec<_> = claims.collect();
-    let outcomes =
-        futures::future::join_all(claims.iter().map(|claim| cluster.try_write(&address, claim))).await;
+    let outcomes = futures::future::join_all(
+        claims
+            .iter()
+            .map(|claim| cluster.try_write(&address, claim)),
+    )
+    .await;
     let won = outcomes
         .iter()
         .filter(|outcome| matches!(outcome, Ok(WriteOutcome::Created(_))))
@@ -104,11 +112,11 @@ async fn conditions_are_decided_in_order() {
 }
 
 #[tokio::test]
-async fn what_is_not_right_is_refused_with_the_reason() {
+async fn misrouted_write_is_rejected_with_the_reason() {
     let cluster = Cluster::with_first_range(3).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
     let stale = cluster.put(
-        Target {
+        TargetRange {
             bounds: target.bounds + 1,
             ..target
         },
@@ -120,7 +128,7 @@ async fn what_is_not_right_is_refused_with_the_reason() {
         other => panic!("{other:?}"),
     }
     let unknown = cluster.put(
-        Target {
+        TargetRange {
             range: super::RangeId(99),
             ..target
         },
@@ -154,7 +162,7 @@ async fn what_is_not_right_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_delete_of_nothing_is_no_error() {
+async fn deleting_absent_key_succeeds() {
     let cluster = Cluster::with_first_range(1).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
     let mut delete = cluster.put(target, "a", "");

@@ -1,4 +1,4 @@
-//! Frees disk space on a store that rejects puts.
+//! Manual compaction: frees disk space on a store that rejects puts.
 //!
 //! Deleted rows stay on disk until a compaction reaches them, and only writes trigger compactions.
 //! A store that rejects puts therefore compacts its Raft log and all of its data itself. The data
@@ -14,91 +14,101 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
 
-/// Time between two looks at whether a round is due.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between checks for a due round.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum delay before a round that ran out of space is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// What there is to go by.
+/// Inputs to the scheduling decision.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
-    /// Puts are refused.
-    refuses: bool,
-    /// Records removed since the process began, those of replicas that went among them.
+struct SpaceSample {
+    /// The disk guard rejects puts.
+    rejects_puts: bool,
+    /// Records deleted since the process started, including those of removed replicas.
     removed: u64,
-    /// Rows on disk and in memory, dead ones too.
+    /// Rows in SSTs and memtables, including obsolete ones.
     rows: u64,
-    /// Bytes of the records that the ranges here have.
-    alive: u64,
+    /// Total size of the local ranges' records.
+    live_bytes: u64,
     /// The file system has space for a copy of those records.
     fits: bool,
 }
 
-impl Seen {
-    /// What part of the store was removed since then: of its rows, or of its bytes if that is more.
-    fn removed_since(&self, then: &Self) -> f64 {
-        let part = |removed: u64, of: u64| removed as f64 / of.max(1) as f64;
-        let rows = part(self.removed - then.removed, self.rows);
-        rows.max(part(then.alive.saturating_sub(self.alive), then.alive))
+impl SpaceSample {
+    /// Returns the fraction of the store deleted since `earlier`, by rows or by bytes, whichever is
+    /// larger.
+    fn removed_since(&self, earlier: &Self) -> f64 {
+        let fraction = |removed: u64, total: u64| removed as f64 / total.max(1) as f64;
+        let rows = fraction(self.removed - earlier.removed, self.rows);
+        rows.max(fraction(
+            earlier.live_bytes.saturating_sub(self.live_bytes),
+            earlier.live_bytes,
+        ))
     }
 }
 
-/// When to go round the tables.
+/// Decides when to run a round of full compaction.
 #[derive(Debug, Default)]
-struct Rounds {
-    /// Puts were refused at the last look.
-    refused: bool,
-    /// The live rows fitted into the free space at the last look.
-    fitted: bool,
+struct CompactionScheduler {
+    /// Puts were rejected at the last check.
+    was_rejecting: bool,
+    /// The live rows fit into the free space at the last check.
+    did_fit: bool,
     /// Since the last round, puts started to be rejected or the live rows started to fit.
-    is_new: bool,
-    last: Option<Round>,
+    triggered: bool,
+    last: Option<CompletedRound>,
 }
 
-/// A round that is over.
+/// The result of a finished round.
 #[derive(Debug)]
-struct Round {
-    /// What was seen before it.
-    seen: Seen,
+struct CompletedRound {
+    /// The sample taken before the round.
+    sample: SpaceSample,
     ended: Instant,
-    took: Duration,
+    duration: Duration,
     /// The data was compacted.
     succeeded: bool,
 }
 
-impl Rounds {
+impl CompactionScheduler {
     /// True if a round is due: when the store starts to reject puts, and after deletes for as long
     /// as it does. A round delays other compactions, so none starts while puts are accepted.
-    fn is_due(&mut self, seen: Seen, now: Instant) -> bool {
-        self.is_new |= !self.refused || (seen.fits && !self.fitted);
-        (self.refused, self.fitted) = (seen.refuses, seen.fits);
-        if !seen.refuses {
+    fn is_due(&mut self, sample: SpaceSample, now: Instant) -> bool {
+        self.triggered |= !self.was_rejecting || (sample.fits && !self.did_fit);
+        (self.was_rejecting, self.did_fit) = (sample.rejects_puts, sample.fits);
+        if !sample.rejects_puts {
             return false;
         }
         let Some(last) = &self.last else {
-            return self.is_new;
+            return self.triggered;
         };
-        let removed = if self.is_new {
+        let removed = if self.triggered {
             1.0
         } else {
-            seen.removed_since(&last.seen)
+            sample.removed_since(&last.sample)
         };
-        // A round rewrites all SSTs, so rest as long as the last one took, and longer if less than
+        // A round rewrites all SSTs, so pause as long as the last one took, and longer if less than
         // 1/64 of the store was deleted.
-        let rest = last.took.as_secs_f64() / (64.0 * removed).min(1.0);
-        let rested = now.saturating_duration_since(last.ended).as_secs_f64();
-        let retry = RETRY_DELAY.max(8 * last.took).as_secs_f64();
-        rested >= rest || (seen.fits && !last.succeeded && rested >= retry)
+        let cooldown = last.duration.as_secs_f64() / (64.0 * removed).min(1.0);
+        let idle = now.saturating_duration_since(last.ended).as_secs_f64();
+        let retry = RETRY_DELAY.max(8 * last.duration).as_secs_f64();
+        idle >= cooldown || (sample.fits && !last.succeeded && idle >= retry)
     }
 
-    /// Notes a round that is over.
-    fn ended(&mut self, seen: Seen, took: Duration, succeeded: bool, now: Instant) {
-        self.is_new = false;
-        self.last = Some(Round {
-            seen,
+    /// Records a finished round.
+    fn record_round(
+        &mut self,
+        sample: SpaceSample,
+        duration: Duration,
+        succeeded: bool,
+        now: Instant,
+    ) {
+        self.triggered = false;
+        self.last = Some(CompletedRound {
+            sample,
             ended: now,
-            took,
+            duration,
             succeeded,
         });
     }
@@ -107,45 +117,47 @@ impl Rounds {
 /// Runs a round whenever one is due, until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let reclaiming = async {
-        let mut ticks = clock::every(INTERVAL);
-        let mut rounds = Rounds::default();
+        let mut ticks = clock::every(CHECK_INTERVAL);
+        let mut scheduler = CompactionScheduler::default();
         loop {
             ticks.tick().await;
-            let (seen, started) = (look(&host), clock::now());
-            if rounds.is_due(seen, started) {
-                let succeeded = reclaim(&host, seen).await;
-                rounds.ended(seen, started.elapsed(), succeeded, clock::now());
+            let (sample, started) = (sample_space(&host), clock::now());
+            if scheduler.is_due(sample, started) {
+                let succeeded = reclaim(&host, sample).await;
+                scheduler.record_round(sample, started.elapsed(), succeeded, clock::now());
             }
         }
     };
     shutdown.run_until_cancelled(reclaiming).await;
 }
 
-fn look(host: &Host) -> Seen {
+fn sample_space(host: &Host) -> SpaceSample {
     let replicas = host.replicas();
-    let sizes = replicas.iter().map(|replica| replica.shared.read().size_bytes);
-    let alive: u64 = sizes.sum();
-    let stats = host.site.engine.stats();
+    let sizes = replicas
+        .iter()
+        .map(|replica| replica.shared.read().size_bytes);
+    let live_bytes: u64 = sizes.sum();
+    let stats = host.ctx.engine.stats();
     // SSTs are compressed, so their size can be the tighter bound on the compaction's output.
-    let on_disk = stats.tables.iter().map(|table| table.bytes).sum();
-    Seen {
-        refuses: host.site.disk.refuses_puts(),
-        removed: host.site.engine.removed(),
+    let on_disk = stats.ssts.iter().map(|table| table.bytes).sum();
+    SpaceSample {
+        rejects_puts: host.ctx.disk.rejects_puts(),
+        removed: host.ctx.engine.deleted_records(),
         rows: stats.entries,
-        alive,
-        fits: alive.min(on_disk) < host.site.disk.free(),
+        live_bytes,
+        fits: live_bytes.min(on_disk) < host.ctx.disk.free_bytes(),
     }
 }
 
 /// Runs one round and returns true if the data was compacted. The log goes first: it is small, and
 /// the data compaction can use the space that it frees.
-async fn reclaim(host: &Host, seen: Seen) -> bool {
+async fn reclaim(host: &Host, sample: SpaceSample) -> bool {
     host.log.reclaim_space().await;
-    let succeeded = seen.fits && host.site.engine.reclaim_space().await;
+    let succeeded = sample.fits && host.ctx.engine.reclaim_space().await;
     if !succeeded {
         tracing::warn!(
-            live_bytes = seen.alive,
-            free_bytes = host.site.disk.free(),
+            live_bytes = sample.live_bytes,
+            free_bytes = host.ctx.disk.free_bytes(),
             "too little free space to compact the data; grow the disk or replace the store"
         );
     }
@@ -156,76 +168,76 @@ async fn reclaim(host: &Host, seen: Seen) -> bool {
 mod tests {
     use super::*;
 
-    const SHORT: Seen = Seen {
-        refuses: true,
+    const LOW_SPACE: SpaceSample = SpaceSample {
+        rejects_puts: true,
         removed: 1_000,
         rows: 6_400,
-        alive: 64_000,
+        live_bytes: 64_000,
         fits: true,
     };
 
-    /// A round that took ten seconds, and when it was over.
-    fn after_a_round() -> (Rounds, Instant) {
-        let (mut rounds, began) = (Rounds::default(), clock::now());
-        assert!(rounds.is_due(SHORT, began));
-        let took = Duration::from_secs(10);
-        let ended = began + took;
-        rounds.ended(SHORT, took, true, ended);
-        (rounds, ended)
+    /// Returns a scheduler whose last round took ten seconds, and the time that round ended.
+    fn after_a_round() -> (CompactionScheduler, Instant) {
+        let (mut scheduler, started) = (CompactionScheduler::default(), clock::now());
+        assert!(scheduler.is_due(LOW_SPACE, started));
+        let duration = Duration::from_secs(10);
+        let ended = started + duration;
+        scheduler.record_round(LOW_SPACE, duration, true, ended);
+        (scheduler, ended)
     }
 
-    fn removed(rows: u64) -> Seen {
-        Seen {
-            removed: SHORT.removed + rows,
-            ..SHORT
+    fn removed(rows: u64) -> SpaceSample {
+        SpaceSample {
+            removed: LOW_SPACE.removed + rows,
+            ..LOW_SPACE
         }
     }
 
     #[test]
-    fn a_store_that_was_never_short_leaves_its_tables_to_merges() {
-        let seen = Seen {
-            refuses: false,
-            ..SHORT
+    fn no_round_is_due_while_puts_are_accepted() {
+        let sample = SpaceSample {
+            rejects_puts: false,
+            ..LOW_SPACE
         };
-        assert!(!Rounds::default().is_due(seen, clock::now()));
+        assert!(!CompactionScheduler::default().is_due(sample, clock::now()));
     }
 
     #[test]
-    fn a_short_store_goes_round_again_for_what_was_removed_and_the_less_that_is_the_later() {
-        let (mut rounds, ended) = after_a_round();
-        let fewer_bytes = Seen {
-            alive: 1_000,
-            ..SHORT
+    fn cooldown_is_longer_when_less_was_deleted() {
+        let (mut scheduler, ended) = after_a_round();
+        let fewer_bytes = SpaceSample {
+            live_bytes: 1_000,
+            ..LOW_SPACE
         };
-        for (seen, rest) in [(removed(100), 10), (removed(50), 20), (fewer_bytes, 10)] {
-            assert!(!rounds.is_due(seen, ended + Duration::from_secs(rest - 1)));
-            assert!(rounds.is_due(seen, ended + Duration::from_secs(rest)));
+        for (sample, cooldown) in [(removed(100), 10), (removed(50), 20), (fewer_bytes, 10)] {
+            assert!(!scheduler.is_due(sample, ended + Duration::from_secs(cooldown - 1)));
+            assert!(scheduler.is_due(sample, ended + Duration::from_secs(cooldown)));
         }
-        assert!(!rounds.is_due(SHORT, ended + Duration::from_secs(1_000_000)));
+        assert!(!scheduler.is_due(LOW_SPACE, ended + Duration::from_secs(1_000_000)));
     }
 
     #[test]
     fn a_round_that_ran_out_of_space_is_repeated() {
-        let (mut rounds, ended) = after_a_round();
-        rounds.ended(SHORT, Duration::from_secs(1), false, ended);
-        assert!(!rounds.is_due(SHORT, ended + RETRY_DELAY / 2));
-        assert!(rounds.is_due(SHORT, ended + RETRY_DELAY));
+        let (mut scheduler, ended) = after_a_round();
+        scheduler.record_round(LOW_SPACE, Duration::from_secs(1), false, ended);
+        assert!(!scheduler.is_due(LOW_SPACE, ended + RETRY_DELAY / 2));
+        assert!(scheduler.is_due(LOW_SPACE, ended + RETRY_DELAY));
     }
 
     #[test]
-    fn a_round_is_due_for_a_new_shortage_and_when_the_live_rows_start_to_fit() {
-        for (refuses, fits) in [(false, true), (true, false)] {
-            let (mut rounds, ended) = after_a_round();
+    fn round_is_due_when_rejection_starts_or_live_rows_fit() {
+        for (rejects_puts, fits) in [(false, true), (true, false)] {
+            let (mut scheduler, ended) = after_a_round();
             let later = ended + Duration::from_secs(60);
-            assert!(!rounds.is_due(
-                Seen {
-                    refuses,
+            assert!(!scheduler.is_due(
+                SpaceSample {
+                    rejects_puts,
                     fits,
-                    ..SHORT
+                    ..LOW_SPACE
                 },
                 later
             ));
-            assert!(rounds.is_due(SHORT, later));
+            assert!(scheduler.is_due(LOW_SPACE, later));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a store looks after regularly, for all its replicas in one task.
+//! Store tick: periodic housekeeping for all replicas, run in a single task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,123 +12,137 @@ use tokio_util::sync::CancellationToken;
 
 use crate::health::{disk_status, slow_disk};
 use crate::host::Host;
-use crate::metrics::{self, Groups};
+use crate::metrics::{self, GroupCounts};
 use crate::replica::Replica;
-use crate::replica::log_retention::Compaction;
-use crate::replica::read::lease::Voting;
+use crate::replica::log_retention::CheckpointNeed;
+use crate::replica::read::lease::VoterStatus;
 
-/// Time between two rounds.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Time between ticks.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Rounds between two looks at those, too, who slept at the last one and had been asked for nothing: there may be thousands.
-const ROUNDS_PER_ROLL_CALL: u32 = 5;
+/// Ticks between full scans. Other ticks skip replicas that were hibernated and idle at the
+/// previous tick, because there may be thousands of them.
+const FULL_SCAN_TICKS: u32 = 5;
 
-/// Most logs that are looked at in every round. More share the writes, so that each grows slowly, and wait for the roll call.
-const FEW: usize = 256;
+/// Maximum number of active replicas for which Raft log GC is checked on every tick. With more
+/// replicas sharing the writes, each log grows slowly and can wait for the next full scan.
+const MAX_LOG_GC_CHECKS_PER_TICK: usize = 256;
 
-/// Rounds between two counts of the groups.
-const ROUNDS_PER_COUNT: u32 = 10;
+/// Ticks between updates of the Raft group, change feed and storage metrics.
+const METRICS_TICKS: u32 = 10;
 
-/// Rounds between two looks at the sizes of ranges.
-const ROUNDS_PER_SIZING: u32 = 50;
+/// Ticks between samples of range sizes.
+const RANGE_SIZE_TICKS: u32 = 50;
 
-/// Runs until `shutdown`.
+/// Runs the tick loop until `shutdown` is cancelled.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
-    let mut ticks = clock::every(INTERVAL);
-    let mut round = 0u32;
-    let mut shortages = disk_status::LastLook::default();
-    let mut disk = slow_disk::Judge::default();
+    let mut ticks = clock::every(TICK_INTERVAL);
+    let mut tick = 0u32;
+    let mut disk_usage = disk_status::DiskStatusState::default();
+    let mut slow_disk_detector = slow_disk::SlowDiskDetector::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         let now = clock::now();
-        mind_the_engine(&host, now);
-        // What sleeps and was asked for nothing has nothing that waits, and nothing to compact.
-        let everybody = round.is_multiple_of(ROUNDS_PER_ROLL_CALL);
-        let stirring = tend(&host, everybody, now);
-        slow_disk::look(&host, &mut disk, &stirring, now);
-        if everybody {
-            disk_status::look(&host, &mut shortages, now);
+        update_flow_control(&host, now);
+        // A hibernated, idle replica has no pending requests and no log to truncate.
+        let full_scan = tick.is_multiple_of(FULL_SCAN_TICKS);
+        let active = tick_replicas(&host, full_scan, now);
+        slow_disk::tick(&host, &mut slow_disk_detector, &active, now);
+        if full_scan {
+            disk_status::tick(&host, &mut disk_usage, now);
         }
-        if everybody || stirring.len() <= FEW {
-            compact(&stirring, now).await;
+        if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
+            gc_raft_logs(&active, now).await;
         }
-        if round.is_multiple_of(ROUNDS_PER_COUNT) {
-            count(&host);
-            metrics::feeds(&host.site.feeds);
+        if tick.is_multiple_of(METRICS_TICKS) {
+            record_group_metrics(&host);
+            metrics::set_feed_usage(&host.ctx.feeds);
             host.observe_storage();
         }
-        if round.is_multiple_of(ROUNDS_PER_SIZING) {
-            size(&host);
+        if tick.is_multiple_of(RANGE_SIZE_TICKS) {
+            record_range_sizes(&host);
         }
-        round = round.wrapping_add(1);
+        tick = tick.wrapping_add(1);
     }
 }
 
-/// Looks after `everybody`, or those who have stirred; returns who stirs still.
-fn tend(host: &Host, everybody: bool, now: Instant) -> Vec<Arc<Replica>> {
+/// Ticks all replicas if `full_scan` is set, otherwise only the recently active ones. Returns the
+/// replicas that are still active.
+fn tick_replicas(host: &Host, full_scan: bool, now: Instant) -> Vec<Arc<Replica>> {
     let all = host.replicas();
     let due: Vec<_> = all
         .iter()
-        .filter(|replica| everybody || replica.stirred())
+        .filter(|replica| full_scan || replica.is_recently_active())
         .collect();
-    let mut stirring = Vec::new();
-    for replica in due.into_iter().filter(|replica| replica.tend(now)) {
-        replica.turn_away_late(now);
-        replica.mind_silence(now);
-        stirring.push(replica.clone());
+    let mut active = Vec::new();
+    for replica in due
+        .into_iter()
+        .filter(|replica| replica.tick_hibernation(now))
+    {
+        replica.reject_expired(now);
+        replica.update_heartbeat_gate(now);
+        active.push(replica.clone());
     }
-    stirring
+    active
 }
 
-/// One replica's compaction syncs what all of them have written, so others come along.
-async fn compact(replicas: &[Arc<Replica>], now: Instant) {
-    let wishes: Vec<_> = replicas.iter().map(|replica| replica.compaction(now)).collect();
-    let due = wishes.contains(&Compaction::Due);
-    for (replica, wish) in replicas.iter().zip(wishes) {
-        if due && wish != Compaction::No {
-            replica.compact().await;
+/// Runs Raft log GC. Truncating one replica's log syncs the data written by all replicas, so other
+/// eligible replicas truncate at the same time.
+async fn gc_raft_logs(replicas: &[Arc<Replica>], now: Instant) {
+    let needs: Vec<_> = replicas
+        .iter()
+        .map(|replica| replica.checkpoint_need(now))
+        .collect();
+    let any_due = needs.contains(&CheckpointNeed::Due);
+    for (replica, need) in replicas.iter().zip(needs) {
+        if any_due && need != CheckpointNeed::No {
+            replica.checkpoint().await;
         }
-        replica.purge().await;
+        replica.purge_log().await;
     }
 }
 
-/// Tells those who go by how far behind it is.
-fn mind_the_engine(host: &Host, now: Instant) {
-    let pressure = host.site.engine.pressure();
-    host.site.flow.mind(&pressure, now);
-    host.site.disk.keep_for_merge(pressure.backlog.next_bytes);
-    metrics::behind(&pressure);
+/// Passes the engine's compaction backlog to the flow controller, the disk guard and the metrics.
+fn update_flow_control(host: &Host, now: Instant) {
+    let pressure = host.ctx.engine.pressure();
+    host.ctx.flow.tick(&pressure, now);
+    host.ctx
+        .disk
+        .reserve_for_compaction(pressure.backlog.next_compaction_bytes);
+    metrics::set_compaction_backlog(&pressure);
 }
 
-fn count(host: &Host) {
-    let mut groups = Groups::default();
-    let mut slowest = BTreeMap::new();
+fn record_group_metrics(host: &Host) {
+    let mut groups = GroupCounts::default();
+    let mut max_lag = BTreeMap::new();
     let (mut leaders, mut followers) = (0, 0);
     for replica in host.replicas().iter() {
-        match replica.bed() {
-            Some(bed) if bed.leads => leaders += 1,
+        match replica.hibernate_state() {
+            Some(hibernated) if hibernated.is_leader => leaders += 1,
             Some(_) => followers += 1,
             None => {}
         }
-        let standing = replica.standing();
-        if standing.leads {
+        let status = replica.leader_status();
+        if status.is_leader {
             groups.leader += 1;
-            observe_lag(replica, &mut slowest);
+            record_lag(replica, &mut max_lag);
         } else if replica.leader().is_none() {
             groups.no_leader += 1;
-        } else if standing.voting == Voting::No {
+        } else if status.voter_status == VoterStatus::NonVoter {
             groups.learner += 1;
         } else {
             groups.follower += 1;
         }
     }
-    metrics::groups(groups);
-    metrics::asleep(leaders, followers);
-    let labelled = slowest.into_iter().map(|(store, lag)| (peer_label(store), lag));
-    metrics::slowest(&labelled.collect());
+    metrics::set_group_counts(groups);
+    metrics::set_hibernating(leaders, followers);
+    let labelled = max_lag
+        .into_iter()
+        .map(|(store, lag)| (peer_label(store), lag));
+    metrics::set_max_replication_lag(&labelled.collect());
 }
 
-/// How far the followers of a range are behind, and the slowest on each store.
-fn observe_lag(replica: &Replica, slowest: &mut BTreeMap<StoreId, u64>) {
+/// Records the replication lag of each follower of a range, and tracks the maximum per store.
+fn record_lag(replica: &Replica, max_lag: &mut BTreeMap<StoreId, u64>) {
     let Some(descriptor) = replica.descriptor() else {
         return;
     };
@@ -137,15 +151,15 @@ fn observe_lag(replica: &Replica, slowest: &mut BTreeMap<StoreId, u64>) {
         let (Some(lag), Some(store)) = (peer.lag, store) else {
             continue;
         };
-        metrics::lags(lag);
-        let most = slowest.entry(store).or_default();
-        *most = lag.max(*most);
+        metrics::record_replication_lag(lag);
+        let max = max_lag.entry(store).or_default();
+        *max = lag.max(*max);
     }
 }
 
-/// Samples the sizes of the ranges that are led here.
-fn size(host: &Host) {
+/// Records the sizes of the ranges that this store leads.
+fn record_range_sizes(host: &Host) {
     let replicas = host.replicas();
-    let led = replicas.iter().filter(|replica| replica.leads());
-    led.for_each(|replica| metrics::range_size(replica.shared.read().size_bytes));
+    let leaders = replicas.iter().filter(|replica| replica.is_leader());
+    leaders.for_each(|replica| metrics::record_range_size(replica.shared.read().size_bytes));
 }

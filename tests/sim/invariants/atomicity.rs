@@ -1,9 +1,10 @@
-//! T: a transaction is seen whole or not at all, by everybody, from one moment on. Money is moved between accounts all over the key space,
-//! and none of it may ever be missing.
+//! Invariant T: a transaction becomes visible atomically, to all clients at the same point in time.
+//! The bank workload transfers money between accounts across the key space, and the total must
+//! never change.
 
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it.
-pub(crate) fn violations(told: &Told) -> Vec<String> {
-    told.bank.violations()
+/// Returns the violations of this invariant.
+pub(crate) fn violations(results: &ClientResults) -> Vec<String> {
+    results.bank.violations()
 }

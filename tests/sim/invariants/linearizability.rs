@@ -1,15 +1,15 @@
-//! L, D and A: what clients were told is what one copy of every key would have told them, nothing that was acknowledged is lost, and
-//! nothing was done twice.
+//! Invariants L, D and A: every key is linearizable, no acknowledged write is lost, and no request
+//! is applied twice.
 
 use holdfast_tests::history;
 
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it.
-pub(crate) fn violations(told: &Told) -> Vec<String> {
-    let verdict = history::check(&told.recorded.history);
-    let violations = verdict.violations.iter().map(ToString::to_string);
+/// Returns the violations of these invariants.
+pub(crate) fn violations(results: &ClientResults) -> Vec<String> {
+    let result = history::check(&results.recording.history);
+    let violations = result.violations.iter().map(ToString::to_string);
     violations
-        .chain(told.recorded.unexpected.iter().cloned())
+        .chain(results.recording.unexpected.iter().cloned())
         .collect()
 }

@@ -1,12 +1,15 @@
-//! H: with the faults over, every range takes writes and gets all its replicas, without anybody's help.
+//! Invariant H: after the faults end, every range becomes writable and fully replicated without
+//! manual intervention.
 
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it: the clients waited for it, and say so when it did not come.
-pub(crate) fn violations(told: &Told) -> Vec<String> {
-    let mut violations = told.findings.clone();
+/// Returns the violations of this invariant. The clients waited for recovery and recorded an error
+/// if it timed out.
+pub(crate) fn violations(results: &ClientResults) -> Vec<String> {
+    let mut violations = results.errors.clone();
     violations.extend(
-        told.ranges
+        results
+            .ranges
             .is_empty()
             .then(|| "the ranges did not settle".to_owned()),
     );

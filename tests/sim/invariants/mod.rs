@@ -1,5 +1,5 @@
-//! What has to hold at the end of every play, one file an invariant: see ARCHITECTURE.md for their letters. (P, that nothing
-//! panics or ends by itself, is watched all along by the play itself.)
+//! Invariants checked at the end of every simulation run. ARCHITECTURE.md defines their letters.
+//! Invariant P (no process panics or exits unexpectedly) is monitored by the run itself.
 
 pub(crate) mod atomicity;
 pub(crate) mod linearizability;

@@ -1,5 +1,5 @@
-//! C: replicas have the same contents. Nobody writes any more, so every replica has applied the same; what lies on the disks is
-//! compared row by row.
+//! Invariant C: all replicas of a range have the same contents. Writes have stopped, so every
+//! replica has applied the same entries, and the rows on disk are compared one by one.
 
 use std::ops::Bound;
 
@@ -9,23 +9,23 @@ use holdfast_store::storage::keys;
 use holdfast_store::storage::keys::Interval;
 
 use crate::cluster::Cluster;
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it.
-pub(crate) fn violations(cluster: &Cluster, told: &Told) -> Vec<String> {
+/// Returns the violations of this invariant.
+pub(crate) fn violations(cluster: &Cluster, results: &ClientResults) -> Vec<String> {
     let mut violations = Vec::new();
-    for range in &told.ranges {
+    for range in &results.ranges {
         let Ok(span) = Span::new(range.start.clone(), range.end.clone()) else {
-            violations.push(format!("range {} has no span", range.id));
+            violations.push(format!("range {} has an invalid span", range.id));
             continue;
         };
         let mut first: Option<(u64, Vec<(Bytes, Bytes)>)> = None;
         for store in range.voters() {
-            let rows = rows(cluster, told, store, &keys::records(&span));
+            let rows = rows(cluster, results, store, &keys::records(&span));
             match &first {
                 None => first = Some((store, rows)),
                 Some((other, expected)) if *expected != rows => violations.push(format!(
-                    "range {}: store {store} has {} rows, store {other} has {}, and they differ",
+                    "range {}: replicas diverged: store {store} has {} rows, store {other} has {}",
                     range.id,
                     rows.len(),
                     expected.len()
@@ -37,8 +37,13 @@ pub(crate) fn violations(cluster: &Cluster, told: &Told) -> Vec<String> {
     violations
 }
 
-fn rows(cluster: &Cluster, told: &Told, store: u64, interval: &Interval) -> Vec<(Bytes, Bytes)> {
-    let name = told
+fn rows(
+    cluster: &Cluster,
+    results: &ClientResults,
+    store: u64,
+    interval: &Interval,
+) -> Vec<(Bytes, Bytes)> {
+    let name = results
         .stores
         .iter()
         .find(|(id, _)| *id == store)
@@ -47,8 +52,10 @@ fn rows(cluster: &Cluster, told: &Told, store: u64, interval: &Interval) -> Vec<
         .machines
         .iter()
         .find(|machine| Some(&machine.name) == name);
-    let Some(machine) = machine else { return Vec::new() };
-    let volume = cluster.world.volumes().of(&machine.dir().join("data"));
+    let Some(machine) = machine else {
+        return Vec::new();
+    };
+    let volume = cluster.world.volumes().for_dir(&machine.dir().join("data"));
     let rows = volume.lock().rows("data");
     let bounds = (
         Bound::Included(&interval.start[..]),

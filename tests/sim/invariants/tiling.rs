@@ -1,10 +1,12 @@
-//! R: ranges tile the key space.
+//! Invariant R: ranges cover the key space without gaps or overlaps.
 
 use holdfast_tests::check_tiling;
 
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it.
-pub(crate) fn violations(told: &Told) -> Option<String> {
-    check_tiling(&told.ranges).err().map(|error| error.to_string())
+/// Returns the violation of this invariant, if any.
+pub(crate) fn violations(results: &ClientResults) -> Option<String> {
+    check_tiling(&results.ranges)
+        .err()
+        .map(|error| error.to_string())
 }

@@ -1,12 +1,13 @@
-//! W: watchers are told every change of what they watch, each key's in their order, and nothing that did not happen; and with the faults over,
-//! they catch up. One that is told that something was forgotten begins anew.
+//! Invariant W: a watcher receives every change in its span, in order per key, and no change that
+//! did not happen. It catches up after the faults end. A watcher whose position was compacted
+//! starts a new watch.
 
 use holdfast_tests::history::watches;
 
-use crate::scenario::Told;
+use crate::scenario::ClientResults;
 
-/// What speaks against it.
-pub(crate) fn violations(told: &Told) -> Vec<String> {
-    let violations = watches::check(&told.recorded.history);
+/// Returns the violations of this invariant.
+pub(crate) fn violations(results: &ClientResults) -> Vec<String> {
+    let violations = watches::check(&results.recording.history);
     violations.iter().map(ToString::to_string).collect()
 }

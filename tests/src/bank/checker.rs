@@ -1,27 +1,27 @@
-//! What the clients of a bank did and were told, and whether it can be true.
+//! The history of a bank workload and its checker.
 
 use std::collections::BTreeMap;
 
 use crate::history::Micros;
 
-/// What every account begins with.
+/// The opening balance of every account.
 pub(super) const OPENING_AMOUNT: u64 = 100;
 
-/// What stands for a transfer in the values that accounts begin with.
-pub(super) const OPENING: &str = "opening";
+/// The transfer ID stored with the opening balances.
+pub(super) const OPENING_ID: &str = "opening";
 
 /// The value of an account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Balance {
     pub(super) revision: u64,
     pub(super) amount: u64,
-    /// The transfer that has made it so.
+    /// ID of the transfer that wrote this value.
     pub(super) transfer: String,
 }
 
 impl Balance {
-    /// Reads `AMOUNT TRANSFER`.
-    pub(super) fn of(revision: Option<u64>, value: &str) -> Option<Self> {
+    /// Parses a value of the form `AMOUNT TRANSFER_ID`.
+    pub(super) fn parse(revision: Option<u64>, value: &str) -> Option<Self> {
         let (amount, transfer) = value.split_once(' ')?;
         Some(Self {
             revision: revision?,
@@ -31,240 +31,280 @@ impl Balance {
     }
 }
 
-/// Accounts that were read at one moment between its start and its end.
+/// An atomic read of one or more accounts, at some point between `start` and `end`.
 #[derive(Clone, Debug)]
-pub(super) struct Reading {
+pub(super) struct BalanceRead {
     pub(super) start: Micros,
     pub(super) end: Micros,
-    pub(super) found: Vec<(String, Balance)>,
+    pub(super) balances: Vec<(String, Balance)>,
 }
 
-/// What a transfer does to one of its accounts.
+/// One of the two accounts in a transfer.
 #[derive(Clone, Debug)]
-pub(super) struct Leg {
+pub(super) struct TransferLeg {
     pub(super) account: String,
-    /// The revision that the account has to have.
-    pub(super) after: u64,
+    /// The transfer applies only if the account has this revision.
+    pub(super) expected_revision: u64,
 }
 
-/// What a client was told of its transfer.
+/// The outcome of a transfer, as reported to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// Done; with the revisions of both accounts, as far as they were told.
-    Done([Option<u64>; 2]),
-    /// Not done: an account had changed.
-    Failed,
-    /// Certainly not done.
-    Refused,
-    /// Done, or not, or at some later time.
-    Maybe,
+pub(super) enum TransferOutcome {
+    /// Applied. Holds the new revision of each account, if the response included it.
+    Applied([Option<u64>; 2]),
+    /// Not applied, because an account had changed.
+    ConditionFailed,
+    /// Definitely not applied.
+    Rejected,
+    /// May have been applied, or may be applied later.
+    Unknown,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
-    /// No other has the same.
+    /// Unique within a run.
     pub(super) id: String,
-    pub(super) legs: [Leg; 2],
-    /// When its client had the answer.
+    pub(super) legs: [TransferLeg; 2],
+    /// Time at which the client received the response.
     pub(super) end: Micros,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: TransferOutcome,
 }
 
-/// All that the clients of a bank did and were told.
+/// All operations of the bank clients, with their results.
 #[derive(Clone, Debug, Default)]
-pub struct Statement {
+pub struct BankHistory {
     pub(super) transfers: Vec<Transfer>,
-    pub(super) readings: Vec<Reading>,
-    /// Answers that no fault explains.
+    pub(super) reads: Vec<BalanceRead>,
+    /// Responses that no injected fault can explain.
     pub(super) unexpected: Vec<String>,
 }
 
-impl Statement {
-    /// Transfers that were acknowledged.
+impl BankHistory {
+    /// Returns the number of acknowledged transfers.
     pub fn transfers(&self) -> usize {
-        let done = |transfer: &&Transfer| matches!(transfer.outcome, Outcome::Done(_));
-        self.transfers.iter().filter(done).count()
+        let is_applied =
+            |transfer: &&Transfer| matches!(transfer.outcome, TransferOutcome::Applied(_));
+        self.transfers.iter().filter(is_applied).count()
     }
 
-    /// What can't be true. Empty if
-    /// * each transfer that was acknowledged was done once, behind the revisions that it asked for, and each that was refused never;
-    /// * whoever asks after anybody has heard of a transfer finds it, and all that came before it, in every account;
-    /// * accounts that are read together are as they were at one moment, and nothing is missing.
+    /// Checks the history and returns the violations. There are none if:
     ///
-    /// Every value has been read by somebody: either the next transfer has asked for its revision, or it was there in the end.
+    /// * each acknowledged transfer was applied exactly once, directly after its expected
+    ///   revisions, and no rejected transfer was applied;
+    /// * a read that starts after any client has observed a transfer sees it, and all earlier
+    ///   transfers, in every account;
+    /// * accounts that are read together form a consistent snapshot with the correct total.
+    ///
+    /// The check relies on every value having been read: either the next transfer was conditional
+    /// on its revision, or the final read saw it.
     pub fn violations(&self) -> Vec<String> {
-        let books = Books::of(self);
+        let ledger = Ledger::from_history(self);
         let transfers = self.transfers.iter();
-        let transfers = transfers.flat_map(|transfer| books.misplaced(transfer));
-        let torn = self.readings.iter().filter_map(|reading| books.torn(reading));
+        let transfers = transfers.flat_map(|transfer| ledger.check_transfer(transfer));
+        let torn_reads = self
+            .reads
+            .iter()
+            .filter_map(|read| ledger.check_atomic_read(read));
         let mut violations = self.unexpected.clone();
-        violations.extend(transfers.chain(torn).chain(books.outdated(self)));
-        violations.extend(books.contradictions);
+        violations.extend(
+            transfers
+                .chain(torn_reads)
+                .chain(ledger.check_stale_reads(self)),
+        );
+        violations.extend(ledger.contradictions);
         violations
     }
 
-    pub(super) fn merge(&mut self, other: Statement) {
+    pub(super) fn merge(&mut self, other: BankHistory) {
         self.transfers.extend(other.transfers);
-        self.readings.extend(other.readings);
+        self.reads.extend(other.reads);
         self.unexpected.extend(other.unexpected);
     }
 }
 
-/// Every value that accounts are known to have had.
+/// Every value that each account is known to have had.
 #[derive(Default)]
-struct Books<'a> {
-    /// Of each account, the transfers that have made them, by revision.
+struct Ledger<'a> {
+    /// Per account, the ID of the transfer that wrote each revision.
     accounts: BTreeMap<&'a str, BTreeMap<u64, &'a str>>,
-    /// Of each transfer and account, the revision.
-    places: BTreeMap<(&'a str, &'a str), u64>,
-    /// Values that exclude each other.
+    /// The revision written by each (transfer, account) pair.
+    revisions: BTreeMap<(&'a str, &'a str), u64>,
+    /// Observations that contradict each other.
     contradictions: Vec<String>,
 }
 
-impl<'a> Books<'a> {
-    fn of(statement: &'a Statement) -> Self {
-        let mut books = Self::default();
-        for (account, balance) in statement.readings.iter().flat_map(|reading| &reading.found) {
-            books.enter(account, balance.revision, &balance.transfer);
+impl<'a> Ledger<'a> {
+    fn from_history(history: &'a BankHistory) -> Self {
+        let mut ledger = Self::default();
+        for (account, balance) in history.reads.iter().flat_map(|read| &read.balances) {
+            ledger.record(account, balance.revision, &balance.transfer);
         }
-        for transfer in &statement.transfers {
-            let Outcome::Done(revisions) = transfer.outcome else {
+        for transfer in &history.transfers {
+            let TransferOutcome::Applied(revisions) = transfer.outcome else {
                 continue;
             };
             for (leg, revision) in transfer.legs.iter().zip(revisions) {
                 if let Some(revision) = revision {
-                    books.enter(&leg.account, revision, &transfer.id);
+                    ledger.record(&leg.account, revision, &transfer.id);
                 }
             }
         }
-        books
+        ledger
     }
 
-    fn enter(&mut self, account: &'a str, revision: u64, transfer: &'a str) {
+    fn record(&mut self, account: &'a str, revision: u64, transfer: &'a str) {
         let values = self.accounts.entry(account).or_default();
-        let present = *values.entry(revision).or_insert(transfer);
-        let place = *self.places.entry((transfer, account)).or_insert(revision);
-        if present != transfer {
+        let existing = *values.entry(revision).or_insert(transfer);
+        let first_revision = *self
+            .revisions
+            .entry((transfer, account))
+            .or_insert(revision);
+        if existing != transfer {
             self.contradictions.push(format!(
-                "{account}: revision {revision} is of {present} and of {transfer}"
+                "{account}: revision {revision} was written by both {existing} and {transfer}"
             ));
         }
-        if place != revision {
+        if first_revision != revision {
             self.contradictions.push(format!(
-                "{account}: {transfer} was done twice, as {place} and as {revision}"
+                "{account}: {transfer} was applied twice, at revisions {first_revision} and \
+                 {revision}"
             ));
         }
     }
 
-    /// What is wrong with where a transfer stands.
-    fn misplaced(&self, transfer: &Transfer) -> Vec<String> {
-        let place = |leg: &Leg| self.places.get(&(&*transfer.id, &*leg.account)).copied();
-        let places = transfer.legs.each_ref().map(place);
-        let mut wrong = Vec::new();
-        let may_be = matches!(
-            (transfer.outcome, places.map(|place| place.is_some())),
-            (Outcome::Done(_) | Outcome::Maybe, [true, true])
-                | (
-                    Outcome::Failed | Outcome::Refused | Outcome::Maybe,
-                    [false, false]
-                )
+    /// Checks that a transfer's writes match its reported outcome and directly follow its expected
+    /// revisions.
+    fn check_transfer(&self, transfer: &Transfer) -> Vec<String> {
+        let revision =
+            |leg: &TransferLeg| self.revisions.get(&(&*transfer.id, &*leg.account)).copied();
+        let revisions = transfer.legs.each_ref().map(revision);
+        let mut violations = Vec::new();
+        let matches_outcome = matches!(
+            (
+                transfer.outcome,
+                revisions.map(|revision| revision.is_some())
+            ),
+            (
+                TransferOutcome::Applied(_) | TransferOutcome::Unknown,
+                [true, true]
+            ) | (
+                TransferOutcome::ConditionFailed
+                    | TransferOutcome::Rejected
+                    | TransferOutcome::Unknown,
+                [false, false]
+            )
         );
-        if !may_be {
-            wrong.push(format!("{transfer:?} stands in its accounts as {places:?}"));
+        if !matches_outcome {
+            violations.push(format!(
+                "{transfer:?} appears in its accounts at revisions {revisions:?}"
+            ));
         }
-        for (leg, place) in transfer.legs.iter().zip(places) {
-            let Some(place) = place else { continue };
-            let before = self.accounts[&*leg.account].range(..place).next_back();
-            let before = before.map(|(revision, _)| *revision);
-            if before != Some(leg.after) {
-                wrong.push(format!(
-                    "{}: {} came behind {before:?}, and not behind {}",
-                    leg.account, transfer.id, leg.after
+        for (leg, revision) in transfer.legs.iter().zip(revisions) {
+            let Some(revision) = revision else { continue };
+            let previous = self.accounts[&*leg.account].range(..revision).next_back();
+            let previous = previous.map(|(revision, _)| *revision);
+            if previous != Some(leg.expected_revision) {
+                violations.push(format!(
+                    "{}: {} follows revision {previous:?}, expected {}",
+                    leg.account, transfer.id, leg.expected_revision
                 ));
             }
         }
-        wrong
+        violations
     }
 
-    /// What was never there at one moment, of accounts that were read together.
-    fn torn(&self, reading: &Reading) -> Option<String> {
-        if reading.found.len() < 2 {
+    /// Checks that accounts read together form a consistent snapshot.
+    fn check_atomic_read(&self, read: &BalanceRead) -> Option<String> {
+        if read.balances.len() < 2 {
             return None;
         }
-        let there: u64 = reading.found.iter().map(|(_, balance)| balance.amount).sum();
-        let expected = OPENING_AMOUNT * reading.found.len() as u64;
-        if there != expected {
-            return Some(format!("{there} instead of {expected} in {reading:?}"));
+        let total: u64 = read
+            .balances
+            .iter()
+            .map(|(_, balance)| balance.amount)
+            .sum();
+        let expected = OPENING_AMOUNT * read.balances.len() as u64;
+        if total != expected {
+            return Some(format!(
+                "total is {total} instead of {expected} in {read:?}"
+            ));
         }
-        let mut found = reading.found.iter();
-        found.find_map(|(_, balance)| self.lacks(reading, &balance.transfer))
+        let mut balances = read.balances.iter();
+        balances.find_map(|(_, balance)| self.check_transfer_visible(read, &balance.transfer))
     }
 
-    /// An account that was read as it was before a transfer, together with one that has it.
-    fn lacks(&self, reading: &Reading, transfer: &str) -> Option<String> {
+    /// Checks that a read that saw `transfer` in one account did not see an older value of its
+    /// other account.
+    fn check_transfer_visible(&self, read: &BalanceRead, transfer: &str) -> Option<String> {
         let is_older = |(account, balance): &&(String, Balance)| {
-            let place = self.places.get(&(transfer, &**account));
-            place.is_some_and(|place| balance.revision < *place)
+            let revision = self.revisions.get(&(transfer, &**account));
+            revision.is_some_and(|revision| balance.revision < *revision)
         };
-        let (account, _) = reading.found.iter().find(is_older)?;
-        Some(format!("{account} without {transfer} in {reading:?}"))
+        let (account, _) = read.balances.iter().find(is_older)?;
+        Some(format!(
+            "{account} is missing transfer {transfer} in {read:?}"
+        ))
     }
 
-    /// Answers that were older than what somebody had been told before they were asked for.
-    fn outdated(&self, statement: &Statement) -> Vec<String> {
-        let known = self.known(statement);
-        let mut wrong = Vec::new();
-        for reading in &statement.readings {
-            for (account, balance) in &reading.found {
-                let newer = self.accounts[&**account].range(balance.revision + 1..).next();
+    /// Finds reads that missed a transfer that some client had observed before the read started.
+    fn check_stale_reads(&self, history: &BankHistory) -> Vec<String> {
+        let first_observed = self.first_observed_times(history);
+        let mut violations = Vec::new();
+        for read in &history.reads {
+            for (account, balance) in &read.balances {
+                let newer = self.accounts[&**account]
+                    .range(balance.revision + 1..)
+                    .next();
                 if let Some((_, next)) = newer
-                    && known[next] < reading.start
+                    && first_observed[next] < read.start
                 {
-                    wrong.push(format!(
-                        "{account}: {next} was known at {} µs, and not found by {reading:?}",
-                        known[next]
+                    violations.push(format!(
+                        "{account}: {next} was observed at {} µs but is missing from the later \
+                         {read:?}",
+                        first_observed[next]
                     ));
                 }
             }
         }
-        wrong
+        violations
     }
 
-    /// When somebody was first told of each transfer, or of one that came after it in an account of its.
-    fn known(&self, statement: &Statement) -> BTreeMap<&'a str, Micros> {
-        let mut known = BTreeMap::new();
+    /// Returns the earliest time at which any client observed each transfer, or a later transfer on
+    /// one of its accounts.
+    fn first_observed_times(&self, history: &BankHistory) -> BTreeMap<&'a str, Micros> {
+        let mut first_observed = BTreeMap::new();
         for transfer in self.accounts.values().flat_map(BTreeMap::values) {
-            known.insert(*transfer, Micros::MAX);
+            first_observed.insert(*transfer, Micros::MAX);
         }
-        let mut tell = |transfer: &str, at: Micros| {
-            if let Some(first) = known.get_mut(transfer) {
+        let mut observe = |transfer: &str, at: Micros| {
+            if let Some(first) = first_observed.get_mut(transfer) {
                 *first = at.min(*first);
             }
         };
-        for reading in &statement.readings {
-            for (_, balance) in &reading.found {
-                tell(&balance.transfer, reading.end);
+        for read in &history.reads {
+            for (_, balance) in &read.balances {
+                observe(&balance.transfer, read.end);
             }
         }
-        for transfer in &statement.transfers {
-            if matches!(transfer.outcome, Outcome::Done(_)) {
-                tell(&transfer.id, transfer.end);
+        for transfer in &history.transfers {
+            if matches!(transfer.outcome, TransferOutcome::Applied(_)) {
+                observe(&transfer.id, transfer.end);
             }
         }
         loop {
-            let mut has_changed = false;
+            let mut changed = false;
             for values in self.accounts.values() {
                 let mut first = Micros::MAX;
                 for transfer in values.values().rev() {
-                    if let Some(at) = known.get_mut(transfer) {
-                        has_changed |= first < *at;
+                    if let Some(at) = first_observed.get_mut(transfer) {
+                        changed |= first < *at;
                         first = first.min(*at);
                         *at = first;
                     }
                 }
             }
-            if !has_changed {
-                return known;
+            if !changed {
+                return first_observed;
             }
         }
     }
@@ -274,21 +314,27 @@ impl<'a> Books<'a> {
 mod tests {
     use super::*;
 
-    /// A statement of two accounts, `a` and `b`, of which revisions 1 and 2 are the opening.
-    fn statement(transfers: Vec<Transfer>, readings: Vec<Reading>) -> Statement {
-        Statement {
+    /// Builds a history. Tests use accounts `a` and `b`, whose opening balances have revisions 1
+    /// and 2.
+    fn history(transfers: Vec<Transfer>, reads: Vec<BalanceRead>) -> BankHistory {
+        BankHistory {
             transfers,
-            readings,
+            reads,
             unexpected: Vec::new(),
         }
     }
 
-    /// From `a` to `b`, behind these revisions.
-    fn transfer(id: &str, after: [u64; 2], end: Micros, outcome: Outcome) -> Transfer {
-        let [a, b] = after;
-        let leg = |account: &str, after| Leg {
+    /// Builds a transfer from `a` to `b` that is conditional on these revisions.
+    fn transfer(
+        id: &str,
+        expected_revision: [u64; 2],
+        end: Micros,
+        outcome: TransferOutcome,
+    ) -> Transfer {
+        let [a, b] = expected_revision;
+        let leg = |account: &str, expected_revision| TransferLeg {
             account: account.to_owned(),
-            after,
+            expected_revision,
         };
         Transfer {
             id: id.to_owned(),
@@ -298,119 +344,145 @@ mod tests {
         }
     }
 
-    /// Accounts as revision and value.
-    fn reading(start: Micros, end: Micros, found: &[(&str, u64, &str)]) -> Reading {
-        let found = found.iter().map(|(account, revision, value)| {
-            let balance = Balance::of(Some(*revision), value).expect("a balance");
+    /// Builds a read from (account, revision, value) tuples.
+    fn read(start: Micros, end: Micros, balances: &[(&str, u64, &str)]) -> BalanceRead {
+        let balances = balances.iter().map(|(account, revision, value)| {
+            let balance = Balance::parse(Some(*revision), value).expect("parse the balance");
             ((*account).to_owned(), balance)
         });
-        Reading {
+        BalanceRead {
             start,
             end,
-            found: found.collect(),
+            balances: balances.collect(),
         }
     }
 
-    fn opening() -> Reading {
-        reading(1, 2, &[("a", 1, "100 opening"), ("b", 2, "100 opening")])
+    fn opening() -> BalanceRead {
+        read(1, 2, &[("a", 1, "100 opening"), ("b", 2, "100 opening")])
     }
 
-    /// After the transfer `t`.
-    fn after(start: Micros) -> Reading {
-        reading(start, start + 1, &[("a", 11, "90 t"), ("b", 21, "110 t")])
+    /// Builds a read that sees transfer `t`.
+    fn read_after_transfer(start: Micros) -> BalanceRead {
+        read(start, start + 1, &[("a", 11, "90 t"), ("b", 21, "110 t")])
     }
 
     #[track_caller]
-    fn refused(transfers: Vec<Transfer>, readings: Vec<Reading>, why: &str) {
-        let found = statement(transfers, readings).violations();
-        assert!(found.iter().any(|what| what.contains(why)), "{why}: {found:?}");
+    fn assert_violation(transfers: Vec<Transfer>, reads: Vec<BalanceRead>, reason: &str) {
+        let violations = history(transfers, reads).violations();
+        assert!(
+            violations
+                .iter()
+                .any(|violation| violation.contains(reason)),
+            "{reason}: {violations:?}"
+        );
     }
 
-    const TOLD: Outcome = Outcome::Done([Some(11), Some(21)]);
+    const APPLIED: TransferOutcome = TransferOutcome::Applied([Some(11), Some(21)]);
 
     #[test]
-    fn what_can_be_true_is_accepted() {
-        for outcome in [TOLD, Outcome::Done([Some(11), None]), Outcome::Maybe] {
+    fn valid_history_is_accepted() {
+        for outcome in [
+            APPLIED,
+            TransferOutcome::Applied([Some(11), None]),
+            TransferOutcome::Unknown,
+        ] {
             let transfers = vec![
                 transfer("t", [1, 2], 20, outcome),
-                transfer("u", [1, 2], 20, Outcome::Failed),
-                transfer("v", [11, 21], 30, Outcome::Refused),
+                transfer("u", [1, 2], 20, TransferOutcome::ConditionFailed),
+                transfer("v", [11, 21], 30, TransferOutcome::Rejected),
             ];
-            // While it is under way, either may be seen.
-            let early = reading(12, 15, &[("b", 21, "110 t")]);
-            let readings = vec![
+            // While the transfer is in flight, a read may see the old or the new value.
+            let early = read(12, 15, &[("b", 21, "110 t")]);
+            let reads = vec![
                 opening(),
-                reading(14, 16, &[("a", 1, "100 opening")]),
+                read(14, 16, &[("a", 1, "100 opening")]),
                 early,
-                after(40),
+                read_after_transfer(40),
             ];
-            let found = statement(transfers, readings).violations();
-            assert!(found.is_empty(), "{outcome:?}: {found:?}");
+            let violations = history(transfers, reads).violations();
+            assert!(violations.is_empty(), "{outcome:?}: {violations:?}");
         }
     }
 
     #[test]
-    fn transfers_that_were_lost_or_done_against_their_outcome_are_found() {
-        let t = |after, outcome| vec![transfer("t", after, 20, outcome)];
-        let lost = Outcome::Done([None, None]);
-        refused(
+    fn detects_transfers_that_contradict_their_outcome() {
+        let t = |expected_revisions, outcome| vec![transfer("t", expected_revisions, 20, outcome)];
+        let lost = TransferOutcome::Applied([None, None]);
+        assert_violation(
             t([1, 2], lost),
             vec![opening()],
-            "stands in its accounts as [None, None]",
+            "appears in its accounts at revisions [None, None]",
         );
-        for outcome in [Outcome::Failed, Outcome::Refused] {
-            refused(
+        for outcome in [TransferOutcome::ConditionFailed, TransferOutcome::Rejected] {
+            assert_violation(
                 t([1, 2], outcome),
-                vec![opening(), after(40)],
-                "stands in its accounts",
+                vec![opening(), read_after_transfer(40)],
+                "appears in its accounts",
             );
         }
-        let half = reading(30, 31, &[("a", 11, "90 t")]);
-        refused(
-            t([1, 2], Outcome::Maybe),
-            vec![opening(), half],
-            "stands in its accounts",
+        let partial = read(30, 31, &[("a", 11, "90 t")]);
+        assert_violation(
+            t([1, 2], TransferOutcome::Unknown),
+            vec![opening(), partial],
+            "appears in its accounts",
         );
-        refused(
-            t([1, 3], TOLD),
+        assert_violation(
+            t([1, 3], APPLIED),
             vec![opening()],
-            "came behind Some(2), and not behind 3",
+            "follows revision Some(2), expected 3",
         );
-        let again = reading(30, 31, &[("a", 15, "90 t")]);
-        refused(t([1, 2], TOLD), vec![opening(), again], "was done twice");
+        let duplicate = read(30, 31, &[("a", 15, "90 t")]);
+        assert_violation(
+            t([1, 2], APPLIED),
+            vec![opening(), duplicate],
+            "was applied twice",
+        );
     }
 
     #[test]
-    fn an_answer_older_than_what_was_known_is_found() {
-        let old = |start| reading(start, start + 1, &[("b", 2, "100 opening")]);
-        let t = |end| vec![transfer("t", [1, 2], end, TOLD)];
-        refused(t(20), vec![opening(), old(21)], "was known at 20");
-        // Somebody has found it in the other account before the transfer was answered.
-        let seen = reading(10, 12, &[("a", 11, "90 t")]);
-        refused(t(20), vec![opening(), seen, old(13)], "was known at 12");
-        // Somebody has found a later one there.
+    fn detects_stale_reads() {
+        let old = |start| read(start, start + 1, &[("b", 2, "100 opening")]);
+        let t = |end| vec![transfer("t", [1, 2], end, APPLIED)];
+        assert_violation(t(20), vec![opening(), old(21)], "was observed at 20");
+        // A read saw the transfer in the other account before it was acknowledged.
+        let seen = read(10, 12, &[("a", 11, "90 t")]);
+        assert_violation(t(20), vec![opening(), seen, old(13)], "was observed at 12");
+        // A read saw a later transfer in the other account.
         let mut transfers = t(50);
         transfers.push(Transfer {
-            legs: [("a", 11), ("c", 3)].map(|(account, after)| Leg {
+            legs: [("a", 11), ("c", 3)].map(|(account, expected_revision)| TransferLeg {
                 account: account.to_owned(),
-                after,
+                expected_revision,
             }),
-            ..transfer("u", [0, 0], 50, Outcome::Done([Some(12), Some(31)]))
+            ..transfer(
+                "u",
+                [0, 0],
+                50,
+                TransferOutcome::Applied([Some(12), Some(31)]),
+            )
         });
-        let later = reading(10, 12, &[("a", 12, "80 u")]);
-        let other = reading(1, 2, &[("c", 3, "100 opening")]);
-        refused(
+        let later = read(10, 12, &[("a", 12, "80 u")]);
+        let other = read(1, 2, &[("c", 3, "100 opening")]);
+        assert_violation(
             transfers,
             vec![opening(), other, later, old(13)],
-            "b: t was known at 12",
+            "b: t was observed at 12",
         );
     }
 
     #[test]
-    fn accounts_that_were_never_so_at_one_moment_are_found() {
-        let t = || vec![transfer("t", [1, 2], 20, TOLD)];
-        let torn = |there| reading(10, 20, &[("a", 11, "90 t"), ("b", 2, there)]);
-        refused(t(), vec![opening(), torn("100 opening")], "190 instead of 200");
-        refused(t(), vec![opening(), torn("110 opening")], "b without t");
+    fn detects_torn_reads() {
+        let t = || vec![transfer("t", [1, 2], 20, APPLIED)];
+        let torn = |value| read(10, 20, &[("a", 11, "90 t"), ("b", 2, value)]);
+        assert_violation(
+            t(),
+            vec![opening(), torn("100 opening")],
+            "190 instead of 200",
+        );
+        assert_violation(
+            t(),
+            vec![opening(), torn("110 opening")],
+            "b is missing transfer t",
+        );
     }
 }

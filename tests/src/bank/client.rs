@@ -1,4 +1,4 @@
-//! One client of the bank.
+//! One client of the bank workload.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,64 +9,67 @@ use rand::{Rng, SeedableRng};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
-use super::Shared;
-use super::checker::{Balance, Leg, OPENING, OPENING_AMOUNT, Outcome, Reading, Statement, Transfer};
+use super::BankShared;
+use super::checker::{
+    Balance, BalanceRead, BankHistory, OPENING_AMOUNT, OPENING_ID, Transfer, TransferLeg,
+    TransferOutcome,
+};
 use crate::history::Micros;
-use crate::{Answer, Client};
+use crate::{Client, HttpResponse};
 
-/// How long a router may try.
-const DEADLINE_MS: u64 = 3_000;
+/// The `timeout_ms` sent to the router.
+const ROUTER_TIMEOUT_MS: u64 = 3_000;
 
-/// How long a client waits for its answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Client-side timeout for a response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After an answer that was not what was asked for.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Delay after a failed request.
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How often a transfer of unknown outcome is repeated under its name.
-const REPETITIONS: usize = 4;
+/// Maximum number of retries of an idempotent transfer whose outcome is unknown.
+const MAX_RETRIES: usize = 4;
 
-/// The largest transfer.
-const LARGEST: u64 = 10;
+/// Maximum amount of a transfer.
+const MAX_AMOUNT: u64 = 10;
 
-pub(super) struct Teller {
-    shared: Arc<Shared>,
+pub(super) struct BankClient {
+    shared: Arc<BankShared>,
     number: usize,
-    random: StdRng,
+    rng: StdRng,
     routers: Vec<Client>,
-    /// The router that it talks to now.
+    /// Index of the router currently in use.
     router: usize,
-    named: u64,
-    statement: Statement,
+    sequence: u64,
+    history: BankHistory,
 }
 
-impl Teller {
-    pub(super) fn new(shared: Arc<Shared>, number: usize, seed: u64) -> Self {
+impl BankClient {
+    pub(super) fn new(shared: Arc<BankShared>, number: usize, seed: u64) -> Self {
         Self {
-            random: StdRng::seed_from_u64(seed ^ 0xba4c ^ ((number as u64) << 32)),
+            rng: StdRng::seed_from_u64(seed ^ 0xba4c ^ ((number as u64) << 32)),
             routers: shared.routers.iter().cloned().map(Client::new).collect(),
             router: number % shared.routers.len(),
             shared,
             number,
-            named: 0,
-            statement: Statement::default(),
+            sequence: 0,
+            history: BankHistory::default(),
         }
     }
 
-    /// Gives every account what it begins with; whether that is known to be done.
-    pub(super) async fn open(&mut self) -> bool {
-        let value = format!("{OPENING_AMOUNT} {OPENING}");
+    /// Writes the opening balance of every account. Returns true if the write was acknowledged.
+    pub(super) async fn create_accounts(&mut self) -> bool {
+        let value = format!("{OPENING_AMOUNT} {OPENING_ID}");
         let accounts = self.shared.accounts.iter();
         let puts = accounts.map(|key| json!({"put": {"key": key, "value": value}}));
         let body = json!({"then": puts.collect::<Vec<_>>()});
-        let name = format!("{:x}-{OPENING}", self.shared.name);
-        self.transact(&body, Some(&name)).await.is_ok()
+        let idempotency_key = format!("{:x}-{OPENING_ID}", self.shared.run_id);
+        self.transact(&body, Some(&idempotency_key)).await.is_ok()
     }
 
-    /// Moves money and looks after it until the bank closes.
-    pub(super) async fn work(mut self) -> Statement {
+    /// Transfers money and reads balances until the workload stops.
+    pub(super) async fn run(mut self) -> BankHistory {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            match self.random.random_range(0..10) {
+            match self.rng.random_range(0..10) {
                 0..6 => self.transfer().await,
                 6..9 => {
                     for account in 0..self.shared.accounts.len() {
@@ -75,129 +78,132 @@ impl Teller {
                 }
                 _ => {
                     self.read_all().await;
-                    // Writes wait for each: one client does for all.
+                    // Each export pauses writes, so only one client takes them.
                     if self.number == 0 {
                         self.export().await;
                     }
                 }
             }
         }
-        self.end()
+        self.into_history()
     }
 
-    /// What it has done and was told.
-    pub(super) fn end(self) -> Statement {
-        self.statement
+    /// Returns the recorded history.
+    pub(super) fn into_history(self) -> BankHistory {
+        self.history
     }
 
-    /// Reads an account; none if it was not answered.
+    /// Reads one account. Returns `None` if the read failed.
     pub(super) async fn read(&mut self, account: usize) -> Option<Balance> {
         let key = self.shared.accounts[account].clone();
-        let path = format!("/v1/kv/{key}?timeout_ms={DEADLINE_MS}");
+        let path = format!("/v1/kv/{key}?timeout_ms={ROUTER_TIMEOUT_MS}");
         let (request, start) = (self.request(Method::GET, &path), self.shared.now());
-        let answer = self.send(request).await?;
-        if matches!(answer.status, 429 | 503 | 504) {
+        let response = self.send(request).await?;
+        if matches!(response.status, 429 | 503 | 504) {
             return None;
         }
-        let found = (answer.status == 200)
-            .then(|| Balance::of(answer.revision, &String::from_utf8_lossy(&answer.body)))
+        let parsed = (response.status == 200)
+            .then(|| Balance::parse(response.revision, &String::from_utf8_lossy(&response.body)))
             .flatten();
-        match &found {
-            Some(balance) => self.note(start, vec![(key, balance.clone())]),
-            None => self.unexpected(&path, &answer),
+        match &parsed {
+            Some(balance) => self.record_read(start, vec![(key, balance.clone())]),
+            None => self.record_unexpected(&path, &response),
         }
-        found
+        parsed
     }
 
-    /// Reads all accounts by one transaction; whether it was answered.
+    /// Reads all accounts in one transaction. Returns true if the transaction succeeded.
     pub(super) async fn read_all(&mut self) -> bool {
         let accounts = self.shared.accounts.iter();
         let gets = accounts.map(|key| json!({"get": {"key": key}}));
         let body = json!({"then": gets.collect::<Vec<_>>()});
         let start = self.shared.now();
-        let Ok(told) = self.transact(&body, None).await else {
+        let Ok(response) = self.transact(&body, None).await else {
             return false;
         };
-        let results = told["results"].as_array().into_iter().flatten();
-        let balance = |result: &Value| Balance::of(revision(result), result["value"].as_str()?);
+        let results = response["results"].as_array().into_iter().flatten();
+        let balance = |result: &Value| Balance::parse(revision(result), result["value"].as_str()?);
         let balances: Option<Vec<Balance>> = results.map(balance).collect();
         match balances {
             Some(balances) if balances.len() == self.shared.accounts.len() => {
                 let accounts = self.shared.accounts.iter().cloned();
-                let found = accounts.zip(balances).collect();
-                self.note(start, found);
+                let snapshot = accounts.zip(balances).collect();
+                self.record_read(start, snapshot);
             }
-            _ => self.statement.unexpected.push(format!("reading all: {told}")),
+            _ => self.history.unexpected.push(format!(
+                "unexpected response to reading all accounts: {response}"
+            )),
         }
         true
     }
 
-    /// Takes an export of one moment: all money is in it.
+    /// Takes a consistent export and checks the total of all balances.
     async fn export(&mut self) {
-        let path = format!("/v1/export?timeout_ms={DEADLINE_MS}");
+        let path = format!("/v1/export?timeout_ms={ROUTER_TIMEOUT_MS}");
         let request = self.request(Method::GET, &path);
-        let Some(answer) = self.send(request).await else {
+        let Some(response) = self.send(request).await else {
             return;
         };
-        match answer.status {
+        match response.status {
             200 => {}
             429 | 503 => return,
-            _ => return self.unexpected(&path, &answer),
+            _ => return self.record_unexpected(&path, &response),
         }
-        let text = String::from_utf8_lossy(&answer.body);
+        let text = String::from_utf8_lossy(&response.body);
         let amount = |line: &str| {
             let row: Value = serde_json::from_str(line).ok()?;
             let key = row["key"].as_str()?;
             let is_account = self.shared.accounts.iter().any(|account| account == key);
-            let balance = Balance::of(Some(0), row["value"].as_str()?)?;
+            let balance = Balance::parse(Some(0), row["value"].as_str()?)?;
             is_account.then_some(balance.amount)
         };
-        let found: u64 = text.lines().filter_map(amount).sum();
-        let there_is = OPENING_AMOUNT * self.shared.accounts.len() as u64;
-        if found != there_is {
-            let missing = format!("an export has {found} of {there_is}: {text}");
-            self.statement.unexpected.push(missing);
+        let total: u64 = text.lines().filter_map(amount).sum();
+        let expected = OPENING_AMOUNT * self.shared.accounts.len() as u64;
+        if total != expected {
+            let message = format!("export total is {total} instead of {expected}: {text}");
+            self.history.unexpected.push(message);
         }
     }
 
-    /// Moves some money from one account to another, unless either changes meanwhile. Half of the transfers have a name, under which they
-    /// are repeated through the other router while their outcome is unknown.
+    /// Transfers a random amount between two accounts, unless either has changed since it was read.
+    /// Half of the transfers have an idempotency key and are retried through the next router while
+    /// their outcome is unknown.
     async fn transfer(&mut self) {
         let accounts = self.shared.accounts.len();
-        let from = self.random.random_range(0..accounts);
-        let to = (from + self.random.random_range(1..accounts)) % accounts;
+        let from = self.rng.random_range(0..accounts);
+        let to = (from + self.rng.random_range(1..accounts)) % accounts;
         let (Some(payer), Some(payee)) = (self.read(from).await, self.read(to).await) else {
             return;
         };
-        let amount = self.random.random_range(1..=LARGEST);
-        let Some(rest) = payer.amount.checked_sub(amount) else {
+        let amount = self.rng.random_range(1..=MAX_AMOUNT);
+        let Some(remaining) = payer.amount.checked_sub(amount) else {
             return;
         };
-        self.named += 1;
-        let id = format!("{}.{}", self.number, self.named);
-        let leg = |account: usize, found: &Balance| Leg {
+        self.sequence += 1;
+        let id = format!("{}.{}", self.number, self.sequence);
+        let leg = |account: usize, balance: &Balance| TransferLeg {
             account: self.shared.accounts[account].clone(),
-            after: found.revision,
+            expected_revision: balance.revision,
         };
         let legs = [leg(from, &payer), leg(to, &payee)];
-        let body = body(&id, &legs, [rest, payee.amount + amount]);
-        let is_named = self.random.random_bool(0.5);
-        let name = is_named.then(|| format!("{:x}-{id}", self.shared.name));
-        let mut outcome = self.attempt(&body, name.as_deref()).await;
-        for _ in 0..REPETITIONS {
-            if name.is_none() || outcome != Outcome::Maybe {
+        let body = transfer_body(&id, &legs, [remaining, payee.amount + amount]);
+        let idempotent = self.rng.random_bool(0.5);
+        let idempotency_key = idempotent.then(|| format!("{:x}-{id}", self.shared.run_id));
+        let mut outcome = self.attempt(&body, idempotency_key.as_deref()).await;
+        for _ in 0..MAX_RETRIES {
+            if idempotency_key.is_none() || outcome != TransferOutcome::Unknown {
                 break;
             }
-            let again = self.attempt(&body, name.as_deref()).await;
-            // That a repetition was refused says nothing about the one before.
-            if again != Outcome::Refused {
-                outcome = again;
+            let retry_outcome = self.attempt(&body, idempotency_key.as_deref()).await;
+            // A rejected retry does not reveal the outcome of the earlier attempt.
+            if retry_outcome != TransferOutcome::Rejected {
+                outcome = retry_outcome;
             }
         }
-        let is_done = matches!(outcome, Outcome::Done(_));
+        let is_applied = matches!(outcome, TransferOutcome::Applied(_));
         let transfers = &self.shared.transfers;
-        transfers.fetch_add(usize::from(is_done), Ordering::Relaxed);
-        self.statement.transfers.push(Transfer {
+        transfers.fetch_add(usize::from(is_applied), Ordering::Relaxed);
+        self.history.transfers.push(Transfer {
             id,
             legs,
             end: self.shared.now(),
@@ -205,75 +211,88 @@ impl Teller {
         });
     }
 
-    async fn attempt(&mut self, body: &Value, name: Option<&str>) -> Outcome {
-        match self.transact(body, name).await {
-            Ok(told) if told["succeeded"] == true => {
-                let results = &told["results"];
-                Outcome::Done([revision(&results[0]), revision(&results[1])])
+    async fn attempt(&mut self, body: &Value, idempotency_key: Option<&str>) -> TransferOutcome {
+        match self.transact(body, idempotency_key).await {
+            Ok(response) if response["succeeded"] == true => {
+                let results = &response["results"];
+                TransferOutcome::Applied([revision(&results[0]), revision(&results[1])])
             }
-            Ok(_) => Outcome::Failed,
+            Ok(_) => TransferOutcome::ConditionFailed,
             Err(outcome) => outcome,
         }
     }
 
-    /// The answer to a transaction, or what became of one that has none.
-    async fn transact(&mut self, body: &Value, name: Option<&str>) -> Result<Value, Outcome> {
-        let path = format!("/v1/txn?timeout_ms={DEADLINE_MS}");
+    /// Runs a transaction. Returns the response body, or the outcome if the request failed.
+    async fn transact(
+        &mut self,
+        body: &Value,
+        idempotency_key: Option<&str>,
+    ) -> Result<Value, TransferOutcome> {
+        let path = format!("/v1/txn?timeout_ms={ROUTER_TIMEOUT_MS}");
         let mut request = self.request(Method::POST, &path).body(body.to_string());
-        if let Some(name) = name {
-            request = request.header("idempotency-key", name);
+        if let Some(idempotency_key) = idempotency_key {
+            request = request.header("idempotency-key", idempotency_key);
         }
-        let Some(answer) = self.send(request).await else {
-            return Err(Outcome::Maybe);
+        let Some(response) = self.send(request).await else {
+            return Err(TransferOutcome::Unknown);
         };
-        match (answer.status, serde_json::from_slice(&answer.body)) {
-            (200, Ok(told)) => Ok(told),
-            (429 | 503 | 507, _) => Err(Outcome::Refused),
-            (504, _) => Err(Outcome::Maybe),
+        match (response.status, serde_json::from_slice(&response.body)) {
+            (200, Ok(response)) => Ok(response),
+            (429 | 503 | 507, _) => Err(TransferOutcome::Rejected),
+            (504, _) => Err(TransferOutcome::Unknown),
             _ => {
-                self.unexpected(&path, &answer);
-                Err(Outcome::Maybe)
+                self.record_unexpected(&path, &response);
+                Err(TransferOutcome::Unknown)
             }
         }
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.routers[self.router].request(method, path).timeout(PATIENCE)
+        self.routers[self.router]
+            .request(method, path)
+            .timeout(CLIENT_TIMEOUT)
     }
 
-    /// Sends a request; none if no answer came. The next one goes to the other router then, and also if this one could not help.
-    async fn send(&mut self, request: RequestBuilder) -> Option<Answer> {
-        let answer = self.routers[self.router].send(request).await.ok();
-        if answer.as_ref().is_none_or(|answer| answer.status >= 429) {
+    /// Sends a request. Returns `None` if there is no response. In that case, or if the status is
+    /// 429 or higher, switches to the next router.
+    async fn send(&mut self, request: RequestBuilder) -> Option<HttpResponse> {
+        let response = self.routers[self.router].send(request).await.ok();
+        if response
+            .as_ref()
+            .is_none_or(|response| response.status >= 429)
+        {
             self.router = (self.router + 1) % self.routers.len();
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ERROR_BACKOFF).await;
         }
-        answer
+        response
     }
 
-    fn note(&mut self, start: Micros, found: Vec<(String, Balance)>) {
+    fn record_read(&mut self, start: Micros, balances: Vec<(String, Balance)>) {
         let end = self.shared.now();
-        self.statement.readings.push(Reading { start, end, found });
+        self.history.reads.push(BalanceRead {
+            start,
+            end,
+            balances,
+        });
     }
 
-    /// Nothing that a fault may do leads to such an answer.
-    fn unexpected(&mut self, what: &str, answer: &Answer) {
-        let body = String::from_utf8_lossy(&answer.body);
-        let unexpected = format!("{what}: {}: {body}", answer.status);
-        self.statement.unexpected.push(unexpected);
+    /// Records a response that no injected fault can explain.
+    fn record_unexpected(&mut self, request: &str, response: &HttpResponse) {
+        let body = String::from_utf8_lossy(&response.body);
+        let message = format!("{request}: {}: {body}", response.status);
+        self.history.unexpected.push(message);
     }
 }
 
-/// A transfer that gives two accounts these amounts.
-fn body(id: &str, legs: &[Leg; 2], amounts: [u64; 2]) -> Value {
-    let held = legs
-        .iter()
-        .map(|leg| json!({"key": leg.account, "revision_equals": leg.after.to_string()}));
-    let puts = legs
-        .iter()
-        .zip(amounts)
-        .map(|(leg, amount)| json!({"put": {"key": leg.account, "value": format!("{amount} {id}")}}));
-    json!({"if": held.collect::<Vec<_>>(), "then": puts.collect::<Vec<_>>()})
+/// Builds the transaction that sets both accounts to `amounts` if their revisions are unchanged.
+fn transfer_body(id: &str, legs: &[TransferLeg; 2], amounts: [u64; 2]) -> Value {
+    let conditions = legs.iter().map(
+        |leg| json!({"key": leg.account, "revision_equals": leg.expected_revision.to_string()}),
+    );
+    let puts = legs.iter().zip(amounts).map(
+        |(leg, amount)| json!({"put": {"key": leg.account, "value": format!("{amount} {id}")}}),
+    );
+    json!({"if": conditions.collect::<Vec<_>>(), "then": puts.collect::<Vec<_>>()})
 }
 
 fn revision(result: &Value) -> Option<u64> {

@@ -1,7 +1,9 @@
-//! Money in accounts all over the key space, and clients that move it by transactions and look whether all of it is there.
+//! The bank workload, as in Jepsen: clients transfer money between accounts across the key space in
+//! transactions, and check that the total never changes.
 //!
-//! A transfer depends on the revisions of both accounts and leaves its name in both. So what clients were told decides whether every
-//! transaction was seen whole or not at all, by everybody, from one moment on: see [`Statement::violations`].
+//! A transfer is conditional on the revisions of both accounts and writes its ID to both. The
+//! responses are therefore enough to verify that each transaction became visible atomically, to all
+//! clients at the same point in time. See [`BankHistory::violations`].
 
 mod checker;
 mod client;
@@ -11,123 +13,149 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-pub use checker::Statement;
-use client::Teller;
+pub use checker::BankHistory;
+use client::BankClient;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::history::Micros;
-use crate::workload::{LETTERS, account};
+use crate::workload::{KEY_PREFIXES, account_key};
 
-/// Accounts under each letter: some transfers stay within a range.
-const PER_LETTER: usize = 2;
+/// Number of accounts under each key prefix. With more than one, some transfers stay within a
+/// range.
+const ACCOUNTS_PER_PREFIX: usize = 2;
 
-/// How long it may take to open.
-const OPEN: Duration = Duration::from_secs(30);
+/// Timeout for writing the opening balances.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// With every fault over, an account is read within this: what a dead router has left locked is free by then.
-const READABLE: Duration = Duration::from_secs(5);
+/// Timeout for reading an account after all faults have ended. Locks left by a dead router must be
+/// resolved by then.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same for all accounts at one moment, which may find one such lock after the other.
-const ALL_READABLE: Duration = Duration::from_secs(15);
+/// Timeout for reading all accounts in one transaction, which may hit several such locks in
+/// sequence.
+const READ_ALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What every client shares.
-struct Shared {
+/// State shared by all bank clients.
+struct BankShared {
     stop: AtomicBool,
-    /// Transfers that were acknowledged.
+    /// Number of acknowledged transfers.
     transfers: AtomicUsize,
-    begun: Instant,
-    /// Of this bank, so that a cluster that has seen another takes no transfer for a repetition.
-    name: u64,
+    started: Instant,
+    /// Random prefix for idempotency keys, so that a cluster does not mistake a transfer for a
+    /// retry from an earlier run.
+    run_id: u64,
     routers: Vec<String>,
-    /// The keys of the accounts, ascending.
+    /// Account keys, in ascending order.
     accounts: Vec<String>,
 }
 
-impl Shared {
+impl BankShared {
     fn now(&self) -> Micros {
-        self.begun.elapsed().as_micros() as Micros
+        self.started.elapsed().as_micros() as Micros
     }
 }
 
-/// A bank whose clients are at work.
+/// A running bank workload.
 pub struct Bank {
-    shared: Arc<Shared>,
-    clients: Vec<JoinHandle<Statement>>,
+    shared: Arc<BankShared>,
+    clients: Vec<JoinHandle<BankHistory>>,
 }
 
 impl Bank {
-    /// Gives every account the same, and starts so many clients of the routers at these addresses. The seed chooses what they do.
+    /// Gives every account the same opening balance and starts `clients` clients against `routers`.
+    /// `seed` determines their operations.
     ///
     /// # Errors
-    /// The accounts could not be written within half a minute.
+    /// Fails if the accounts cannot be written within 30 seconds.
     pub async fn open(routers: Vec<String>, clients: usize, seed: u64) -> anyhow::Result<Self> {
-        let accounts = LETTERS
-            .into_iter()
-            .flat_map(|letter| (0..PER_LETTER).map(move |number| account(letter, number)));
-        let shared = Arc::new(Shared {
+        let accounts = KEY_PREFIXES.into_iter().flat_map(|prefix| {
+            (0..ACCOUNTS_PER_PREFIX).map(move |number| account_key(prefix, number))
+        });
+        let shared = Arc::new(BankShared {
             stop: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
-            begun: Instant::now(),
-            name: rand::random(),
+            started: Instant::now(),
+            run_id: rand::random(),
             routers,
             accounts: accounts.collect(),
         });
-        let mut founder = Teller::new(shared.clone(), clients, seed);
-        in_time("the bank is open", OPEN, async || founder.open().await).await?;
-        let work = |client: usize| tokio::spawn(Teller::new(shared.clone(), client, seed).work());
+        let mut initializer = BankClient::new(shared.clone(), clients, seed);
+        retry_until("the accounts are created", OPEN_TIMEOUT, async || {
+            initializer.create_accounts().await
+        })
+        .await?;
+        let spawn_client =
+            |client: usize| tokio::spawn(BankClient::new(shared.clone(), client, seed).run());
         Ok(Self {
-            clients: (0..clients).map(work).collect(),
+            clients: (0..clients).map(spawn_client).collect(),
             shared,
         })
     }
 
-    /// Waits for so many more transfers.
+    /// Waits until `transfers` more transfers have been acknowledged.
     ///
     /// # Errors
-    /// They were not acknowledged in this time.
-    pub async fn progress(&self, transfers: usize, within: Duration) -> anyhow::Result<()> {
+    /// Fails on timeout.
+    pub async fn wait_for_progress(
+        &self,
+        transfers: usize,
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
         let done = || self.shared.transfers.load(Ordering::Relaxed);
-        let (wanted, begun) = (done() + transfers, Instant::now());
-        while done() < wanted {
+        let (target, started) = (done() + transfers, Instant::now());
+        while done() < target {
             ensure!(
-                begun.elapsed() < within,
-                "no {transfers} transfers within {within:?}"
+                started.elapsed() < timeout,
+                "fewer than {transfers} transfers were acknowledged within {timeout:?}"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// Ends the clients, and reads every account: each by itself, then all at one moment.
+    /// Stops the clients, then reads every account, first individually and then in one transaction.
     ///
     /// # Errors
-    /// A client broke, or an account can't be read although every fault is over.
-    pub async fn close(self) -> anyhow::Result<Statement> {
+    /// Fails if a client panicked, or if an account is unreadable although all faults have ended.
+    pub async fn close(self) -> anyhow::Result<BankHistory> {
         let Self { shared, clients } = self;
         shared.stop.store(true, Ordering::Relaxed);
-        let mut auditor = Teller::new(shared.clone(), clients.len(), 0);
-        let mut statement = Statement::default();
+        let mut auditor = BankClient::new(shared.clone(), clients.len(), 0);
+        let mut history = BankHistory::default();
         for client in clients {
-            statement.merge(client.await?);
+            history.merge(client.await?);
         }
         for (account, key) in shared.accounts.iter().enumerate() {
-            let what = format!("{key} is read, with every fault over");
-            in_time(&what, READABLE, async || auditor.read(account).await.is_some()).await?;
+            let description = format!("{key} is readable after the faults ended");
+            retry_until(&description, READ_TIMEOUT, async || {
+                auditor.read(account).await.is_some()
+            })
+            .await?;
         }
-        let what = "all accounts are read at one moment, with every fault over";
-        in_time(what, ALL_READABLE, async || auditor.read_all().await).await?;
-        statement.merge(auditor.end());
-        Ok(statement)
+        let description = "all accounts are readable in one transaction after the faults ended";
+        retry_until(description, READ_ALL_TIMEOUT, async || {
+            auditor.read_all().await
+        })
+        .await?;
+        history.merge(auditor.into_history());
+        Ok(history)
     }
 }
 
-/// Tries until it is done.
-async fn in_time(what: &str, within: Duration, mut attempt: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
-    let begun = Instant::now();
+/// Repeats `attempt` until it returns true. Fails after `timeout`.
+async fn retry_until(
+    description: &str,
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> bool,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
     loop {
         let is_done = attempt().await;
-        ensure!(begun.elapsed() < within, "not within {within:?}: {what}");
+        ensure!(
+            started.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until: {description}"
+        );
         if is_done {
             return Ok(());
         }

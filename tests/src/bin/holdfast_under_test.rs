@@ -1,4 +1,5 @@
-//! The `holdfast` program as this workspace builds it, so that cargo builds it before the tests that run it.
+//! The `holdfast` binary under test. It is defined in this crate so that cargo builds it before the
+//! tests that run it.
 
 use std::process::ExitCode;
 
@@ -6,7 +7,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // What `FAILPOINTS` asks for goes wrong.
-    let _faults = fail::FailScenario::setup();
+    // Enables the failpoints listed in `FAILPOINTS`.
+    let _failpoints = fail::FailScenario::setup();
     holdfast_cli::main()
 }

@@ -1,82 +1,86 @@
-//! A key whose values are counts, `N TAG` with a tag that makes it unique: each writer reads one and puts back the next, if it is still
-//! there. Checked by what the counts say.
+//! Checker for counter keys. A value has the form `N TAG`, where the tag makes it unique. Each
+//! writer reads the counter and increments it with a compare-and-set. The checker verifies the
+//! counts themselves.
 
 use std::collections::BTreeMap;
 
-use super::{Act, Event, Outcome};
+use super::{Event, KeyOp, WriteOutcome};
 
-fn count(value: &str) -> Option<usize> {
+fn parse_count(value: &str) -> Option<usize> {
     value.split(' ').next()?.parse().ok()
 }
 
-/// What is wrong with the history of one counter; empty when nothing is.
+/// Returns the violations in the history of one counter.
 pub fn check(events: &[Event]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let (mut versions, mut acknowledged, mut unknown) = (BTreeMap::new(), Vec::new(), 0);
     for event in events {
-        match &event.act {
-            Act::Read(Some(version)) => drop(versions.insert(version.revision, &*version.value)),
-            Act::Write { value, outcome, .. } => match outcome {
-                Outcome::Done(revision) => {
+        match &event.op {
+            KeyOp::Read(Some(version)) => drop(versions.insert(version.revision, &*version.value)),
+            KeyOp::Write { value, outcome, .. } => match outcome {
+                WriteOutcome::Applied(revision) => {
                     versions.insert(*revision, value);
                     acknowledged.push(*revision);
                 }
-                Outcome::Maybe => unknown += 1,
-                Outcome::Failed(_) | Outcome::Refused => {}
+                WriteOutcome::Unknown => unknown += 1,
+                WriteOutcome::ConditionFailed(_) | WriteOutcome::Rejected => {}
             },
-            Act::Read(None) | Act::Delete { .. } => {}
+            KeyOp::Read(None) | KeyOp::Delete { .. } => {}
         }
     }
     acknowledged.sort_unstable();
-    let mut before = None;
+    let mut previous = None;
     for (revision, value) in versions {
-        let Some(counted) = count(value) else {
-            wrong.push(format!("{value:?} is not a count"));
+        let Some(count) = parse_count(value) else {
+            violations.push(format!("{value:?} is not a count"));
             continue;
         };
-        let least = acknowledged.partition_point(|earlier| *earlier <= revision);
-        if !(least..=least + unknown).contains(&counted) {
-            wrong.push(format!(
-                "{revision} counts {counted}; {least} were acknowledged by then, {unknown} are unknown"
+        let min_count = acknowledged.partition_point(|earlier| *earlier <= revision);
+        if !(min_count..=min_count + unknown).contains(&count) {
+            violations.push(format!(
+                "count at revision {revision} is {count}, but {min_count} increments were \
+                 acknowledged by then and {unknown} are unknown"
             ));
         }
-        if before.is_some_and(|before| counted <= before) {
-            wrong.push(format!("{revision} counts {counted}, no more than before it"));
+        if previous.is_some_and(|previous| count <= previous) {
+            violations.push(format!(
+                "count at revision {revision} is {count} and did not increase"
+            ));
         }
-        before = Some(counted);
+        previous = Some(count);
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
 mod tests {
-    use Outcome::{Done, Maybe, Refused};
+    use WriteOutcome::{Applied, Rejected, Unknown};
 
     use super::*;
-    use crate::history::fixtures::{cas, put, read, refused};
+    use crate::history::fixtures::{assert_violation, cas, put, read};
 
     #[test]
-    fn a_count_within_what_is_known_is_accepted() {
+    fn count_within_bounds_is_accepted() {
         let events = [
-            put(0, 1, "1 a", Done(1)),
-            cas(2, 3, 1, "2 b", Maybe),
-            cas(4, 5, 2, "3 c", Done(3)),
-            cas(6, 7, 3, "4 d", Refused),
+            put(0, 1, "1 a", Applied(1)),
+            cas(2, 3, 1, "2 b", Unknown),
+            cas(4, 5, 2, "3 c", Applied(3)),
+            cas(6, 7, 3, "4 d", Rejected),
             read(8, 9, Some((3, "3 c"))),
         ];
         assert_eq!(check(&events), Vec::<String>::new());
     }
 
     #[test]
-    fn a_lost_increment_is_found() {
-        let events = [put(0, 1, "1 a", Done(1)), put(2, 3, "1 b", Done(2))];
-        refused(check, &events, "were acknowledged by then");
-        refused(check, &events, "no more than before");
+    fn detects_lost_increment() {
+        let events = [put(0, 1, "1 a", Applied(1)), put(2, 3, "1 b", Applied(2))];
+        assert_violation(check, &events, "were acknowledged by then");
+        assert_violation(check, &events, "did not increase");
     }
 
     #[test]
-    fn an_increment_counted_twice_is_found() {
-        let events = [put(0, 1, "1 a", Done(1)), read(2, 3, Some((2, "2 a")))];
-        refused(check, &events, "were acknowledged by then");
+    fn detects_duplicate_increment() {
+        let events = [put(0, 1, "1 a", Applied(1)), read(2, 3, Some((2, "2 a")))];
+        assert_violation(check, &events, "were acknowledged by then");
     }
 }

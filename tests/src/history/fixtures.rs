@@ -1,13 +1,13 @@
-//! Short histories, for the tests of the checkers.
+//! Event builders for the checkers' unit tests.
 
-use super::{Act, Condition, Event, Lifetime, Micros, Outcome, Version};
+use super::{Event, KeyOp, Lifetime, Micros, Version, WriteCondition, WriteOutcome};
 
-/// A read between two instants, and what it found.
-pub(crate) fn read(start: Micros, end: Micros, found: Option<(u64, &str)>) -> Event {
+/// A read between `start` and `end` that returned `result`.
+pub(crate) fn read(start: Micros, end: Micros, result: Option<(u64, &str)>) -> Event {
     event(
         start,
         end,
-        Act::Read(found.map(|(revision, value)| Version {
+        KeyOp::Read(result.map(|(revision, value)| Version {
             revision,
             value: value.to_owned(),
         })),
@@ -15,27 +15,39 @@ pub(crate) fn read(start: Micros, end: Micros, found: Option<(u64, &str)>) -> Ev
 }
 
 /// An unconditional write.
-pub(crate) fn put(start: Micros, end: Micros, value: &str, outcome: Outcome) -> Event {
-    write(start, end, value, Condition::None, outcome)
+pub(crate) fn put(start: Micros, end: Micros, value: &str, outcome: WriteOutcome) -> Event {
+    write(start, end, value, WriteCondition::None, outcome)
 }
 
 /// A compare-and-set.
-pub(crate) fn cas(start: Micros, end: Micros, expected: u64, value: &str, outcome: Outcome) -> Event {
-    write(start, end, value, Condition::Revision(expected), outcome)
+pub(crate) fn cas(
+    start: Micros,
+    end: Micros,
+    expected: u64,
+    value: &str,
+    outcome: WriteOutcome,
+) -> Event {
+    write(
+        start,
+        end,
+        value,
+        WriteCondition::Revision(expected),
+        outcome,
+    )
 }
 
-/// Any write.
+/// A write with any condition.
 pub(crate) fn write(
     start: Micros,
     end: Micros,
     value: &str,
-    condition: Condition,
-    outcome: Outcome,
+    condition: WriteCondition,
+    outcome: WriteOutcome,
 ) -> Event {
     event(
         start,
         end,
-        Act::Write {
+        KeyOp::Write {
             value: value.to_owned(),
             lifetime: None,
             condition,
@@ -44,20 +56,20 @@ pub(crate) fn write(
     )
 }
 
-/// A write of something that stays between `least` and `most`.
-pub(crate) fn lend(
+/// A write of a value that expires after `min` to `max` microseconds.
+pub(crate) fn put_with_ttl(
     start: Micros,
     end: Micros,
     value: &str,
-    (least, most): (Micros, Micros),
-    outcome: Outcome,
+    (min, max): (Micros, Micros),
+    outcome: WriteOutcome,
 ) -> Event {
-    let (value, lifetime) = (value.to_owned(), Some(Lifetime { least, most }));
-    let condition = Condition::None;
+    let (value, lifetime) = (value.to_owned(), Some(Lifetime { min, max }));
+    let condition = WriteCondition::None;
     event(
         start,
         end,
-        Act::Write {
+        KeyOp::Write {
             value,
             lifetime,
             condition,
@@ -66,23 +78,33 @@ pub(crate) fn lend(
     )
 }
 
-/// A deletion.
-pub(crate) fn delete(start: Micros, end: Micros, condition: Condition, outcome: Outcome) -> Event {
-    event(start, end, Act::Delete { condition, outcome })
+/// A delete.
+pub(crate) fn delete(
+    start: Micros,
+    end: Micros,
+    condition: WriteCondition,
+    outcome: WriteOutcome,
+) -> Event {
+    event(start, end, KeyOp::Delete { condition, outcome })
 }
 
-/// The history is refused by the checker, for this reason.
-pub(crate) fn refused(check: fn(&[Event]) -> Vec<String>, events: &[Event], why: &str) {
-    let wrong = check(events);
-    assert!(wrong.iter().any(|what| what.contains(why)), "{why}: {wrong:?}");
+/// Asserts that `check` reports a violation that contains `reason`.
+pub(crate) fn assert_violation(check: fn(&[Event]) -> Vec<String>, events: &[Event], reason: &str) {
+    let violations = check(events);
+    assert!(
+        violations
+            .iter()
+            .any(|violation| violation.contains(reason)),
+        "{reason}: {violations:?}"
+    );
 }
 
-fn event(start: Micros, end: Micros, act: Act) -> Event {
+fn event(start: Micros, end: Micros, op: KeyOp) -> Event {
     Event {
         client: 0,
         key: "k".to_owned(),
         start,
         end,
-        act,
+        op,
     }
 }

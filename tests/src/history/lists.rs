@@ -1,110 +1,121 @@
-//! A key whose values are lists: each writer reads one and puts it back with an element of its own at the end, if it is still there.
-//! Checked by what the lists say, whatever the revisions of elements may be.
+//! Checker for list-append keys. Each writer reads the list and appends a unique element with a
+//! compare-and-set. The checker verifies the list contents, independently of the revisions at which
+//! elements were appended.
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::{Act, Event, Outcome};
+use super::{Event, KeyOp, WriteOutcome};
 
-/// The elements of a value.
+/// Splits a value into its elements.
 fn elements(value: &str) -> Vec<&str> {
-    value.split(' ').filter(|element| !element.is_empty()).collect()
+    value
+        .split(' ')
+        .filter(|element| !element.is_empty())
+        .collect()
 }
 
-/// What is wrong with the history of one list; empty when nothing is.
+/// Returns the violations in the history of one list.
 pub fn check(events: &[Event]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let (mut versions, mut acknowledged, mut refused) = (BTreeMap::new(), Vec::new(), HashSet::new());
+    let mut violations = Vec::new();
+    let (mut versions, mut acknowledged, mut rejected) =
+        (BTreeMap::new(), Vec::new(), HashSet::new());
     for event in events {
-        match &event.act {
-            Act::Read(Some(version)) => {
+        match &event.op {
+            KeyOp::Read(Some(version)) => {
                 versions.insert(version.revision, &*version.value);
             }
-            Act::Read(None) | Act::Delete { .. } => {}
-            Act::Write { value, outcome, .. } => {
+            KeyOp::Read(None) | KeyOp::Delete { .. } => {}
+            KeyOp::Write { value, outcome, .. } => {
                 let last = elements(value).last().copied().unwrap_or_default();
                 match outcome {
-                    Outcome::Done(revision) => {
+                    WriteOutcome::Applied(revision) => {
                         versions.insert(*revision, &**value);
                         acknowledged.push((*revision, last));
                     }
-                    Outcome::Failed(_) | Outcome::Refused => drop(refused.insert(last)),
-                    Outcome::Maybe => {}
+                    WriteOutcome::ConditionFailed(_) | WriteOutcome::Rejected => {
+                        rejected.insert(last);
+                    }
+                    WriteOutcome::Unknown => {}
                 }
             }
         }
     }
-    let mut before: Vec<&str> = Vec::new();
+    let mut previous: Vec<&str> = Vec::new();
     for (revision, value) in &versions {
-        let now = elements(value);
-        if !now.starts_with(&before) {
-            wrong.push(format!(
-                "the list {revision} does not begin with the one before it"
+        let current = elements(value);
+        if !current.starts_with(&previous) {
+            violations.push(format!(
+                "list at revision {revision} does not extend the previous list"
             ));
         }
-        let distinct: HashSet<&&str> = now.iter().collect();
-        if distinct.len() < now.len() {
-            wrong.push(format!("the list {revision} holds an element twice"));
-        }
-        if let Some(element) = now.iter().find(|element| refused.contains(**element)) {
-            wrong.push(format!(
-                "the list {revision} holds {element}, which was reported as not appended"
+        let distinct: HashSet<&&str> = current.iter().collect();
+        if distinct.len() < current.len() {
+            violations.push(format!(
+                "list at revision {revision} contains an element twice"
             ));
         }
-        before = now;
+        if let Some(element) = current.iter().find(|element| rejected.contains(**element)) {
+            violations.push(format!(
+                "list at revision {revision} contains {element}, which was reported as not appended"
+            ));
+        }
+        previous = current;
     }
     if let Some((last, _)) = versions.last_key_value() {
-        let held: HashSet<&str> = before.into_iter().collect();
+        let final_elements: HashSet<&str> = previous.into_iter().collect();
         for (revision, element) in acknowledged {
-            if !held.contains(element) {
-                wrong.push(format!("{element}, appended by {revision}, is lost in {last}"));
+            if !final_elements.contains(element) {
+                violations.push(format!(
+                    "{element}, appended at revision {revision}, is lost at revision {last}"
+                ));
             }
         }
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
 mod tests {
-    use Outcome::{Done, Maybe, Refused};
+    use WriteOutcome::{Applied, Rejected, Unknown};
 
     use super::*;
-    use crate::history::fixtures::{cas, put, read, refused};
+    use crate::history::fixtures::{assert_violation, cas, put, read};
 
     #[test]
-    fn a_list_that_only_grows_is_accepted() {
+    fn append_only_list_is_accepted() {
         let events = [
-            put(0, 1, "a", Done(1)),
-            cas(2, 3, 1, "a b", Maybe),
-            cas(4, 5, 2, "a b c", Done(3)),
-            cas(6, 7, 3, "a b c d", Refused),
+            put(0, 1, "a", Applied(1)),
+            cas(2, 3, 1, "a b", Unknown),
+            cas(4, 5, 2, "a b c", Applied(3)),
+            cas(6, 7, 3, "a b c d", Rejected),
             read(8, 9, Some((3, "a b c"))),
         ];
         assert_eq!(check(&events), Vec::<String>::new());
     }
 
     #[test]
-    fn a_lost_append_is_found() {
+    fn detects_lost_append() {
         let events = [
-            put(0, 1, "a", Done(1)),
-            cas(2, 3, 1, "a b", Done(2)),
+            put(0, 1, "a", Applied(1)),
+            cas(2, 3, 1, "a b", Applied(2)),
             read(4, 5, Some((3, "a c"))),
         ];
-        refused(check, &events, "does not begin with");
-        refused(check, &events, "is lost");
+        assert_violation(check, &events, "does not extend");
+        assert_violation(check, &events, "is lost");
     }
 
     #[test]
-    fn a_repeated_append_is_found() {
-        refused(
+    fn detects_duplicate_append() {
+        assert_violation(
             check,
-            &[put(0, 1, "a", Done(1)), read(2, 3, Some((2, "a a")))],
+            &[put(0, 1, "a", Applied(1)), read(2, 3, Some((2, "a a")))],
             "twice",
         );
     }
 
     #[test]
-    fn a_refused_append_that_is_there_is_found() {
-        let events = [cas(0, 1, 1, "a b", Refused), read(2, 3, Some((2, "a b")))];
-        refused(check, &events, "not appended");
+    fn detects_visible_rejected_append() {
+        let events = [cas(0, 1, 1, "a b", Rejected), read(2, 3, Some((2, "a b")))];
+        assert_violation(check, &events, "not appended");
     }
 }

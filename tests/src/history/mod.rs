@@ -1,12 +1,15 @@
-//! What clients of a cluster did and were told, and the checkers that hold it to the promises.
+//! Histories of client operations, and the checkers that verify linearizability and the other
+//! consistency guarantees.
 //!
-//! Every value that is written is unique and every answer carries a revision, so the order in which writes took effect is known, and
-//! most promises are checked by comparing that order with the order in time ([`revisions`]). What the values say by themselves is
-//! checked apart ([`lists`], [`counters`], [`scans`]), and a sample of keys once more by a search that knows of no revision
-//! ([`search`]). What watchers were told is held against all of that ([`watches`]).
+//! Every written value is unique and every response carries a revision, so the order in which
+//! writes took effect is known. Most guarantees are checked by comparing that order with real-time
+//! order ([`revisions`]). Other checkers verify the values themselves ([`lists`], [`counters`],
+//! [`scans`]). A sample of keys is checked again by a linearizability search that does not rely on
+//! revision order ([`search`]). Watch events are checked against all other operations
+//! ([`watches`]).
 //!
-//! An operation whose outcome is unknown is *maybe*, never *failed*: it may take effect at any later time, or never. A checker that
-//! gives up has found something.
+//! An operation with an unknown outcome is never treated as failed: it may take effect at any later
+//! time, or never. A checker that gives up reports a violation.
 
 pub mod counters;
 pub mod lists;
@@ -22,81 +25,82 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use watches::Watch;
+use watches::WatchHistory;
 
-/// Microseconds on the one clock of the process that recorded the history.
+/// A timestamp in microseconds, on the single clock of the process that recorded the history.
 pub type Micros = u64;
 
-/// A value with the revision of the write that made it.
+/// A value and the revision at which it was written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// The revision.
+    /// The revision of the write.
     pub revision: u64,
-    /// The value.
+    /// The written value.
     pub value: String,
 }
 
-/// On what a write depended.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Condition {
-    /// Nothing.
+pub enum WriteCondition {
+    /// The write is unconditional.
     None,
-    /// The key did not exist.
+    /// The key must not exist.
     Absent,
-    /// The key had this revision.
+    /// The key must have this revision.
     Revision(u64),
 }
 
-/// What a writer was told.
+/// The outcome of a write, as reported to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// Applied, with this revision.
-    Done(u64),
-    /// Not applied: the condition did not hold. The revision that was there, if the key existed.
-    Failed(Option<u64>),
-    /// Certainly not applied.
-    Refused,
-    /// Applied, or not, or at some later time.
-    Maybe,
+pub enum WriteOutcome {
+    /// Applied at this revision.
+    Applied(u64),
+    /// Not applied, because the condition did not hold. Holds the key's current revision, if the
+    /// key existed.
+    ConditionFailed(Option<u64>),
+    /// Definitely not applied.
+    Rejected,
+    /// May have been applied, or may be applied later.
+    Unknown,
 }
 
-/// For how long a value that was written stays, if nothing else happens to it.
+/// Bounds on when a value with a TTL expires, unless it is overwritten or deleted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lifetime {
-    /// Counted from the start of the write: until then it must be there.
-    pub least: Micros,
-    /// Counted from the end of the write: from then on it must be gone.
-    pub most: Micros,
+    /// The value must exist until this long after the start of the write.
+    pub min: Micros,
+    /// The value must be gone this long after the end of the write.
+    pub max: Micros,
 }
 
 /// An operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Act {
-    /// A linearizable read, and what it found.
+pub enum KeyOp {
+    /// A linearizable read and its result.
     Read(Option<Version>),
     /// A write.
     Write {
-        /// What was to be written; no other write has the same.
+        /// The value, which is unique among all writes.
         value: String,
-        /// For how long; none for ever, or for longer than the history lasts.
+        /// Expiry bounds. `None` if the value has no TTL or outlives the history.
         lifetime: Option<Lifetime>,
-        /// On what condition.
-        condition: Condition,
-        /// What came of it.
-        outcome: Outcome,
+        /// The precondition.
+        condition: WriteCondition,
+        /// The reported outcome.
+        outcome: WriteOutcome,
     },
-    /// A deletion. It has no revision: one that was applied says 0.
+    /// A delete. Deletes return no revision, so an applied one records 0.
     Delete {
-        /// On what condition.
-        condition: Condition,
-        /// What came of it.
-        outcome: Outcome,
+        /// The precondition.
+        condition: WriteCondition,
+        /// The reported outcome.
+        outcome: WriteOutcome,
     },
 }
 
-impl Act {
-    /// Whether it may make the key absent, now or later.
-    pub fn ends_values(&self) -> bool {
+impl KeyOp {
+    /// Returns true for a delete or a write with a TTL.
+    pub fn may_remove_key(&self) -> bool {
         matches!(
             self,
             Self::Delete { .. }
@@ -108,86 +112,92 @@ impl Act {
     }
 }
 
-/// An operation and when it took place.
+/// An operation with its invocation and completion times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Who did it.
+    /// The client that issued the operation.
     pub client: u32,
-    /// The key.
+    /// The key operated on.
     pub key: String,
-    /// Before it was sent.
+    /// A time before the request was sent.
     pub start: Micros,
-    /// After its answer came, or was given up.
+    /// A time after the response arrived or the client gave up.
     pub end: Micros,
-    /// The operation.
-    pub act: Act,
+    /// The operation and its result.
+    pub op: KeyOp,
 }
 
-/// One page of a scan: every key of its span was read at some moment between its start and its end.
+/// One page of a scan. Every key in its span was read at some point between `start` and `end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Who scanned.
+    /// The client that issued the scan.
     pub client: u32,
-    /// Before it was asked for.
+    /// A time before the request was sent.
     pub start: Micros,
-    /// After it came.
+    /// A time after the response arrived.
     pub end: Micros,
-    /// The first key that it covers.
+    /// Start of the covered span (inclusive).
     pub from: String,
-    /// Behind the last key that it covers; empty for the end of the key space.
+    /// End of the covered span (exclusive). Empty for the end of the key space.
     pub to: String,
-    /// Descending instead of ascending.
+    /// True if the scan was in descending order.
     pub reverse: bool,
-    /// What was there.
+    /// The returned rows.
     pub rows: Vec<(String, Version)>,
 }
 
 impl Page {
-    /// Whether it covers a key.
+    /// Returns true if `key` is in the page's span.
     pub fn covers(&self, key: &str) -> bool {
-        lies_between(key, &self.from, &self.to)
+        span_contains(key, &self.from, &self.to)
     }
 }
 
-/// Whether a key lies in the span that ends before `to`, or with the key space if that is empty.
-fn lies_between(key: &str, from: &str, to: &str) -> bool {
+/// Returns true if `key` is in `[from, to)`. An empty `to` means the end of the key space.
+fn span_contains(key: &str, from: &str, to: &str) -> bool {
     key >= from && (to.is_empty() || key < to)
 }
 
-/// Everything that was done.
+/// All recorded operations.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct History {
-    /// Operations on one key.
+    /// Single-key operations.
     pub events: Vec<Event>,
-    /// Pages of scans.
+    /// Scan pages.
     pub pages: Vec<Page>,
-    /// What watchers were told.
-    pub watches: Vec<Watch>,
+    /// Watches and the events they received.
+    pub watches: Vec<WatchHistory>,
 }
 
 impl History {
-    /// Takes another client's history in.
+    /// Appends another client's history.
     pub fn merge(&mut self, other: History) {
         self.events.extend(other.events);
         self.pages.extend(other.pages);
         self.watches.extend(other.watches);
     }
 
-    /// The operations by key, pages of scans as reads of every key that they cover; each in the order of their starts.
+    /// Groups the operations by key, sorted by start time. A scan page counts as a read of every
+    /// key that it covers.
     pub fn by_key(&self) -> BTreeMap<String, Vec<Event>> {
         let mut keys: BTreeMap<String, Vec<Event>> = BTreeMap::new();
         for event in &self.events {
-            keys.entry(event.key.clone()).or_default().push(event.clone());
+            keys.entry(event.key.clone())
+                .or_default()
+                .push(event.clone());
         }
         for page in &self.pages {
-            let mut rows: BTreeMap<&str, &Version> =
-                page.rows.iter().map(|(key, version)| (&**key, version)).collect();
-            let read = |key: &str, found: Option<&Version>| Event {
+            let mut rows: BTreeMap<&str, &Version> = page
+                .rows
+                .iter()
+                .map(|(key, version)| (&**key, version))
+                .collect();
+            let read = |key: &str, version: Option<&Version>| Event {
                 client: page.client,
                 key: key.to_owned(),
                 start: page.start,
                 end: page.end,
-                act: Act::Read(found.cloned()),
+                op: KeyOp::Read(version.cloned()),
             };
             for (key, events) in keys.range_mut(page.from.clone()..) {
                 if !page.covers(key) {
@@ -195,7 +205,7 @@ impl History {
                 }
                 events.push(read(key, rows.remove(&**key)));
             }
-            // Keys that nobody ever wrote: the checkers will tell.
+            // Keys that no client wrote. The checkers will report them.
             for (key, version) in rows {
                 keys.entry(key.to_owned())
                     .or_default()
@@ -209,74 +219,79 @@ impl History {
     }
 }
 
-/// A broken promise.
+/// A violated consistency guarantee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// The key, or the span, that shows it.
+    /// The affected key or span.
     pub key: String,
-    /// What is wrong.
-    pub what: String,
+    /// Description of the violation.
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.key, self.what)
+        write!(formatter, "{}: {}", self.key, self.description)
     }
 }
 
-/// What was checked, and what was found.
+/// The result of checking a history.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Verdict {
-    /// Keys whose history was checked by revision.
+pub struct HistoryCheckResult {
+    /// Number of keys checked by revision order.
     pub keys: usize,
-    /// Keys whose history was searched as well.
+    /// Number of keys also checked by the linearizability search.
     pub searched: usize,
-    /// What is wrong; empty when every promise was kept.
+    /// The violations found.
     pub violations: Vec<Violation>,
 }
 
-/// Checks everything but what watchers were told, which [`watches::check`] does. What a key is for is told by its name: see
-/// [`is_list`], [`is_counter`].
-pub fn check(history: &History) -> Verdict {
-    let mut verdict = Verdict::default();
-    let mut note = |key: &str, found: Vec<String>| {
-        verdict.violations.extend(found.into_iter().map(|what| Violation {
-            key: key.to_owned(),
-            what,
-        }));
+/// Runs all checkers except [`watches::check`]. A key's name determines which value checkers apply;
+/// see [`is_list`] and [`is_counter`].
+pub fn check(history: &History) -> HistoryCheckResult {
+    let mut result = HistoryCheckResult::default();
+    let mut report = |key: &str, violations: Vec<String>| {
+        result
+            .violations
+            .extend(violations.into_iter().map(|description| Violation {
+                key: key.to_owned(),
+                description,
+            }));
     };
     for page in &history.pages {
-        note(&format!("{}..{}", page.from, page.to), scans::check_order(page));
+        report(
+            &format!("{}..{}", page.from, page.to),
+            scans::check_order(page),
+        );
     }
-    for (key, what) in scans::check_members(&history.events, &history.pages) {
-        note(&key, vec![what]);
+    for (key, description) in scans::check_set_membership(&history.events, &history.pages) {
+        report(&key, vec![description]);
     }
     let (mut keys, mut searched) = (0, 0);
     for (key, events) in history.by_key() {
         keys += 1;
-        note(&key, revisions::check(&events));
+        report(&key, revisions::check(&events));
         if is_list(&key) {
-            note(&key, lists::check(&events));
+            report(&key, lists::check(&events));
         }
         if is_counter(&key) {
-            note(&key, counters::check(&events));
+            report(&key, counters::check(&events));
         }
-        if search::fits(&events) {
+        if search::is_searchable(&events) {
             searched += 1;
-            note(&key, search::check(&events));
+            report(&key, search::check(&events));
         }
     }
-    verdict.keys = keys;
-    verdict.searched = searched;
-    verdict
+    result.keys = keys;
+    result.searched = searched;
+    result
 }
 
-/// Whether the values under a key are lists that writers append to.
+/// Returns true if the key holds a list that writers append to.
 pub fn is_list(key: &str) -> bool {
     key.contains("list")
 }
 
-/// Whether the values under a key are counts that writers increment.
+/// Returns true if the key holds a counter that writers increment.
 pub fn is_counter(key: &str) -> bool {
     key.contains("count")
 }

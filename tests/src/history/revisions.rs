@@ -1,72 +1,83 @@
-//! One key's history by revision: the revisions tell in which order its writes took effect, so that is compared with the order in
-//! time, in O(n log n).
+//! Linearizability checker for one key, based on revisions. Revisions give the order in which the
+//! writes took effect, and the checker compares that order with real-time order in O(n log n).
 //!
-//! Absence counts as revision 0 where a key is never deleted and never expires. Where it may be, absence has no place in the order:
-//! what is there is checked all the same, and the search ([`super::search`]) checks what is not.
+//! If a key is never deleted and never expires, its absence counts as revision 0. Otherwise absence
+//! has no position in the order: this checker still verifies the values that were present, and
+//! [`super::search`] verifies the absences.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::Excluded;
 
-use super::{Act, Condition, Event, Micros, Outcome};
+use super::{Event, KeyOp, Micros, WriteCondition, WriteOutcome};
 
-/// What an attempt to write a value came to.
-struct Attempt {
+/// An attempted write and its outcome.
+struct WriteAttempt {
     start: Micros,
-    condition: Condition,
-    outcome: Outcome,
-    /// The revision under which a reader saw it, if its writer was not told.
+    condition: WriteCondition,
+    outcome: WriteOutcome,
+    /// For a write with an unknown outcome: the revision at which it was read, and the earliest end
+    /// of such a read.
     seen: Option<(u64, Micros)>,
 }
 
-/// An operation as a place in the order of revisions.
-struct Placed {
+/// An operation and its position in revision order.
+struct OrderedOp {
     start: Micros,
     end: Micros,
     revision: u64,
     is_write: bool,
 }
 
-/// What is wrong with the history of one key; empty when nothing is.
+/// Returns the violations in the history of one key.
 pub fn check(events: &[Event]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let mut attempts = attempts(events, &mut wrong);
-    let mut values = acknowledged(&attempts, &mut wrong);
+    let mut violations = Vec::new();
+    let mut attempts = collect_attempts(events, &mut violations);
+    let mut values = acknowledged_values(&attempts, &mut violations);
     for event in events {
-        if let Act::Read(Some(version)) = &event.act {
-            let found = (version.revision, &*version.value);
-            see(&mut attempts, &mut values, found, event.end, &mut wrong);
+        if let KeyOp::Read(Some(version)) = &event.op {
+            let observed = (version.revision, &*version.value);
+            check_read(
+                &mut attempts,
+                &mut values,
+                observed,
+                event.end,
+                &mut violations,
+            );
         }
     }
     let revisions = values.keys().copied().collect();
-    let vanishes = events.iter().any(|event| event.act.ends_values());
-    check_conditions(&attempts, &revisions, vanishes, &mut wrong);
-    check_failures(events, &attempts, &revisions, &mut wrong);
-    let mut placed = placed(events, &attempts);
-    placed.retain(|op| !vanishes || op.revision > 0);
-    check_time(placed, &mut wrong);
-    wrong
+    let may_be_removed = events.iter().any(|event| event.op.may_remove_key());
+    check_conditions(&attempts, &revisions, may_be_removed, &mut violations);
+    check_failures(events, &attempts, &revisions, &mut violations);
+    let mut ordered = ordered_ops(events, &attempts);
+    ordered.retain(|op| !may_be_removed || op.revision > 0);
+    check_real_time_order(ordered, &mut violations);
+    violations
 }
 
-fn attempts<'a>(events: &'a [Event], wrong: &mut Vec<String>) -> HashMap<&'a str, Attempt> {
+fn collect_attempts<'a>(
+    events: &'a [Event],
+    violations: &mut Vec<String>,
+) -> HashMap<&'a str, WriteAttempt> {
     let mut attempts = HashMap::new();
     for event in events {
-        if let Act::Write {
+        if let KeyOp::Write {
             value,
             condition,
             outcome,
             ..
-        } = &event.act
+        } = &event.op
         {
-            let attempt = Attempt {
+            let attempt = WriteAttempt {
                 start: event.start,
                 condition: *condition,
                 outcome: *outcome,
                 seen: None,
             };
             if attempts.insert(&**value, attempt).is_some() {
-                wrong.push(format!(
-                    "the history can't be checked: {value:?} was written twice"
+                violations.push(format!(
+                    "cannot check the history: {value:?} was written twice"
                 ));
             }
         }
@@ -74,160 +85,179 @@ fn attempts<'a>(events: &'a [Event], wrong: &mut Vec<String>) -> HashMap<&'a str
     attempts
 }
 
-/// The values by revision, as their writers were told.
-fn acknowledged<'a>(attempts: &HashMap<&'a str, Attempt>, wrong: &mut Vec<String>) -> BTreeMap<u64, &'a str> {
+/// Returns the values of the acknowledged writes, by revision.
+fn acknowledged_values<'a>(
+    attempts: &HashMap<&'a str, WriteAttempt>,
+    violations: &mut Vec<String>,
+) -> BTreeMap<u64, &'a str> {
     let mut values = BTreeMap::new();
     for (value, attempt) in attempts {
-        if let Outcome::Done(revision) = attempt.outcome
+        if let WriteOutcome::Applied(revision) = attempt.outcome
             && let Some(other) = values.insert(revision, *value)
         {
-            wrong.push(format!(
-                "{value:?} and {other:?} were both given revision {revision}"
+            violations.push(format!(
+                "{value:?} and {other:?} were both assigned revision {revision}"
             ));
         }
     }
     values
 }
 
-/// A reader saw a value under a revision.
-fn see<'a>(
-    attempts: &mut HashMap<&'a str, Attempt>,
+/// Checks a read that returned `value` at `revision`, and records what it reveals about a write
+/// with an unknown outcome.
+fn check_read<'a>(
+    attempts: &mut HashMap<&'a str, WriteAttempt>,
     values: &mut BTreeMap<u64, &'a str>,
     (revision, value): (u64, &'a str),
     end: Micros,
-    wrong: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) {
     let Some(attempt) = attempts.get_mut(value) else {
-        return wrong.push(format!("{value:?} was read, but never written"));
+        return violations.push(format!("{value:?} was read but never written"));
     };
     match attempt.outcome {
-        Outcome::Done(told) if told == revision => return,
-        Outcome::Done(told) => {
-            return wrong.push(format!(
-                "{value:?} was acknowledged as {told} and read as {revision}: applied twice"
+        WriteOutcome::Applied(acknowledged) if acknowledged == revision => return,
+        WriteOutcome::Applied(acknowledged) => {
+            return violations.push(format!(
+                "{value:?} was applied twice: acknowledged at revision {acknowledged}, read at \
+                 revision {revision}"
             ));
         }
-        Outcome::Failed(_) | Outcome::Refused => {
-            return wrong.push(format!(
-                "{value:?} was reported as not applied, and read as {revision}"
+        WriteOutcome::ConditionFailed(_) | WriteOutcome::Rejected => {
+            return violations.push(format!(
+                "{value:?} was reported as not applied but read at revision {revision}"
             ));
         }
-        Outcome::Maybe => {}
+        WriteOutcome::Unknown => {}
     }
     match attempt.seen {
-        Some((before, _)) if before != revision => {
-            return wrong.push(format!(
-                "{value:?} was read as {before} and as {revision}: applied twice"
+        Some((previous, _)) if previous != revision => {
+            return violations.push(format!(
+                "{value:?} was applied twice: read at revisions {previous} and {revision}"
             ));
         }
         Some((_, first)) => attempt.seen = Some((revision, first.min(end))),
         None => attempt.seen = Some((revision, end)),
     }
     match values.entry(revision) {
-        Entry::Vacant(free) => drop(free.insert(value)),
-        Entry::Occupied(taken) if *taken.get() == value => {}
-        Entry::Occupied(taken) => wrong.push(format!(
-            "revision {revision} is both {value:?} and {:?}",
-            taken.get()
+        Entry::Vacant(entry) => drop(entry.insert(value)),
+        Entry::Occupied(entry) if *entry.get() == value => {}
+        Entry::Occupied(entry) => violations.push(format!(
+            "revision {revision} has two values: {value:?} and {:?}",
+            entry.get()
         )),
     }
 }
 
-/// A conditional write that was applied: nothing came between the revision that it asked for and its own.
+/// Checks that no revision falls between an applied conditional write and the revision that it
+/// expected.
 fn check_conditions(
-    attempts: &HashMap<&str, Attempt>,
+    attempts: &HashMap<&str, WriteAttempt>,
     revisions: &BTreeSet<u64>,
-    vanishes: bool,
-    wrong: &mut Vec<String>,
+    may_be_removed: bool,
+    violations: &mut Vec<String>,
 ) {
     for (value, attempt) in attempts {
         let revision = match (attempt.outcome, attempt.seen) {
-            (Outcome::Done(revision), _) | (Outcome::Maybe, Some((revision, _))) => revision,
+            (WriteOutcome::Applied(revision), _) | (WriteOutcome::Unknown, Some((revision, _))) => {
+                revision
+            }
             _ => continue,
         };
         let expected = match attempt.condition {
-            Condition::None => continue,
-            Condition::Absent if vanishes => continue,
-            Condition::Absent => 0,
-            Condition::Revision(expected) => expected,
+            WriteCondition::None => continue,
+            WriteCondition::Absent if may_be_removed => continue,
+            WriteCondition::Absent => 0,
+            WriteCondition::Revision(expected) => expected,
         };
         if expected >= revision {
-            wrong.push(format!(
-                "{value:?} asked for {expected} and was given {revision}, which is no later"
+            violations.push(format!(
+                "{value:?} expected revision {expected} but was applied at {revision}, which is \
+                 not later"
             ));
             continue;
         }
-        let between = revisions.range((Excluded(expected), Excluded(revision))).next();
+        let between = revisions
+            .range((Excluded(expected), Excluded(revision)))
+            .next();
         if let Some(between) = between {
-            wrong.push(format!(
-                "{value:?} asked for {expected} and was given {revision}, but {between} lies between: a lost update"
+            violations.push(format!(
+                "lost update: {value:?} expected revision {expected} and was applied at \
+                 {revision}, but {between} is in between"
             ));
         }
     }
 }
 
-/// Conditions that did not hold: not while the key was as asked for, and what was there instead was written by someone.
+/// Checks failed conditions: the condition must really have been false, and some write must account
+/// for the reported current revision.
 fn check_failures(
     events: &[Event],
-    attempts: &HashMap<&str, Attempt>,
+    attempts: &HashMap<&str, WriteAttempt>,
     revisions: &BTreeSet<u64>,
-    wrong: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) {
     let mut unexplained = BTreeSet::new();
     for event in events {
-        let (value, condition, present) = match &event.act {
-            Act::Write {
+        let (value, condition, current) = match &event.op {
+            KeyOp::Write {
                 value,
                 condition,
-                outcome: Outcome::Failed(present),
+                outcome: WriteOutcome::ConditionFailed(current),
                 ..
-            } => (&**value, condition, present),
-            Act::Delete {
+            } => (&**value, condition, current),
+            KeyOp::Delete {
                 condition,
-                outcome: Outcome::Failed(present),
-            } => ("a deletion", condition, present),
+                outcome: WriteOutcome::ConditionFailed(current),
+            } => ("a delete", condition, current),
             _ => continue,
         };
-        let as_asked = match condition {
-            Condition::None => true,
-            Condition::Absent => present.is_none(),
-            Condition::Revision(expected) => *present == Some(*expected),
+        let condition_held = match condition {
+            WriteCondition::None => true,
+            WriteCondition::Absent => current.is_none(),
+            WriteCondition::Revision(expected) => *current == Some(*expected),
         };
-        if as_asked {
-            wrong.push(format!(
-                "{value:?} failed, though the key was as asked for: {present:?}"
+        if condition_held {
+            violations.push(format!(
+                "{value:?} failed although its condition held; current revision: {current:?}"
             ));
         }
-        unexplained.extend(present.filter(|revision| !revisions.contains(revision)));
+        unexplained.extend(current.filter(|revision| !revisions.contains(revision)));
     }
     let unseen = attempts
         .values()
-        .filter(|attempt| attempt.outcome == Outcome::Maybe && attempt.seen.is_none())
+        .filter(|attempt| attempt.outcome == WriteOutcome::Unknown && attempt.seen.is_none())
         .count();
     if unexplained.len() > unseen {
-        wrong.push(format!(
-            "revisions {unexplained:?} were reported, but only {unseen} writes of unknown outcome could be theirs"
+        violations.push(format!(
+            "revisions {unexplained:?} were reported, but only {unseen} writes with an unknown \
+             outcome could explain them"
         ));
     }
 }
 
-fn placed(events: &[Event], attempts: &HashMap<&str, Attempt>) -> Vec<Placed> {
-    let mut placed: Vec<Placed> = events
+fn ordered_ops(events: &[Event], attempts: &HashMap<&str, WriteAttempt>) -> Vec<OrderedOp> {
+    let mut ordered: Vec<OrderedOp> = events
         .iter()
         .filter_map(|event| {
-            let (revision, is_write) = match &event.act {
-                Act::Read(found) => (found.as_ref().map_or(0, |version| version.revision), false),
-                Act::Write { outcome, .. } => match outcome {
-                    Outcome::Done(revision) => (*revision, true),
-                    Outcome::Failed(present) => (present.unwrap_or(0), false),
-                    Outcome::Refused | Outcome::Maybe => return None,
+            let (revision, is_write) = match &event.op {
+                KeyOp::Read(version) => (
+                    version.as_ref().map_or(0, |version| version.revision),
+                    false,
+                ),
+                KeyOp::Write { outcome, .. } => match outcome {
+                    WriteOutcome::Applied(revision) => (*revision, true),
+                    WriteOutcome::ConditionFailed(current) => (current.unwrap_or(0), false),
+                    WriteOutcome::Rejected | WriteOutcome::Unknown => return None,
                 },
-                Act::Delete { outcome, .. } => match outcome {
-                    Outcome::Failed(present) => (present.unwrap_or(0), false),
-                    Outcome::Done(_) | Outcome::Refused | Outcome::Maybe => return None,
+                KeyOp::Delete { outcome, .. } => match outcome {
+                    WriteOutcome::ConditionFailed(current) => (current.unwrap_or(0), false),
+                    WriteOutcome::Applied(_) | WriteOutcome::Rejected | WriteOutcome::Unknown => {
+                        return None;
+                    }
                 },
             };
-            Some(Placed {
+            Some(OrderedOp {
                 start: event.start,
                 end: event.end,
                 revision,
@@ -235,39 +265,42 @@ fn placed(events: &[Event], attempts: &HashMap<&str, Attempt>) -> Vec<Placed> {
             })
         })
         .collect();
-    // One of unknown outcome took effect before the first reader that saw it was answered.
-    placed.extend(attempts.values().filter_map(|attempt| {
+    // A write with an unknown outcome took effect before the end of the first read that saw it.
+    ordered.extend(attempts.values().filter_map(|attempt| {
         let (revision, end) = attempt.seen?;
-        Some(Placed {
+        Some(OrderedOp {
             start: attempt.start,
             end,
             revision,
             is_write: true,
         })
     }));
-    placed
+    ordered
 }
 
-/// What began after another had ended comes after it in revision.
-fn check_time(mut placed: Vec<Placed>, wrong: &mut Vec<String>) {
-    let mut ended: Vec<(Micros, u64)> = placed.iter().map(|op| (op.end, op.revision)).collect();
-    ended.sort_unstable();
-    placed.sort_by_key(|op| op.start);
+/// Checks that an operation that started after another one ended also follows it in revision order.
+fn check_real_time_order(mut ordered: Vec<OrderedOp>, violations: &mut Vec<String>) {
+    let mut completions: Vec<(Micros, u64)> =
+        ordered.iter().map(|op| (op.end, op.revision)).collect();
+    completions.sort_unstable();
+    ordered.sort_by_key(|op| op.start);
     let (mut next, mut newest) = (0, (0, 0));
-    for op in &placed {
-        while let Some((end, revision)) = ended.get(next).filter(|(end, _)| *end < op.start) {
+    for op in &ordered {
+        while let Some((end, revision)) = completions.get(next).filter(|(end, _)| *end < op.start) {
             newest = newest.max((*revision, *end));
             next += 1;
         }
         let (revision, end) = newest;
         if op.is_write && op.revision <= revision {
-            wrong.push(format!(
-                "a write that began at {} was given {}, but {revision} was known at {end}",
+            violations.push(format!(
+                "a write that started at {} was assigned revision {}, but revision {revision} was \
+                 observed at {end}",
                 op.start, op.revision
             ));
         } else if op.revision < revision {
-            wrong.push(format!(
-                "stale: a read from {} to {} found {}, but {revision} was known at {end}",
+            violations.push(format!(
+                "stale read: a read from {} to {} returned revision {}, but revision {revision} \
+                 was observed at {end}",
                 op.start, op.end, op.revision
             ));
         }
@@ -276,73 +309,77 @@ fn check_time(mut placed: Vec<Placed>, wrong: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use Outcome::{Done, Failed, Maybe, Refused};
+    use WriteOutcome::{Applied, ConditionFailed, Rejected, Unknown};
 
     use super::*;
-    use crate::history::fixtures::{cas, delete, lend, put, read, refused, write};
+    use crate::history::fixtures::{assert_violation, cas, delete, put, put_with_ttl, read, write};
 
     #[test]
-    fn what_a_linearizable_register_does_is_accepted() {
+    fn linearizable_register_is_accepted() {
         let events = [
             read(0, 1, None),
-            put(2, 5, "a", Done(10)),
+            put(2, 5, "a", Applied(10)),
             read(3, 4, None),
             read(3, 6, Some((10, "a"))),
-            put(7, 9, "b", Maybe),
+            put(7, 9, "b", Unknown),
             read(10, 11, Some((10, "a"))),
-            cas(12, 13, 10, "c", Failed(Some(20))),
+            cas(12, 13, 10, "c", ConditionFailed(Some(20))),
             read(14, 15, Some((20, "b"))),
-            cas(16, 17, 20, "d", Done(30)),
-            put(18, 19, "e", Refused),
-            put(18, 19, "f", Maybe),
-            cas(20, 21, 20, "g", Failed(Some(40))),
+            cas(16, 17, 20, "d", Applied(30)),
+            put(18, 19, "e", Rejected),
+            put(18, 19, "f", Unknown),
+            cas(20, 21, 20, "g", ConditionFailed(Some(40))),
         ];
         assert_eq!(check(&events), Vec::<String>::new());
     }
 
     #[test]
-    fn a_stale_read_is_found() {
-        refused(
+    fn detects_stale_read() {
+        assert_violation(
             check,
             &[
-                put(0, 1, "a", Done(10)),
-                put(2, 3, "b", Done(20)),
+                put(0, 1, "a", Applied(10)),
+                put(2, 3, "b", Applied(20)),
                 read(4, 5, Some((10, "a"))),
             ],
             "stale",
         );
-        refused(check, &[put(0, 1, "a", Done(10)), read(2, 3, None)], "stale");
+        assert_violation(
+            check,
+            &[put(0, 1, "a", Applied(10)), read(2, 3, None)],
+            "stale",
+        );
     }
 
     #[test]
-    fn two_reads_in_the_wrong_order_are_found_though_the_write_is_still_under_way() {
+    fn detects_reordered_reads_during_in_flight_write() {
         let events = [
-            put(0, 100, "a", Maybe),
+            put(0, 100, "a", Unknown),
             read(1, 2, Some((10, "a"))),
             read(3, 4, None),
         ];
-        refused(check, &events, "stale");
+        assert_violation(check, &events, "stale");
     }
 
     #[test]
-    fn a_write_applied_twice_is_found() {
-        refused(
+    fn detects_write_applied_twice() {
+        assert_violation(
             check,
-            &[put(0, 1, "a", Done(10)), read(0, 1, Some((9, "a")))],
+            &[put(0, 1, "a", Applied(10)), read(0, 1, Some((9, "a")))],
             "applied twice",
         );
         let unknown = [
-            put(0, 1, "a", Maybe),
+            put(0, 1, "a", Unknown),
             read(2, 3, Some((10, "a"))),
             read(4, 5, Some((12, "a"))),
         ];
-        refused(check, &unknown, "applied twice");
+        assert_violation(check, &unknown, "applied twice");
     }
 
     #[test]
-    fn a_refused_write_that_is_seen_is_found() {
-        for outcome in [Refused, Failed(Some(9))] {
-            refused(
+    fn detects_visible_rejected_write() {
+        for outcome in [Rejected, ConditionFailed(Some(9))] {
+            assert_violation(
                 check,
                 &[put(0, 1, "a", outcome), read(2, 3, Some((10, "a")))],
                 "not applied",
@@ -351,87 +388,109 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_nobody_wrote_is_found() {
-        refused(check, &[read(0, 1, Some((10, "x")))], "never written");
-        refused(check, &[cas(0, 1, 3, "a", Failed(Some(10)))], "could be theirs");
+    fn detects_value_never_written() {
+        assert_violation(check, &[read(0, 1, Some((10, "x")))], "never written");
+        assert_violation(
+            check,
+            &[cas(0, 1, 3, "a", ConditionFailed(Some(10)))],
+            "could explain them",
+        );
     }
 
     #[test]
-    fn a_lost_update_is_found() {
+    fn detects_lost_update() {
         let events = [
-            put(0, 1, "a", Done(10)),
-            cas(2, 9, 10, "b", Done(20)),
-            cas(2, 9, 10, "c", Done(30)),
+            put(0, 1, "a", Applied(10)),
+            cas(2, 9, 10, "b", Applied(20)),
+            cas(2, 9, 10, "c", Applied(30)),
         ];
-        refused(check, &events, "a lost update");
+        assert_violation(check, &events, "lost update");
         let created = [
-            put(0, 9, "a", Done(10)),
-            write(0, 9, "b", Condition::Absent, Done(20)),
+            put(0, 9, "a", Applied(10)),
+            write(0, 9, "b", WriteCondition::Absent, Applied(20)),
         ];
-        refused(check, &created, "a lost update");
+        assert_violation(check, &created, "lost update");
     }
 
     #[test]
-    fn a_failure_without_a_reason_is_found() {
-        let events = [put(0, 1, "a", Done(10)), cas(2, 3, 10, "b", Failed(Some(10)))];
-        refused(check, &events, "as asked for");
-    }
-
-    #[test]
-    fn a_revision_given_twice_or_backwards_is_found() {
-        refused(
-            check,
-            &[put(0, 1, "a", Done(10)), put(0, 1, "b", Done(10))],
-            "both given",
-        );
-        refused(
-            check,
-            &[put(0, 1, "a", Done(10)), put(2, 3, "b", Done(9))],
-            "was known at",
-        );
-    }
-
-    #[test]
-    fn absence_has_no_place_where_a_key_may_vanish_and_the_rest_is_checked() {
-        let gone = delete(2, 3, Condition::None, Done(0));
+    fn detects_spurious_condition_failure() {
         let events = [
-            put(0, 1, "a", Done(10)),
-            gone.clone(),
+            put(0, 1, "a", Applied(10)),
+            cas(2, 3, 10, "b", ConditionFailed(Some(10))),
+        ];
+        assert_violation(check, &events, "its condition held");
+    }
+
+    #[test]
+    fn detects_duplicate_or_regressing_revision() {
+        assert_violation(
+            check,
+            &[put(0, 1, "a", Applied(10)), put(0, 1, "b", Applied(10))],
+            "both assigned",
+        );
+        assert_violation(
+            check,
+            &[put(0, 1, "a", Applied(10)), put(2, 3, "b", Applied(9))],
+            "was observed at",
+        );
+    }
+
+    #[test]
+    fn removable_key_is_checked_except_for_absence() {
+        let deletion = delete(2, 3, WriteCondition::None, Applied(0));
+        let events = [
+            put(0, 1, "a", Applied(10)),
+            deletion.clone(),
             read(4, 5, None),
-            write(6, 7, "b", Condition::Absent, Done(20)),
-            delete(8, 9, Condition::Revision(10), Failed(Some(20))),
-            lend(10, 11, "c", (100, 200), Done(30)),
+            write(6, 7, "b", WriteCondition::Absent, Applied(20)),
+            delete(
+                8,
+                9,
+                WriteCondition::Revision(10),
+                ConditionFailed(Some(20)),
+            ),
+            put_with_ttl(10, 11, "c", (100, 200), Applied(30)),
             read(900, 901, None),
-            delete(902, 903, Condition::Revision(30), Failed(None)),
+            delete(
+                902,
+                903,
+                WriteCondition::Revision(30),
+                ConditionFailed(None),
+            ),
         ];
         assert_eq!(check(&events), Vec::<String>::new());
-        let back = [
-            put(0, 1, "a", Done(10)),
-            put(0, 1, "b", Done(20)),
-            gone.clone(),
+        let regression = [
+            put(0, 1, "a", Applied(10)),
+            put(0, 1, "b", Applied(20)),
+            deletion.clone(),
             read(4, 5, Some((20, "b"))),
             read(6, 7, Some((10, "a"))),
         ];
-        refused(check, &back, "stale");
+        assert_violation(check, &regression, "stale");
         let failed = [
-            gone,
-            put(4, 5, "a", Done(10)),
-            delete(6, 7, Condition::Revision(10), Failed(Some(10))),
+            deletion,
+            put(4, 5, "a", Applied(10)),
+            delete(
+                6,
+                7,
+                WriteCondition::Revision(10),
+                ConditionFailed(Some(10)),
+            ),
         ];
-        refused(check, &failed, "as asked for");
+        assert_violation(check, &failed, "its condition held");
     }
 
     #[test]
-    fn a_read_of_a_write_that_had_not_begun_is_found() {
-        refused(
+    fn detects_read_from_the_future() {
+        assert_violation(
             check,
-            &[read(0, 1, Some((10, "a"))), put(2, 3, "a", Done(10))],
-            "was known at",
+            &[read(0, 1, Some((10, "a"))), put(2, 3, "a", Applied(10))],
+            "was observed at",
         );
-        refused(
+        assert_violation(
             check,
-            &[read(0, 1, Some((10, "a"))), put(2, 3, "a", Maybe)],
-            "was known at",
+            &[read(0, 1, Some((10, "a"))), put(2, 3, "a", Unknown)],
+            "was observed at",
         );
     }
 }

@@ -1,97 +1,102 @@
-//! An independent check of one key's history: a search for an order of its operations that fits their times and what they saw, after
-//! Wing and Gong with Lowe's memory of what was tried. It knows values alone: no revision is looked at, but to tell which value a
-//! compare-and-set asked for.
+//! An independent linearizability checker for one key: the Wing and Gong search with Lowe's
+//! memoization. It looks for an order of the operations that is consistent with their times and
+//! results. It works on values, and uses revisions only to identify the value that a
+//! compare-and-set refers to.
 //!
-//! The search is exponential at worst. It counts its steps, and giving up is a finding.
+//! The search is exponential in the worst case. It has a step limit, and reaching the limit is
+//! reported as a violation.
 
 use std::collections::{HashMap, HashSet};
 
-use super::{Act, Condition, Event, Lifetime, Micros, Outcome};
+use super::{Event, KeyOp, Lifetime, Micros, WriteCondition, WriteOutcome};
 
-/// Longest history that is searched.
+/// Maximum number of operations in a searched history.
 const MAX_OPERATIONS: usize = 1_000;
 
-/// Most steps of one search; a history of 1,000 operations by 8 clients takes some thousands.
+/// Step limit of one search. A history of 1,000 operations by 8 clients needs a few thousand.
 const MAX_STEPS: usize = 300_000;
 
-/// Values by number; 0 is absence.
-type Value = usize;
+/// An interned value. 0 means that the key is absent.
+type ValueId = usize;
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
-    Read(Value),
-    Put(Value),
-    /// Applied if the first is there.
-    Swap(Value, Value),
-    /// Gone, if it is there: its time is up.
-    Expire(Value),
-    /// Not applied: something other than this was there, and it is not known what.
-    Other(Value),
+enum RegisterOp {
+    Read(ValueId),
+    Put(ValueId),
+    /// Writes the second value. Requires the register to hold the first.
+    CompareAndSet(ValueId, ValueId),
+    /// Removes the value if the register still holds it, because its TTL has passed.
+    Expire(ValueId),
+    /// A failed condition: the register held an unidentified value other than this one.
+    ReadOtherThan(ValueId),
 }
 
-impl Step {
-    /// The state after it, unless it can't be in this state.
-    fn apply(self, state: Value) -> Option<Value> {
+impl RegisterOp {
+    /// Returns the state after this operation, or `None` if the operation is impossible in `state`.
+    fn apply(self, state: ValueId) -> Option<ValueId> {
         match self {
             Self::Read(value) => (state == value).then_some(state),
             Self::Put(value) => Some(value),
-            Self::Swap(expected, value) => (state == expected).then_some(value),
+            Self::CompareAndSet(expected, value) => (state == expected).then_some(value),
             Self::Expire(value) => Some(if state == value { 0 } else { state }),
-            Self::Other(expected) => (state != expected).then_some(state),
+            Self::ReadOtherThan(expected) => (state != expected).then_some(state),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Operation {
+struct TimedOp {
     start: Micros,
-    /// The last moment at which it may have taken effect; `Micros::MAX` for one that need not have.
+    /// The latest time at which the operation can have taken effect. `Micros::MAX` if it may never
+    /// have.
     end: Micros,
-    step: Step,
+    step: RegisterOp,
 }
 
-/// Whether a history is short enough to be searched.
-pub fn fits(events: &[Event]) -> bool {
+/// Returns true if the history is non-empty and short enough to search.
+pub fn is_searchable(events: &[Event]) -> bool {
     (1..=MAX_OPERATIONS).contains(&events.len())
 }
 
-/// What is wrong with the history of one key; empty when an order was found.
+/// Returns the violations in the history of one key. Empty if a linearization exists.
 pub fn check(events: &[Event]) -> Vec<String> {
     match operations(events) {
-        Err(wrong) => vec![wrong],
+        Err(error) => vec![error],
         Ok(operations) => match find_order(&operations, MAX_STEPS) {
             Some(true) => Vec::new(),
-            Some(false) => vec!["no order of its operations is linearizable".to_owned()],
-            None => vec![format!("the search gave up after {MAX_STEPS} steps")],
+            Some(false) => vec!["the history is not linearizable".to_owned()],
+            None => vec![format!(
+                "the linearizability search gave up after {MAX_STEPS} steps"
+            )],
         },
     }
 }
 
-/// Values by number, and what is known of them.
+/// The interned values of a history and what was observed about them.
 #[derive(Default)]
-struct Values<'a> {
-    numbers: HashMap<&'a str, Value>,
-    revisions: HashMap<u64, Value>,
-    /// When the first reader that saw it was answered.
-    seen: HashMap<Value, Micros>,
+struct ValueTable<'a> {
+    ids: HashMap<&'a str, ValueId>,
+    revisions: HashMap<u64, ValueId>,
+    /// The earliest end of a read that returned each value.
+    seen: HashMap<ValueId, Micros>,
 }
 
-impl<'a> Values<'a> {
-    fn of(events: &'a [Event]) -> Self {
+impl<'a> ValueTable<'a> {
+    fn from_events(events: &'a [Event]) -> Self {
         let mut values = Self::default();
         for event in events {
-            match &event.act {
-                Act::Read(None) | Act::Delete { .. } => {}
-                Act::Read(Some(version)) => {
-                    let number = values.number(&version.value);
-                    values.revisions.insert(version.revision, number);
-                    let seen = values.seen.entry(number).or_insert(event.end);
+            match &event.op {
+                KeyOp::Read(None) | KeyOp::Delete { .. } => {}
+                KeyOp::Read(Some(version)) => {
+                    let id = values.intern(&version.value);
+                    values.revisions.insert(version.revision, id);
+                    let seen = values.seen.entry(id).or_insert(event.end);
                     *seen = event.end.min(*seen);
                 }
-                Act::Write { value, outcome, .. } => {
-                    let number = values.number(value);
-                    if let Outcome::Done(revision) = outcome {
-                        values.revisions.insert(*revision, number);
+                KeyOp::Write { value, outcome, .. } => {
+                    let id = values.intern(value);
+                    if let WriteOutcome::Applied(revision) = outcome {
+                        values.revisions.insert(*revision, id);
                     }
                 }
             }
@@ -99,100 +104,119 @@ impl<'a> Values<'a> {
         values
     }
 
-    fn number(&mut self, value: &'a str) -> Value {
-        let next = self.numbers.len() + 1;
-        *self.numbers.entry(value).or_insert(next)
+    fn intern(&mut self, value: &'a str) -> ValueId {
+        let next = self.ids.len() + 1;
+        *self.ids.entry(value).or_insert(next)
     }
 
-    fn asked_for(&self, condition: Condition) -> Result<Option<Value>, String> {
+    fn expected_value(&self, condition: WriteCondition) -> Result<Option<ValueId>, String> {
         match condition {
-            Condition::None => Ok(None),
-            Condition::Absent => Ok(Some(0)),
-            Condition::Revision(revision) => match self.revisions.get(&revision) {
+            WriteCondition::None => Ok(None),
+            WriteCondition::Absent => Ok(Some(0)),
+            WriteCondition::Revision(revision) => match self.revisions.get(&revision) {
                 Some(value) => Ok(Some(*value)),
-                None => Err(format!("nobody saw the revision {revision} that was asked for")),
+                None => Err(format!(
+                    "a condition expected revision {revision}, which no client observed"
+                )),
             },
         }
     }
 
-    /// What a write of a value, or of absence, did and until when it did it; `None` for nothing.
-    fn write(
+    /// Converts a write (or a delete, for ID 0) to a register operation and its latest effective
+    /// time. Returns `None` for a rejected write.
+    fn write_op(
         &self,
-        number: Value,
-        condition: Condition,
-        outcome: Outcome,
+        id: ValueId,
+        condition: WriteCondition,
+        outcome: WriteOutcome,
         end: Micros,
-    ) -> Result<Option<(Step, Micros)>, String> {
-        let asked = self.asked_for(condition)?;
-        let applied = asked.map_or(Step::Put(number), |asked| Step::Swap(asked, number));
+    ) -> Result<Option<(RegisterOp, Micros)>, String> {
+        let expected = self.expected_value(condition)?;
+        let applied = expected.map_or(RegisterOp::Put(id), |expected| {
+            RegisterOp::CompareAndSet(expected, id)
+        });
         Ok(match outcome {
-            Outcome::Refused => None,
-            Outcome::Done(_) => Some((applied, end)),
-            Outcome::Maybe => Some((applied, self.seen.get(&number).copied().unwrap_or(Micros::MAX))),
-            Outcome::Failed(None) => Some((Step::Read(0), end)),
-            Outcome::Failed(Some(present)) => match (self.revisions.get(&present), asked) {
-                (Some(present), _) => Some((Step::Read(*present), end)),
-                (None, Some(asked)) => Some((Step::Other(asked), end)),
-                (None, None) => return Err("a write failed without a condition".to_owned()),
-            },
+            WriteOutcome::Rejected => None,
+            WriteOutcome::Applied(_) => Some((applied, end)),
+            WriteOutcome::Unknown => {
+                Some((applied, self.seen.get(&id).copied().unwrap_or(Micros::MAX)))
+            }
+            WriteOutcome::ConditionFailed(None) => Some((RegisterOp::Read(0), end)),
+            WriteOutcome::ConditionFailed(Some(current)) => {
+                match (self.revisions.get(&current), expected) {
+                    (Some(current), _) => Some((RegisterOp::Read(*current), end)),
+                    (None, Some(expected)) => Some((RegisterOp::ReadOtherThan(expected), end)),
+                    (None, None) => {
+                        return Err("an unconditional write reported a failed condition".to_owned());
+                    }
+                }
+            }
         })
     }
 }
 
-/// The history without revisions, in the order of starts.
-fn operations(events: &[Event]) -> Result<Vec<Operation>, String> {
-    let values = Values::of(events);
+/// Converts a history to register operations without revisions, sorted by start time.
+fn operations(events: &[Event]) -> Result<Vec<TimedOp>, String> {
+    let values = ValueTable::from_events(events);
     let mut operations = Vec::with_capacity(events.len());
     for event in events {
-        let (step, end) = match &event.act {
-            Act::Read(found) => {
-                let value = found
+        let (step, end) = match &event.op {
+            KeyOp::Read(version) => {
+                let value = version
                     .as_ref()
-                    .map_or(0, |version| values.numbers[&*version.value]);
-                (Step::Read(value), event.end)
+                    .map_or(0, |version| values.ids[&*version.value]);
+                (RegisterOp::Read(value), event.end)
             }
-            Act::Write {
+            KeyOp::Write {
                 value,
                 lifetime,
                 condition,
                 outcome,
             } => {
-                let number = values.numbers[&**value];
-                let Some(written) = values.write(number, *condition, *outcome, event.end)? else {
+                let id = values.ids[&**value];
+                let Some(written) = values.write_op(id, *condition, *outcome, event.end)? else {
                     continue;
                 };
-                let is_failure = matches!(outcome, Outcome::Failed(_));
+                let is_failure = matches!(outcome, WriteOutcome::ConditionFailed(_));
                 if let Some(lifetime) = lifetime.filter(|_| !is_failure) {
-                    operations.push(expiry(number, event.start, written.1, lifetime));
+                    operations.push(expiry(id, event.start, written.1, lifetime));
                 }
                 written
             }
-            Act::Delete { condition, outcome } => match values.write(0, *condition, *outcome, event.end)? {
-                Some(deleted) => deleted,
-                None => continue,
-            },
+            KeyOp::Delete { condition, outcome } => {
+                match values.write_op(0, *condition, *outcome, event.end)? {
+                    Some(deleted) => deleted,
+                    None => continue,
+                }
+            }
         };
-        operations.push(Operation {
+        operations.push(TimedOp {
             start: event.start,
             end,
             step,
         });
     }
-    // One that nobody saw may be left out, unless something unknown was met, or it may be why nothing is there.
-    if !operations.iter().any(|op| matches!(op.step, Step::Other(_))) {
-        let lent: HashSet<Value> = operations
+    // Drop writes with an unknown outcome that no read saw. Keep them if a failed condition met an
+    // unidentified value, or if they could explain an absent key.
+    if !operations
+        .iter()
+        .any(|op| matches!(op.step, RegisterOp::ReadOtherThan(_)))
+    {
+        let expiring: HashSet<ValueId> = operations
             .iter()
             .filter_map(|op| match op.step {
-                Step::Expire(value) => Some(value),
+                RegisterOp::Expire(value) => Some(value),
                 _ => None,
             })
             .collect();
         operations.retain(|op| {
             op.end != Micros::MAX
                 || match op.step {
-                    Step::Put(value) | Step::Swap(_, value) => value == 0 || lent.contains(&value),
-                    Step::Expire(_) => true,
-                    Step::Read(_) | Step::Other(_) => false,
+                    RegisterOp::Put(value) | RegisterOp::CompareAndSet(_, value) => {
+                        value == 0 || expiring.contains(&value)
+                    }
+                    RegisterOp::Expire(_) => true,
+                    RegisterOp::Read(_) | RegisterOp::ReadOtherThan(_) => false,
                 }
         });
     }
@@ -200,150 +224,156 @@ fn operations(events: &[Event]) -> Result<Vec<Operation>, String> {
     Ok(operations)
 }
 
-/// The end of a value that was written between `start` and `end`. If it is not there any more by then, that changes nothing.
-fn expiry(value: Value, start: Micros, end: Micros, lifetime: Lifetime) -> Operation {
-    Operation {
-        start: start.saturating_add(lifetime.least),
-        end: end.saturating_add(lifetime.most),
-        step: Step::Expire(value),
+/// Returns the expiry of a value written between `start` and `end`. It has no effect if the value
+/// was already replaced.
+fn expiry(value: ValueId, start: Micros, end: Micros, lifetime: Lifetime) -> TimedOp {
+    TimedOp {
+        start: start.saturating_add(lifetime.min),
+        end: end.saturating_add(lifetime.max),
+        step: RegisterOp::Expire(value),
     }
 }
 
-/// Whether there is an order; `None` after so many steps.
-fn find_order(operations: &[Operation], max_steps: usize) -> Option<bool> {
-    let mut left = operations.iter().filter(|op| op.end != Micros::MAX).count();
-    let mut done = Done::new(operations.len());
-    let mut tried: HashSet<(Done, Value)> = HashSet::new();
-    // What was chosen, with the state before it.
-    let mut chosen: Vec<(usize, Value)> = Vec::new();
+/// Returns true if a linearization exists and false if not, or `None` after `max_steps` steps.
+fn find_order(operations: &[TimedOp], max_steps: usize) -> Option<bool> {
+    let mut remaining = operations.iter().filter(|op| op.end != Micros::MAX).count();
+    let mut linearized = LinearizedSet::new(operations.len());
+    let mut visited: HashSet<(LinearizedSet, ValueId)> = HashSet::new();
+    // The operations linearized so far, each with the state before it.
+    let mut stack: Vec<(usize, ValueId)> = Vec::new();
     let (mut state, mut from) = (0, 0);
     for _ in 0..max_steps {
-        if left == 0 {
+        if remaining == 0 {
             return Some(true);
         }
-        let horizon = horizon(operations, &done);
+        let latest_start = earliest_end(operations, &linearized);
         let next = (from..operations.len())
-            .take_while(|at| operations[*at].start <= horizon)
-            .filter(|at| !done.has(*at))
-            .find_map(|at| {
-                let after = operations[at].step.apply(state)?;
-                let mut with = done.clone();
-                with.add(at);
-                tried.insert((with.clone(), after)).then_some((at, after, with))
+            .take_while(|index| operations[*index].start <= latest_start)
+            .filter(|index| !linearized.contains(*index))
+            .find_map(|index| {
+                let next_state = operations[index].step.apply(state)?;
+                let mut extended = linearized.clone();
+                extended.insert(index);
+                visited
+                    .insert((extended.clone(), next_state))
+                    .then_some((index, next_state, extended))
             });
         match next {
-            Some((at, after, with)) => {
-                chosen.push((at, state));
-                left -= usize::from(operations[at].end != Micros::MAX);
-                (state, done) = (after, with);
-                from = done.first;
+            Some((index, next_state, extended)) => {
+                stack.push((index, state));
+                remaining -= usize::from(operations[index].end != Micros::MAX);
+                (state, linearized) = (next_state, extended);
+                from = linearized.first_pending;
             }
             None => {
-                let Some((at, before)) = chosen.pop() else {
+                let Some((index, previous_state)) = stack.pop() else {
                     return Some(false);
                 };
-                left += usize::from(operations[at].end != Micros::MAX);
-                done.remove(at);
-                (state, from) = (before, at + 1);
+                remaining += usize::from(operations[index].end != Micros::MAX);
+                linearized.remove(index);
+                (state, from) = (previous_state, index + 1);
             }
         }
     }
     None
 }
 
-/// The earliest end of those that are left: whatever comes next had begun by then.
-fn horizon(operations: &[Operation], done: &Done) -> Micros {
+/// Returns the earliest end time of the pending operations. The next operation in the order must
+/// have started by then.
+fn earliest_end(operations: &[TimedOp], linearized: &LinearizedSet) -> Micros {
     let mut earliest = Micros::MAX;
-    for (at, op) in operations.iter().enumerate().skip(done.first) {
+    for (index, op) in operations.iter().enumerate().skip(linearized.first_pending) {
         if op.start > earliest {
             break;
         }
-        if !done.has(at) {
+        if !linearized.contains(index) {
             earliest = earliest.min(op.end);
         }
     }
     earliest
 }
 
-/// Which operations are done: all before the first that is not, and some beyond.
+/// The set of linearized operations: every index below `first_pending`, plus those in `beyond`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Done {
-    first: usize,
-    /// In order.
+struct LinearizedSet {
+    first_pending: usize,
+    /// Sorted in ascending order.
     beyond: Vec<usize>,
     length: usize,
 }
 
-impl Done {
+impl LinearizedSet {
     fn new(length: usize) -> Self {
         Self {
-            first: 0,
+            first_pending: 0,
             beyond: Vec::new(),
             length,
         }
     }
 
-    fn has(&self, at: usize) -> bool {
-        at < self.first || self.beyond.binary_search(&at).is_ok()
+    fn contains(&self, index: usize) -> bool {
+        index < self.first_pending || self.beyond.binary_search(&index).is_ok()
     }
 
-    fn add(&mut self, at: usize) {
-        if let Err(place) = self.beyond.binary_search(&at) {
-            self.beyond.insert(place, at);
+    fn insert(&mut self, index: usize) {
+        if let Err(position) = self.beyond.binary_search(&index) {
+            self.beyond.insert(position, index);
         }
-        let mut passed = 0;
-        while self.first < self.length && self.beyond.get(passed) == Some(&self.first) {
-            self.first += 1;
-            passed += 1;
+        let mut advanced = 0;
+        while self.first_pending < self.length
+            && self.beyond.get(advanced) == Some(&self.first_pending)
+        {
+            self.first_pending += 1;
+            advanced += 1;
         }
-        self.beyond.drain(..passed);
+        self.beyond.drain(..advanced);
     }
 
-    fn remove(&mut self, at: usize) {
-        if at < self.first {
-            let later = at + 1..self.first;
+    fn remove(&mut self, index: usize) {
+        if index < self.first_pending {
+            let later = index + 1..self.first_pending;
             self.beyond.splice(0..0, later);
-            self.first = at;
-        } else if let Ok(place) = self.beyond.binary_search(&at) {
-            self.beyond.remove(place);
+            self.first_pending = index;
+        } else if let Ok(position) = self.beyond.binary_search(&index) {
+            self.beyond.remove(position);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Outcome::{Done as Applied, Failed, Maybe, Refused};
+    use WriteOutcome::{Applied, ConditionFailed, Rejected, Unknown};
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::history::fixtures::{cas, delete, lend, put, read, write};
+    use crate::history::fixtures::{cas, delete, put, put_with_ttl, read, write};
 
-    fn accepted(events: &[Event]) {
+    fn assert_linearizable(events: &[Event]) {
         assert_eq!(check(events), Vec::<String>::new());
     }
 
-    fn refused(events: &[Event]) {
+    fn assert_not_linearizable(events: &[Event]) {
         assert!(!check(events).is_empty(), "{events:?}");
     }
 
     #[test]
-    fn operations_side_by_side_may_take_effect_in_any_order() {
-        accepted(&[
+    fn concurrent_operations_may_take_effect_in_any_order() {
+        assert_linearizable(&[
             put(0, 9, "a", Applied(20)),
             put(0, 9, "b", Applied(10)),
             read(1, 8, None),
             read(2, 8, Some((10, "b"))),
             read(9, 10, Some((20, "a"))),
             cas(11, 12, 20, "c", Applied(30)),
-            cas(11, 13, 20, "d", Failed(Some(30))),
+            cas(11, 13, 20, "d", ConditionFailed(Some(30))),
         ]);
     }
 
     #[test]
-    fn a_stale_read_and_a_lost_write_are_refused() {
-        refused(&[put(0, 1, "a", Applied(10)), read(2, 3, None)]);
-        refused(&[
+    fn detects_stale_read_and_lost_write() {
+        assert_not_linearizable(&[put(0, 1, "a", Applied(10)), read(2, 3, None)]);
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
             put(2, 3, "b", Applied(20)),
             read(4, 5, Some((10, "a"))),
@@ -351,70 +381,83 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_update_is_refused() {
-        refused(&[
+    fn detects_lost_update() {
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
             cas(2, 5, 10, "b", Applied(20)),
             cas(2, 5, 10, "c", Applied(30)),
         ]);
-        refused(&[
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            write(2, 5, "b", Condition::Absent, Applied(20)),
+            write(2, 5, "b", WriteCondition::Absent, Applied(20)),
         ]);
     }
 
     #[test]
-    fn what_was_deleted_is_gone_until_it_is_written_again() {
-        let gone = |start, end, outcome| delete(start, end, Condition::None, outcome);
-        accepted(&[
+    fn deleted_key_is_absent_until_rewritten() {
+        let plain_delete = |start, end, outcome| delete(start, end, WriteCondition::None, outcome);
+        assert_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            gone(2, 5, Applied(0)),
+            plain_delete(2, 5, Applied(0)),
             read(3, 4, Some((10, "a"))),
             read(6, 7, None),
-            gone(8, 9, Applied(0)),
-            write(10, 11, "b", Condition::Absent, Applied(20)),
-            delete(12, 13, Condition::Revision(10), Failed(Some(20))),
-            delete(14, 15, Condition::Revision(20), Applied(0)),
-            delete(16, 17, Condition::Revision(20), Failed(None)),
+            plain_delete(8, 9, Applied(0)),
+            write(10, 11, "b", WriteCondition::Absent, Applied(20)),
+            delete(
+                12,
+                13,
+                WriteCondition::Revision(10),
+                ConditionFailed(Some(20)),
+            ),
+            delete(14, 15, WriteCondition::Revision(20), Applied(0)),
+            delete(16, 17, WriteCondition::Revision(20), ConditionFailed(None)),
         ]);
-        // Back from the dead.
-        refused(&[
+        // A deleted value reappears.
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            gone(2, 3, Applied(0)),
+            plain_delete(2, 3, Applied(0)),
             read(4, 5, Some((10, "a"))),
         ]);
-        // Gone without a reason.
-        refused(&[
+        // A value disappears without a delete.
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
             read(2, 3, None),
-            gone(4, 5, Applied(0)),
+            plain_delete(4, 5, Applied(0)),
         ]);
-        refused(&[put(0, 1, "a", Applied(10)), gone(2, 3, Refused), read(4, 5, None)]);
-        // Deleted what it had not asked for.
-        refused(&[
+        assert_not_linearizable(&[
+            put(0, 1, "a", Applied(10)),
+            plain_delete(2, 3, Rejected),
+            read(4, 5, None),
+        ]);
+        // A conditional delete removes the wrong revision.
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
             put(2, 3, "b", Applied(20)),
-            delete(4, 5, Condition::Revision(10), Applied(0)),
+            delete(4, 5, WriteCondition::Revision(10), Applied(0)),
         ]);
-        refused(&[
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            delete(2, 3, Condition::Revision(10), Failed(None)),
+            delete(2, 3, WriteCondition::Revision(10), ConditionFailed(None)),
         ]);
     }
 
     #[test]
-    fn a_deletion_of_unknown_outcome_may_take_effect_late_once_or_never() {
-        let unknown = delete(2, 3, Condition::None, Maybe);
-        let before = put(0, 1, "a", Applied(10));
-        accepted(&[before.clone(), unknown.clone(), read(4, 5, Some((10, "a")))]);
-        accepted(&[
-            before.clone(),
+    fn unknown_delete_takes_effect_at_most_once() {
+        let unknown = delete(2, 3, WriteCondition::None, Unknown);
+        let initial = put(0, 1, "a", Applied(10));
+        assert_linearizable(&[
+            initial.clone(),
+            unknown.clone(),
+            read(4, 5, Some((10, "a"))),
+        ]);
+        assert_linearizable(&[
+            initial.clone(),
             unknown.clone(),
             read(4, 5, Some((10, "a"))),
             read(6, 7, None),
         ]);
-        refused(&[
-            before,
+        assert_not_linearizable(&[
+            initial,
             unknown,
             read(4, 5, None),
             put(6, 7, "b", Applied(20)),
@@ -423,74 +466,94 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_time_to_live_is_there_for_so_long_and_no_longer() {
-        let lent = lend(0, 10, "a", (100, 120), Applied(10));
-        accepted(&[lent.clone(), read(90, 99, Some((10, "a"))), read(131, 132, None)]);
-        // Between the bounds it may go at any moment, once.
-        accepted(&[
-            lent.clone(),
+    fn ttl_value_expires_within_its_bounds() {
+        let ttl_write = put_with_ttl(0, 10, "a", (100, 120), Applied(10));
+        assert_linearizable(&[
+            ttl_write.clone(),
+            read(90, 99, Some((10, "a"))),
+            read(131, 132, None),
+        ]);
+        // Between the bounds the value may expire at any time, but only once.
+        assert_linearizable(&[
+            ttl_write.clone(),
             read(101, 102, Some((10, "a"))),
             read(103, 104, None),
         ]);
-        accepted(&[lent.clone(), read(101, 102, None), read(103, 104, None)]);
-        refused(&[
-            lent.clone(),
+        assert_linearizable(&[
+            ttl_write.clone(),
+            read(101, 102, None),
+            read(103, 104, None),
+        ]);
+        assert_not_linearizable(&[
+            ttl_write.clone(),
             read(101, 102, None),
             read(103, 104, Some((10, "a"))),
         ]);
-        refused(&[lent.clone(), read(90, 99, None)]);
-        refused(&[lent.clone(), read(131, 132, Some((10, "a")))]);
-        // What was written over it does not go with it.
-        accepted(&[
-            lent.clone(),
+        assert_not_linearizable(&[ttl_write.clone(), read(90, 99, None)]);
+        assert_not_linearizable(&[ttl_write.clone(), read(131, 132, Some((10, "a")))]);
+        // The expiry does not remove a later value.
+        assert_linearizable(&[
+            ttl_write.clone(),
             put(50, 51, "b", Applied(20)),
             read(140, 141, Some((20, "b"))),
         ]);
-        refused(&[lent.clone(), put(50, 51, "b", Applied(20)), read(140, 141, None)]);
-        // Absent is absent, for conditions too.
-        accepted(&[lent.clone(), write(140, 141, "b", Condition::Absent, Applied(20))]);
-        refused(&[lent, cas(140, 141, 10, "b", Applied(20))]);
-        // One of unknown outcome that nobody ever saw may have been there, and gone.
-        accepted(&[
+        assert_not_linearizable(&[
+            ttl_write.clone(),
+            put(50, 51, "b", Applied(20)),
+            read(140, 141, None),
+        ]);
+        // Conditions also treat an expired key as absent.
+        assert_linearizable(&[
+            ttl_write.clone(),
+            write(140, 141, "b", WriteCondition::Absent, Applied(20)),
+        ]);
+        assert_not_linearizable(&[ttl_write, cas(140, 141, 10, "b", Applied(20))]);
+        // A write with an unknown outcome that was never read may have been applied and then
+        // expired.
+        assert_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            lend(2, 3, "b", (10, 20), Maybe),
+            put_with_ttl(2, 3, "b", (10, 20), Unknown),
             read(4, 5, Some((10, "a"))),
             read(40, 41, None),
         ]);
-        // A write that was not applied does not end anything.
-        refused(&[
+        // A rejected write causes no expiry.
+        assert_not_linearizable(&[
             put(0, 1, "a", Applied(10)),
-            lend(2, 3, "b", (10, 20), Refused),
+            put_with_ttl(2, 3, "b", (10, 20), Rejected),
             read(40, 41, None),
         ]);
     }
 
     #[test]
-    fn an_unknown_outcome_may_take_effect_late_or_never() {
-        let unknown = put(0, 1, "a", Maybe);
-        accepted(&[unknown.clone(), read(2, 3, None)]);
-        accepted(&[unknown.clone(), read(2, 3, None), read(4, 5, Some((10, "a")))]);
-        refused(&[unknown, read(2, 3, Some((10, "a"))), read(4, 5, None)]);
+    fn unknown_write_may_take_effect_late_or_never() {
+        let unknown = put(0, 1, "a", Unknown);
+        assert_linearizable(&[unknown.clone(), read(2, 3, None)]);
+        assert_linearizable(&[
+            unknown.clone(),
+            read(2, 3, None),
+            read(4, 5, Some((10, "a"))),
+        ]);
+        assert_not_linearizable(&[unknown, read(2, 3, Some((10, "a"))), read(4, 5, None)]);
     }
 
     #[test]
-    fn what_made_a_condition_fail_may_be_of_unknown_outcome() {
+    fn unknown_write_can_explain_a_failed_condition() {
         let events = [
             put(0, 1, "a", Applied(10)),
-            put(2, 3, "b", Maybe),
-            cas(4, 5, 10, "c", Failed(Some(20))),
+            put(2, 3, "b", Unknown),
+            cas(4, 5, 10, "c", ConditionFailed(Some(20))),
         ];
-        accepted(&events);
-        refused(&[events[0].clone(), events[2].clone()]);
+        assert_linearizable(&events);
+        assert_not_linearizable(&[events[0].clone(), events[2].clone()]);
     }
 
     #[test]
-    fn a_refused_write_is_never_seen() {
-        refused(&[put(0, 1, "a", Refused), read(2, 3, Some((10, "a")))]);
+    fn detects_visible_rejected_write() {
+        assert_not_linearizable(&[put(0, 1, "a", Rejected), read(2, 3, Some((10, "a")))]);
     }
 
     #[test]
-    fn a_search_that_takes_too_long_is_a_finding() {
+    fn search_gives_up_at_the_step_limit() {
         let events: Vec<Event> = (0..12)
             .map(|n| put(0, 9, &n.to_string(), Applied(n + 1)))
             .collect();
@@ -499,71 +562,76 @@ mod tests {
         assert_eq!(find_order(&operations, 13), Some(true));
     }
 
-    /// Tries every order of the operations.
-    fn tried_all(left: &[Operation], state: Value) -> bool {
-        if left.iter().all(|op| op.end == Micros::MAX) {
+    /// Returns true if any order of the operations is a linearization, by trying them all.
+    fn brute_force(remaining: &[TimedOp], state: ValueId) -> bool {
+        if remaining.iter().all(|op| op.end == Micros::MAX) {
             return true;
         }
-        (0..left.len()).any(|at| {
-            let op = left[at];
-            if left.iter().any(|other| other.end < op.start) {
+        (0..remaining.len()).any(|index| {
+            let op = remaining[index];
+            if remaining.iter().any(|other| other.end < op.start) {
                 return false;
             }
-            let mut rest = left.to_vec();
-            rest.remove(at);
-            op.step.apply(state).is_some_and(|after| tried_all(&rest, after))
+            let mut rest = remaining.to_vec();
+            rest.remove(index);
+            op.step
+                .apply(state)
+                .is_some_and(|next_state| brute_force(&rest, next_state))
         })
     }
 
     #[test]
-    fn it_finds_what_trying_every_order_finds() {
-        let mut random = StdRng::seed_from_u64(7);
-        let mut good = 0;
+    fn search_agrees_with_brute_force() {
+        let mut rng = StdRng::seed_from_u64(7);
+        let mut linearizable = 0;
         for _ in 0..20_000 {
-            let mut operations: Vec<Operation> = (0..random.random_range(1..=6))
+            let mut operations: Vec<TimedOp> = (0..rng.random_range(1..=6))
                 .map(|number| {
-                    let start = random.random_range(0..12);
-                    let step = match random.random_range(0..4) {
-                        0 => Step::Put(number),
-                        1 => Step::Swap(random.random_range(0..6), number),
-                        2 => Step::Other(random.random_range(0..6)),
-                        _ => Step::Read(random.random_range(0..6)),
+                    let start = rng.random_range(0..12);
+                    let step = match rng.random_range(0..4) {
+                        0 => RegisterOp::Put(number),
+                        1 => RegisterOp::CompareAndSet(rng.random_range(0..6), number),
+                        2 => RegisterOp::ReadOtherThan(rng.random_range(0..6)),
+                        _ => RegisterOp::Read(rng.random_range(0..6)),
                     };
-                    let end = match random.random_range(0..6) {
+                    let end = match rng.random_range(0..6) {
                         0 => Micros::MAX,
-                        _ => start + random.random_range(0..6),
+                        _ => start + rng.random_range(0..6),
                     };
-                    Operation { start, end, step }
+                    TimedOp { start, end, step }
                 })
                 .collect();
             operations.sort_by_key(|op| op.start);
-            let expected = tried_all(&operations, 0);
+            let expected = brute_force(&operations, 0);
             assert_eq!(
                 find_order(&operations, MAX_STEPS),
                 Some(expected),
                 "{operations:?}"
             );
-            good += usize::from(expected);
+            linearizable += usize::from(expected);
         }
-        assert!((2_000..18_000).contains(&good), "{good} of 20,000 had an order");
+        assert!(
+            (2_000..18_000).contains(&linearizable),
+            "{linearizable} of 20,000 histories were linearizable"
+        );
     }
 
     #[test]
-    fn a_thousand_operations_of_eight_clients_are_searched_in_some_thousand_steps() {
-        let mut random = StdRng::seed_from_u64(3);
-        // Played on a register: each operation takes effect at its middle.
+    fn large_history_needs_few_steps() {
+        let mut rng = StdRng::seed_from_u64(3);
+        // Generate a valid history by applying each operation to a register within its interval.
         let mut operations = Vec::new();
         let mut state = 0;
         for number in 1..=1_000 {
             let at = 10 * number as Micros + 100;
-            let step = match random.random_range(0..3) {
-                0 => Step::Read(state),
-                1 => Step::Put(number),
-                _ => Step::Swap(state, number),
+            let step = match rng.random_range(0..3) {
+                0 => RegisterOp::Read(state),
+                1 => RegisterOp::Put(number),
+                _ => RegisterOp::CompareAndSet(state, number),
             };
-            state = step.apply(state).expect("what it saw");
-            let (before, after) = (random.random_range(0..40), random.random_range(0..40));
-            operations.push(Operation {
+            state = step.apply(state).expect("operation is valid in this state");
+            let (before, after) = (rng.random_range(0..40), rng.random_range(0..40));
+            operations.push(TimedOp {
                 start: at - before,
                 end: at + after,
                 step,

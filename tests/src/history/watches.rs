@@ -1,75 +1,83 @@
-//! What watchers were told, held against what the other clients did and were told: every change from a watch's beginning on, each key's in
-//! their order, and nothing that did not happen. `docs/internals/watches.md` says what a watcher may rely on.
+//! Checker for watches. Compares the events that watchers received with the operations of the other
+//! clients. A watch must deliver every change since it started, in order per key, and no change
+//! that did not happen. `docs/internals/watches.md` lists the guarantees.
 
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Act, Condition, Event, History, Micros, Outcome, Violation, lies_between};
+use super::{
+    Event, History, KeyOp, Micros, Violation, WriteCondition, WriteOutcome, span_contains,
+};
 
-/// What became of a key.
+/// The kind of a watch event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
-    /// It was given this value.
+pub enum WatchEventKind {
+    /// The key was set to this value.
     Put(String),
-    /// It was deleted.
+    /// The key was deleted.
     Deleted,
-    /// Its value's time was over.
+    /// The key's TTL expired.
     Expired,
 }
 
-/// A change, as it was told.
+/// A change, as received by a watcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// When the watcher had it.
+pub struct WatchEvent {
+    /// Time at which the watcher received the event.
     pub at: Micros,
-    /// The key.
+    /// The changed key.
     pub key: String,
-    /// Its revision.
+    /// The revision of the change.
     pub revision: u64,
-    /// What it came to.
-    pub news: News,
+    /// The kind of change.
+    pub kind: WatchEventKind,
 }
 
-/// What came over one connection.
+/// The events received on one connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Connection {
-    /// In the order in which it came.
-    pub changes: Vec<Change>,
-    /// How many of them had come when the last id came. Whoever comes back with that is not told them again.
-    pub settled: usize,
+pub struct WatchConnection {
+    /// Events in order of arrival.
+    pub changes: Vec<WatchEvent>,
+    /// Number of events received up to the last event ID. A watcher that resumes from that ID must
+    /// not receive them again.
+    pub checkpointed: usize,
 }
 
-/// What a watcher was told, until something was forgotten that it had not been told, or until it had been told everything.
+/// The events of one watch, up to the point where its position was compacted or it had caught up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watch {
-    /// The first key that it covers.
+pub struct WatchHistory {
+    /// Start of the watched span (inclusive).
     pub from: String,
-    /// Behind the last key that it covers; empty for the end of the key space.
+    /// End of the watched span (exclusive). Empty for the end of the key space.
     pub to: String,
-    /// When it had the head of its first answer: what is written from then on has to be told.
-    pub began: Micros,
-    /// Whether it went on until there was nothing more to tell.
-    pub is_whole: bool,
-    /// Its connections, one after the other; none if it could not begin.
-    pub connections: Vec<Connection>,
+    /// Time at which the first response headers arrived. Every write that starts later must be
+    /// delivered.
+    pub started: Micros,
+    /// True if the watch ran to the end of the workload, and so must have received every change.
+    pub is_complete: bool,
+    /// The watch's connections, in order. Empty if it never connected.
+    pub connections: Vec<WatchConnection>,
 }
 
-impl Watch {
-    /// How many changes it was told.
-    pub fn changes(&self) -> usize {
-        let told = self.connections.iter().map(|connection| connection.changes.len());
-        told.sum()
+impl WatchHistory {
+    /// Returns the number of events received.
+    pub fn event_count(&self) -> usize {
+        let counts = self
+            .connections
+            .iter()
+            .map(|connection| connection.changes.len());
+        counts.sum()
     }
 
-    fn by_key(&self) -> BTreeMap<&str, Vec<Telling<'_>>> {
-        let mut keys: BTreeMap<&str, Vec<Telling<'_>>> = BTreeMap::new();
+    fn by_key(&self) -> BTreeMap<&str, Vec<Delivery<'_>>> {
+        let mut keys: BTreeMap<&str, Vec<Delivery<'_>>> = BTreeMap::new();
         for (number, connection) in self.connections.iter().enumerate() {
-            for (place, change) in connection.changes.iter().enumerate() {
-                keys.entry(&change.key).or_default().push(Telling {
+            for (index, change) in connection.changes.iter().enumerate() {
+                keys.entry(&change.key).or_default().push(Delivery {
                     change,
                     connection: number,
-                    is_settled: place < connection.settled,
+                    is_checkpointed: index < connection.checkpointed,
                 });
             }
         }
@@ -77,245 +85,313 @@ impl Watch {
     }
 }
 
-/// One time that a change was told.
-struct Telling<'a> {
-    change: &'a Change,
+/// One delivery of an event.
+struct Delivery<'a> {
+    change: &'a WatchEvent,
     connection: usize,
-    is_settled: bool,
+    is_checkpointed: bool,
 }
 
-/// The changes of a key by revision, each as it was told first.
-type Told<'a> = BTreeMap<u64, &'a Change>;
+/// The first delivery of each change to a key, by revision.
+type DeliveredEvents<'a> = BTreeMap<u64, &'a WatchEvent>;
 
-/// What is wrong with what watchers were told; empty when nothing is.
+/// Returns the violations in all watches of a history.
 pub fn check(history: &History) -> Vec<Violation> {
     if history.watches.is_empty() {
         return Vec::new();
     }
-    let known = Known::of(history);
+    let checker = WatchChecker::from_history(history);
     let watches = history.watches.iter();
     watches
-        .flat_map(|watch| known.check(watch, watch.is_whole))
+        .flat_map(|watch| checker.check(watch, watch.is_complete))
         .collect()
 }
 
-/// What the clients that write and read know of each key.
-pub(crate) struct Known(BTreeMap<String, Story>);
+/// Checks watches against the reads and writes of each key.
+pub(crate) struct WatchChecker(BTreeMap<String, KeyHistory>);
 
-impl Known {
-    pub(crate) fn of(history: &History) -> Self {
+impl WatchChecker {
+    pub(crate) fn from_history(history: &History) -> Self {
         let keys = history.by_key().into_iter();
-        Self(keys.map(|(key, events)| (key, Story::of(&events))).collect())
+        Self(
+            keys.map(|(key, events)| (key, KeyHistory::from_events(&events)))
+                .collect(),
+        )
     }
 
-    /// What is wrong with a watch; one that is whole has been told everything.
-    pub(crate) fn check(&self, watch: &Watch, is_whole: bool) -> Vec<Violation> {
+    /// Returns the violations in one watch. If `is_complete` is true, the watch must have received
+    /// every change.
+    pub(crate) fn check(&self, watch: &WatchHistory, is_complete: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
-        let mut note = |key: &str, found: Vec<String>| {
-            violations.extend(found.into_iter().map(|what| Violation {
+        let mut report = |key: &str, descriptions: Vec<String>| {
+            violations.extend(descriptions.into_iter().map(|description| Violation {
                 key: key.to_owned(),
-                what: format!("watched: {what}"),
+                description: format!("watch: {description}"),
             }));
         };
         let span = format!("{}..{}", watch.from, watch.to);
         if watch.connections.is_empty() {
-            note(
+            report(
                 &span,
-                vec!["it could not begin, with every fault over".to_owned()],
+                vec!["failed to start although all faults had ended".to_owned()],
             );
         }
         for connection in &watch.connections {
-            note(&span, parted(connection));
+            report(&span, check_txn_contiguous(connection));
         }
-        let mut tellings = watch.by_key();
-        let covered = |key: &str| lies_between(key, &watch.from, &watch.to);
-        for (key, story) in self.0.iter().filter(|(key, _)| covered(key)) {
-            let tellings = tellings.remove(&**key).unwrap_or_default();
-            note(key, story.check(&tellings, watch.began, is_whole));
+        let mut deliveries = watch.by_key();
+        let covered = |key: &str| span_contains(key, &watch.from, &watch.to);
+        for (key, key_history) in self.0.iter().filter(|(key, _)| covered(key)) {
+            let deliveries = deliveries.remove(&**key).unwrap_or_default();
+            report(
+                key,
+                key_history.check(&deliveries, watch.started, is_complete),
+            );
         }
-        for key in tellings.into_keys() {
-            let what = "it was told, though nobody wrote it or it was not asked for";
-            note(key, vec![what.to_owned()]);
+        for key in deliveries.into_keys() {
+            let description =
+                "event delivered for a key that no client wrote or that is outside the span";
+            report(key, vec![description.to_owned()]);
         }
         violations
     }
 }
 
-/// What clients did to one key, and what they saw of it.
+/// The writes, deletes and reads of one key.
 #[derive(Default)]
-struct Story {
-    /// By value.
-    writes: HashMap<String, Write>,
-    /// Revisions of values that were acknowledged or read, each with the start of its write.
+struct KeyHistory {
+    /// Writes, indexed by value.
+    writes: HashMap<String, RecordedWrite>,
+    /// Every revision that was acknowledged or read, with the start time of its write.
     versions: BTreeMap<u64, Micros>,
-    /// Deletions that may have been applied.
-    deletions: usize,
-    /// Whether a value may go by itself.
-    fades: bool,
-    /// When each read began, and the revision that it found.
+    /// Number of deletes that may have been applied.
+    deletes: usize,
+    /// True if any write had a TTL.
+    has_ttl: bool,
+    /// The start time of each read and the revision that it returned.
     reads: Vec<(Micros, Option<u64>)>,
 }
 
-struct Write {
+struct RecordedWrite {
     start: Micros,
-    condition: Condition,
-    outcome: Outcome,
-    /// As its writer was told, or as a reader saw it.
+    condition: WriteCondition,
+    outcome: WriteOutcome,
+    /// The revision that was acknowledged to the writer or seen by a reader.
     revision: Option<u64>,
 }
 
-impl Story {
-    fn of(events: &[Event]) -> Self {
-        let mut story = Self::default();
+impl KeyHistory {
+    fn from_events(events: &[Event]) -> Self {
+        let mut key_history = Self::default();
         for event in events {
-            match &event.act {
-                Act::Read(_) => {}
-                Act::Write {
+            match &event.op {
+                KeyOp::Read(_) => {}
+                KeyOp::Write {
                     value,
                     lifetime,
                     condition,
                     outcome,
                 } => {
-                    story.fades |= lifetime.is_some();
+                    key_history.has_ttl |= lifetime.is_some();
                     let revision = match outcome {
-                        Outcome::Done(revision) => Some(*revision),
-                        Outcome::Failed(_) | Outcome::Refused | Outcome::Maybe => None,
+                        WriteOutcome::Applied(revision) => Some(*revision),
+                        WriteOutcome::ConditionFailed(_)
+                        | WriteOutcome::Rejected
+                        | WriteOutcome::Unknown => None,
                     };
                     if let Some(revision) = revision {
-                        story.versions.insert(revision, event.start);
+                        key_history.versions.insert(revision, event.start);
                     }
-                    let write = Write {
+                    let write = RecordedWrite {
                         start: event.start,
                         condition: *condition,
                         outcome: *outcome,
                         revision,
                     };
-                    story.writes.insert(value.clone(), write);
+                    key_history.writes.insert(value.clone(), write);
                 }
-                Act::Delete { outcome, .. } => {
-                    story.deletions += usize::from(matches!(outcome, Outcome::Done(_) | Outcome::Maybe));
+                KeyOp::Delete { outcome, .. } => {
+                    key_history.deletes += usize::from(matches!(
+                        outcome,
+                        WriteOutcome::Applied(_) | WriteOutcome::Unknown
+                    ));
                 }
             }
         }
         for event in events {
-            let Act::Read(found) = &event.act else { continue };
-            let revision = found.as_ref().map(|version| version.revision);
-            story.reads.push((event.start, revision));
-            if let Some(version) = found
-                && let Some(write) = story.writes.get_mut(&version.value)
+            let KeyOp::Read(result) = &event.op else {
+                continue;
+            };
+            let revision = result.as_ref().map(|version| version.revision);
+            key_history.reads.push((event.start, revision));
+            if let Some(version) = result
+                && let Some(write) = key_history.writes.get_mut(&version.value)
             {
                 write.revision.get_or_insert(version.revision);
-                story.versions.entry(version.revision).or_insert(write.start);
+                key_history
+                    .versions
+                    .entry(version.revision)
+                    .or_insert(write.start);
             }
         }
-        story
+        key_history
     }
 
-    fn check(&self, tellings: &[Telling<'_>], began: Micros, is_whole: bool) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let told = in_order(tellings, &mut wrong);
-        self.check_happened(&told, &mut wrong);
-        self.check_missing(&told, began, is_whole, &mut wrong);
-        self.check_reads(&told, is_whole, &mut wrong);
-        wrong
+    fn check(
+        &self,
+        deliveries: &[Delivery<'_>],
+        started: Micros,
+        is_complete: bool,
+    ) -> Vec<String> {
+        let mut violations = Vec::new();
+        let delivered = check_order(deliveries, &mut violations);
+        self.check_against_writes(&delivered, &mut violations);
+        self.check_missing(&delivered, started, is_complete, &mut violations);
+        self.check_reads(&delivered, is_complete, &mut violations);
+        violations
     }
 
-    /// What was told was done, once, and behind what was told before it.
-    fn check_happened(&self, told: &Told<'_>, wrong: &mut Vec<String>) {
+    /// Checks that each event matches a real write, applied once and consistent with the preceding
+    /// event.
+    fn check_against_writes(&self, delivered: &DeliveredEvents<'_>, violations: &mut Vec<String>) {
         let mut values = HashMap::new();
-        let mut before: Option<&Change> = None;
-        for (revision, change) in told {
-            let was_there = before.is_none_or(|before| matches!(before.news, News::Put(_)));
-            match &change.news {
-                News::Put(value) => {
+        let mut previous: Option<&WatchEvent> = None;
+        for (revision, change) in delivered {
+            let existed =
+                previous.is_none_or(|previous| matches!(previous.kind, WatchEventKind::Put(_)));
+            match &change.kind {
+                WatchEventKind::Put(value) => {
                     if let Some(other) = values.insert(value, revision) {
-                        wrong.push(format!("{value:?} was told as {other} and as {revision}"));
+                        violations.push(format!(
+                            "{value:?} was delivered at revisions {other} and {revision}"
+                        ));
                     }
                     match self.writes.get(value) {
-                        None => wrong.push(format!("{value:?} was told, but never written")),
-                        Some(write) => wrong.extend(
-                            self.contradiction(write, *revision, before)
-                                .map(|what| format!("{value:?} was told as {revision}, but {what}")),
+                        None => violations.push(format!(
+                            "{value:?} was delivered but never \
+                            written"
+                        )),
+                        Some(write) => violations.extend(
+                            self.contradiction(write, *revision, previous)
+                                .map(|description| {
+                                    format!(
+                                        "{value:?} was delivered at revision \
+                                    {revision}, but {description}"
+                                    )
+                                }),
                         ),
                     }
                 }
-                News::Deleted | News::Expired if !was_there => {
-                    wrong.push(format!("{revision} removed what was not there"));
-                }
-                News::Expired if !self.fades => {
-                    wrong.push(format!(
-                        "{revision} says that it has expired, which it was not to"
+                WatchEventKind::Deleted | WatchEventKind::Expired if !existed => {
+                    violations.push(format!(
+                        "revision {revision} removed a key that did not exist"
                     ));
                 }
-                News::Deleted | News::Expired => {}
+                WatchEventKind::Expired if !self.has_ttl => {
+                    violations.push(format!(
+                        "revision {revision} is an expiry, but the key had no TTL"
+                    ));
+                }
+                WatchEventKind::Deleted | WatchEventKind::Expired => {}
             }
-            before = Some(*change);
+            previous = Some(*change);
         }
-        let deleted = told.values().filter(|change| change.news == News::Deleted);
+        let deleted = delivered
+            .values()
+            .filter(|change| change.kind == WatchEventKind::Deleted);
         let deleted = deleted.count();
-        if deleted > self.deletions {
-            wrong.push(format!(
-                "{deleted} deletions were told, and no more than {} made",
-                self.deletions
+        if deleted > self.deletes {
+            violations.push(format!(
+                "{deleted} deletes were delivered, but at most {} were applied",
+                self.deletes
             ));
         }
     }
 
-    /// What speaks against a write that was told as this revision, behind another change.
-    fn contradiction(&self, write: &Write, revision: u64, before: Option<&Change>) -> Option<String> {
-        if let Outcome::Failed(_) | Outcome::Refused = write.outcome {
+    /// Returns the reason, if any, why `write` cannot have been applied at `revision` directly
+    /// after `previous`.
+    fn contradiction(
+        &self,
+        write: &RecordedWrite,
+        revision: u64,
+        previous: Option<&WatchEvent>,
+    ) -> Option<String> {
+        if let WriteOutcome::ConditionFailed(_) | WriteOutcome::Rejected = write.outcome {
             return Some("it was reported as not applied".to_owned());
         }
-        if let Some(known) = write.revision.filter(|known| *known != revision) {
-            return Some(format!("others know it as {known}"));
+        if let Some(observed) = write.revision.filter(|observed| *observed != revision) {
+            return Some(format!("other clients observed it at revision {observed}"));
         }
-        let before = before?;
+        let previous = previous?;
         match write.condition {
-            Condition::Revision(expected) if before.revision != expected => Some(format!(
-                "it was to follow {expected}, and {} was told before it",
-                before.revision
+            WriteCondition::Revision(expected) if previous.revision != expected => Some(format!(
+                "it expected revision {expected} and the previous event has revision {}",
+                previous.revision
             )),
-            Condition::Absent if !self.fades && matches!(before.news, News::Put(_)) => Some(format!(
-                "it was to be the first, and nothing was told that removed {}",
-                before.revision
-            )),
-            Condition::None | Condition::Absent | Condition::Revision(_) => None,
+            WriteCondition::Absent
+                if !self.has_ttl && matches!(previous.kind, WatchEventKind::Put(_)) =>
+            {
+                Some(format!(
+                    "it required an absent key and no event removed revision {}",
+                    previous.revision
+                ))
+            }
+            WriteCondition::None | WriteCondition::Absent | WriteCondition::Revision(_) => None,
         }
     }
 
-    /// Nothing is left out between the first change that was told and the last one; nor of what was written after the beginning.
-    fn check_missing(&self, told: &Told<'_>, began: Micros, is_whole: bool, wrong: &mut Vec<String>) {
-        let first = told.first_key_value().map_or(u64::MAX, |(revision, _)| *revision);
-        let last = told.last_key_value().map_or(0, |(revision, _)| *revision);
+    /// Checks that no change is missing between the first and last events, nor among the writes
+    /// that started after the watch did.
+    fn check_missing(
+        &self,
+        delivered: &DeliveredEvents<'_>,
+        started: Micros,
+        is_complete: bool,
+        violations: &mut Vec<String>,
+    ) {
+        let first = delivered
+            .first_key_value()
+            .map_or(u64::MAX, |(revision, _)| *revision);
+        let last = delivered
+            .last_key_value()
+            .map_or(0, |(revision, _)| *revision);
         for (revision, start) in &self.versions {
-            let is_after_beginning = *start >= began || *revision > first;
-            let is_before_end = is_whole || *revision < last;
-            if is_after_beginning && is_before_end && !told.contains_key(revision) {
-                wrong.push(format!("{revision} was not told"));
+            let is_after_start = *start >= started || *revision > first;
+            let is_before_end = is_complete || *revision < last;
+            if is_after_start && is_before_end && !delivered.contains_key(revision) {
+                violations.push(format!("revision {revision} was not delivered"));
             }
         }
     }
 
-    /// What was told is there for every read that begins later, unless something newer is.
-    fn check_reads(&self, told: &Told<'_>, is_whole: bool, wrong: &mut Vec<String>) {
-        let told: Vec<&Change> = told.values().copied().collect();
-        for (start, found) in &self.reads {
-            let known = told.partition_point(|change| change.at < *start);
-            let Some(newest) = known.checked_sub(1).map(|last| told[last]) else {
+    /// Checks that a read that starts after an event was delivered sees that change or a newer one.
+    fn check_reads(
+        &self,
+        delivered: &DeliveredEvents<'_>,
+        is_complete: bool,
+        violations: &mut Vec<String>,
+    ) {
+        let delivered: Vec<&WatchEvent> = delivered.values().copied().collect();
+        for (start, read_revision) in &self.reads {
+            let delivered_before = delivered.partition_point(|change| change.at < *start);
+            let Some(newest) = delivered_before.checked_sub(1).map(|last| delivered[last]) else {
                 continue;
             };
             let (at, revision) = (newest.at, newest.revision);
-            match found {
-                Some(found) if *found < revision => wrong.push(format!(
-                    "{revision} was told at {at}, and a read that began at {start} found {found}"
+            match read_revision {
+                Some(read_revision) if *read_revision < revision => violations.push(format!(
+                    "revision {revision} was delivered at {at}, but a read that started at {start} \
+                     returned revision {read_revision}"
                 )),
                 Some(_) => {}
                 None => {
-                    let mut since = told[known - 1..].iter();
-                    let stays = since.all(|change| matches!(change.news, News::Put(_)));
-                    if is_whole && stays && !self.fades {
-                        wrong.push(format!(
-                            "{revision} was gone for a read that began at {start}, and its end was not told"
+                    let mut since = delivered[delivered_before - 1..].iter();
+                    let never_removed =
+                        since.all(|change| matches!(change.kind, WatchEventKind::Put(_)));
+                    if is_complete && never_removed && !self.has_ttl {
+                        violations.push(format!(
+                            "revision {revision} was gone for a read that started at {start}, but \
+                             its removal was not delivered"
                         ));
                     }
                 }
@@ -324,89 +400,104 @@ impl Story {
     }
 }
 
-/// The changes of a key by revision. They have to come in that order; only what is not settled may come again, over another connection.
-fn in_order<'a>(tellings: &[Telling<'a>], wrong: &mut Vec<String>) -> Told<'a> {
-    let (mut told, mut settled) = (Told::new(), 0);
-    let mut before: Option<&Telling<'a>> = None;
-    for telling in tellings {
-        let (change, revision) = (telling.change, telling.change.revision);
-        let newest = told.last_key_value().map_or(0, |(revision, _)| *revision);
-        let falls = before.is_some_and(|before| {
-            before.connection == telling.connection && before.change.revision >= revision
+/// Checks that a key's events arrive in revision order, and returns them by revision. An event may
+/// be redelivered only on another connection, and only if it was not checkpointed.
+fn check_order<'a>(
+    deliveries: &[Delivery<'a>],
+    violations: &mut Vec<String>,
+) -> DeliveredEvents<'a> {
+    let (mut delivered, mut checkpointed) = (DeliveredEvents::new(), 0);
+    let mut previous: Option<&Delivery<'a>> = None;
+    for delivery in deliveries {
+        let (change, revision) = (delivery.change, delivery.change.revision);
+        let newest = delivered
+            .last_key_value()
+            .map_or(0, |(revision, _)| *revision);
+        let regresses = previous.is_some_and(|previous| {
+            previous.connection == delivery.connection && previous.change.revision >= revision
         });
-        match told.get(&revision) {
-            _ if falls => wrong.push(format!("{revision} was told behind {newest}")),
-            Some(first) if first.news != change.news => {
-                wrong.push(format!(
-                    "{revision} was told as {:?} and as {:?}",
-                    first.news, change.news
+        match delivered.get(&revision) {
+            _ if regresses => {
+                violations.push(format!("revision {revision} was delivered after {newest}"))
+            }
+            Some(first) if first.kind != change.kind => {
+                violations.push(format!(
+                    "revision {revision} was delivered as both {:?} and {:?}",
+                    first.kind, change.kind
                 ));
             }
-            Some(_) if revision <= settled => {
-                wrong.push(format!(
-                    "{revision} was told again, to a watcher that came back from behind it"
+            Some(_) if revision <= checkpointed => {
+                violations.push(format!(
+                    "revision {revision} was redelivered to a watcher that resumed after it"
                 ));
             }
-            None if revision < newest => wrong.push(format!("{revision} was told behind {newest}")),
+            None if revision < newest => {
+                violations.push(format!("revision {revision} was delivered after {newest}"))
+            }
             Some(_) | None => {}
         }
-        if telling.is_settled {
-            settled = settled.max(revision);
+        if delivery.is_checkpointed {
+            checkpointed = checkpointed.max(revision);
         }
-        told.entry(revision).or_insert(change);
-        before = Some(telling);
+        delivered.entry(revision).or_insert(change);
+        previous = Some(delivery);
     }
-    told
+    delivered
 }
 
-/// Transactions with other changes between theirs. One writes the same value to several keys, which nobody else does.
-fn parted(connection: &Connection) -> Vec<String> {
-    let (mut wrong, mut last) = (Vec::new(), HashMap::new());
-    for (place, change) in connection.changes.iter().enumerate() {
-        if let News::Put(value) = &change.news
-            && let Some(before) = last.insert((change.revision, value), place)
-            && before + 1 != place
+/// Checks that the events of a transaction are not interleaved with others. Only a transaction
+/// writes the same value to several keys.
+fn check_txn_contiguous(connection: &WatchConnection) -> Vec<String> {
+    let (mut violations, mut last) = (Vec::new(), HashMap::new());
+    for (index, change) in connection.changes.iter().enumerate() {
+        if let WatchEventKind::Put(value) = &change.kind
+            && let Some(previous) = last.insert((change.revision, value), index)
+            && previous + 1 != index
         {
-            wrong.push(format!(
-                "the transaction {} was told in pieces: {value:?}",
+            violations.push(format!(
+                "the events of the transaction at revision {} were not contiguous: {value:?}",
                 change.revision
             ));
         }
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
 mod tests {
-    use Outcome::{Done, Failed, Maybe, Refused};
+    use WriteOutcome::{Applied, ConditionFailed, Rejected, Unknown};
 
     use super::*;
-    use crate::history::fixtures::{cas, delete, lend, put, read, write};
+    use crate::history::fixtures::{cas, delete, put, put_with_ttl, read, write};
 
-    fn told(at: Micros, revision: u64, news: News) -> Change {
-        Change {
+    fn watch_event(at: Micros, revision: u64, kind: WatchEventKind) -> WatchEvent {
+        WatchEvent {
             at,
             key: "k".to_owned(),
             revision,
-            news,
+            kind,
         }
     }
 
-    fn set(at: Micros, revision: u64, value: &str) -> Change {
-        told(at, revision, News::Put(value.to_owned()))
+    fn put_event(at: Micros, revision: u64, value: &str) -> WatchEvent {
+        watch_event(at, revision, WatchEventKind::Put(value.to_owned()))
     }
 
-    /// A watch of everything that began at 0; each connection with how many of its changes are settled.
-    fn watch<const N: usize>(connections: [(Vec<Change>, usize); N]) -> Watch {
-        let connection = |(changes, settled)| Connection { changes, settled };
-        Watch {
-            is_whole: true,
+    /// Builds a watch of all keys that started at time 0. Each connection is a list of events and
+    /// the number that are checkpointed.
+    fn watch<const N: usize>(connections: [(Vec<WatchEvent>, usize); N]) -> WatchHistory {
+        let connection = |(changes, checkpointed)| WatchConnection {
+            changes,
+            checkpointed,
+        };
+        WatchHistory {
+            is_complete: true,
             connections: connections.into_iter().map(connection).collect(),
-            ..Watch::default()
+            ..WatchHistory::default()
         }
     }
 
-    fn findings(events: &[Event], watch: Watch) -> Vec<String> {
+    fn check_watch(events: &[Event], watch: WatchHistory) -> Vec<String> {
         let history = History {
             events: events.to_vec(),
             watches: vec![watch],
@@ -415,158 +506,201 @@ mod tests {
         check(&history).iter().map(ToString::to_string).collect()
     }
 
-    /// The watch is refused, for this reason.
-    fn refused(events: &[Event], watch: Watch, why: &str) {
-        let wrong = findings(events, watch);
-        assert!(wrong.iter().any(|what| what.contains(why)), "{why}: {wrong:?}");
+    /// Asserts that the checker reports a violation that contains `reason`.
+    fn assert_violation(events: &[Event], watch: WatchHistory, reason: &str) {
+        let violations = check_watch(events, watch);
+        assert!(
+            violations
+                .iter()
+                .any(|violation| violation.contains(reason)),
+            "{reason}: {violations:?}"
+        );
     }
 
-    /// A key that is written, replaced, deleted and written again, by somebody who was not told.
-    fn life() -> [Event; 6] {
+    /// A key that is created, replaced, deleted, and then recreated by a write with an unknown
+    /// outcome.
+    fn key_lifecycle() -> [Event; 6] {
         [
-            put(1, 2, "a", Done(10)),
-            cas(3, 4, 10, "b", Done(20)),
-            delete(5, 6, Condition::None, Done(0)),
+            put(1, 2, "a", Applied(10)),
+            cas(3, 4, 10, "b", Applied(20)),
+            delete(5, 6, WriteCondition::None, Applied(0)),
             read(7, 8, None),
-            write(9, 10, "c", Condition::Absent, Maybe),
+            write(9, 10, "c", WriteCondition::Absent, Unknown),
             read(20, 21, Some((40, "c"))),
         ]
     }
 
     #[test]
-    fn what_is_told_whole_and_in_order_is_accepted_though_some_of_it_comes_again() {
-        let gone = told(8, 30, News::Deleted);
+    fn complete_ordered_watch_with_redelivery_is_accepted() {
+        let delete_event = watch_event(8, 30, WatchEventKind::Deleted);
         let connections = [
-            (vec![set(2, 10, "a"), set(4, 20, "b"), gone.clone()], 1),
-            (vec![set(9, 20, "b"), gone], 2),
-            (vec![set(30, 40, "c")], 0),
+            (
+                vec![
+                    put_event(2, 10, "a"),
+                    put_event(4, 20, "b"),
+                    delete_event.clone(),
+                ],
+                1,
+            ),
+            (vec![put_event(9, 20, "b"), delete_event], 2),
+            (vec![put_event(30, 40, "c")], 0),
         ];
-        assert_eq!(findings(&life(), watch(connections)), Vec::<String>::new());
+        assert_eq!(
+            check_watch(&key_lifecycle(), watch(connections)),
+            Vec::<String>::new()
+        );
     }
 
     #[test]
-    fn whatever_is_left_out_is_found() {
-        let whole = || {
+    fn detects_missing_events() {
+        let all_events = || {
             vec![
-                set(2, 10, "a"),
-                set(4, 20, "b"),
-                told(6, 30, News::Deleted),
-                set(11, 40, "c"),
+                put_event(2, 10, "a"),
+                put_event(4, 20, "b"),
+                watch_event(6, 30, WatchEventKind::Deleted),
+                put_event(11, 40, "c"),
             ]
         };
-        assert_eq!(findings(&life(), watch([(whole(), 4)])), Vec::<String>::new());
+        assert_eq!(
+            check_watch(&key_lifecycle(), watch([(all_events(), 4)])),
+            Vec::<String>::new()
+        );
         let reasons = [
-            "10 was not told",
-            "20 was not told",
-            "nothing was told that removed 20",
-            "40 was not told",
+            "10 was not delivered",
+            "20 was not delivered",
+            "no event removed revision 20",
+            "40 was not delivered",
         ];
-        for (place, why) in reasons.into_iter().enumerate() {
-            let mut changes = whole();
-            changes.remove(place);
-            refused(&life(), watch([(changes, 3)]), why);
+        for (index, reason) in reasons.into_iter().enumerate() {
+            let mut changes = all_events();
+            changes.remove(index);
+            assert_violation(&key_lifecycle(), watch([(changes, 3)]), reason);
         }
         let last = [
-            put(1, 2, "a", Done(10)),
-            delete(3, 4, Condition::None, Done(0)),
+            put(1, 2, "a", Applied(10)),
+            delete(3, 4, WriteCondition::None, Applied(0)),
             read(5, 6, None),
         ];
-        refused(&last, watch([(vec![set(2, 10, "a")], 1)]), "its end was not told");
+        assert_violation(
+            &last,
+            watch([(vec![put_event(2, 10, "a")], 1)]),
+            "its removal was not delivered",
+        );
     }
 
     #[test]
-    fn what_was_written_before_the_beginning_or_after_an_early_end_may_be_left_out() {
-        let rest = vec![set(4, 20, "b"), told(6, 30, News::Deleted), set(11, 40, "c")];
-        let late = Watch {
-            began: 3,
+    fn changes_outside_the_watch_period_may_be_missing() {
+        let rest = vec![
+            put_event(4, 20, "b"),
+            watch_event(6, 30, WatchEventKind::Deleted),
+            put_event(11, 40, "c"),
+        ];
+        let late = WatchHistory {
+            started: 3,
             ..watch([(rest, 3)])
         };
-        assert_eq!(findings(&life(), late), Vec::<String>::new());
-        let early = Watch {
-            is_whole: false,
-            ..watch([(vec![set(2, 10, "a")], 1)])
+        assert_eq!(check_watch(&key_lifecycle(), late), Vec::<String>::new());
+        let early = WatchHistory {
+            is_complete: false,
+            ..watch([(vec![put_event(2, 10, "a")], 1)])
         };
-        assert_eq!(findings(&life(), early), Vec::<String>::new());
-        refused(&life(), watch([]), "could not begin");
+        assert_eq!(check_watch(&key_lifecycle(), early), Vec::<String>::new());
+        assert_violation(&key_lifecycle(), watch([]), "failed to start");
     }
 
     #[test]
-    fn what_comes_out_of_order_or_again_without_need_is_found() {
-        let events = [put(1, 2, "a", Done(10)), put(3, 4, "b", Done(20))];
-        let (a, b) = (|| set(5, 10, "a"), || set(5, 20, "b"));
-        refused(&events, watch([(vec![b(), a()], 2)]), "10 was told behind");
-        refused(&events, watch([(vec![a(), a(), b()], 3)]), "10 was told behind");
-        let late = watch([(vec![b()], 0), (vec![a(), b()], 2)]);
-        refused(&events, late, "10 was told behind");
-        let again = watch([(vec![a(), b()], 1), (vec![a(), b()], 2)]);
-        refused(&events, again, "10 was told again");
-    }
-
-    #[test]
-    fn what_did_not_happen_is_found() {
-        let a = || set(5, 10, "a");
-        refused(&[], watch([(vec![a()], 1)]), "nobody wrote it");
-        for (event, why) in [
-            (put(1, 2, "b", Maybe), "never written"),
-            (put(1, 2, "a", Refused), "not applied"),
-            (cas(1, 2, 3, "a", Failed(Some(5))), "not applied"),
-            (put(1, 2, "a", Done(9)), "others know it as 9"),
-        ] {
-            refused(&[event], watch([(vec![a()], 1)]), why);
-        }
-        let twice = vec![a(), set(6, 11, "a")];
-        refused(&[put(1, 2, "a", Maybe)], watch([(twice, 2)]), "as 10 and as 11");
-        let gone = |news| vec![a(), told(6, 20, news)];
-        let written = [put(1, 2, "a", Done(10))];
-        refused(
-            &written,
-            watch([(gone(News::Deleted), 2)]),
-            "1 deletions were told",
+    fn detects_reordered_or_needlessly_repeated_events() {
+        let events = [put(1, 2, "a", Applied(10)), put(3, 4, "b", Applied(20))];
+        let (a, b) = (|| put_event(5, 10, "a"), || put_event(5, 20, "b"));
+        assert_violation(
+            &events,
+            watch([(vec![b(), a()], 2)]),
+            "10 was delivered after",
         );
-        refused(&written, watch([(gone(News::Expired), 2)]), "has expired");
-        let lent = [lend(1, 2, "a", (100, 200), Done(10))];
-        let expired = watch([(gone(News::Expired), 2)]);
-        assert_eq!(findings(&lent, expired), Vec::<String>::new());
-        let deleted = [
-            put(1, 2, "a", Done(10)),
-            delete(3, 4, Condition::None, Maybe),
-            delete(3, 4, Condition::None, Maybe),
-        ];
-        let mut again = gone(News::Deleted);
-        again.push(told(7, 30, News::Deleted));
-        refused(&deleted, watch([(again, 3)]), "what was not there");
+        assert_violation(
+            &events,
+            watch([(vec![a(), a(), b()], 3)]),
+            "10 was delivered after",
+        );
+        let late = watch([(vec![b()], 0), (vec![a(), b()], 2)]);
+        assert_violation(&events, late, "10 was delivered after");
+        let again = watch([(vec![a(), b()], 1), (vec![a(), b()], 2)]);
+        assert_violation(&events, again, "10 was redelivered");
     }
 
     #[test]
-    fn what_is_told_before_a_read_can_find_it_is_found() {
+    fn detects_spurious_events() {
+        let a = || put_event(5, 10, "a");
+        assert_violation(&[], watch([(vec![a()], 1)]), "no client wrote");
+        for (event, reason) in [
+            (put(1, 2, "b", Unknown), "never written"),
+            (put(1, 2, "a", Rejected), "not applied"),
+            (cas(1, 2, 3, "a", ConditionFailed(Some(5))), "not applied"),
+            (put(1, 2, "a", Applied(9)), "observed it at revision 9"),
+        ] {
+            assert_violation(&[event], watch([(vec![a()], 1)]), reason);
+        }
+        let twice = vec![a(), put_event(6, 11, "a")];
+        assert_violation(
+            &[put(1, 2, "a", Unknown)],
+            watch([(twice, 2)]),
+            "at revisions 10 and 11",
+        );
+        let removed_by = |kind| vec![a(), watch_event(6, 20, kind)];
+        let written = [put(1, 2, "a", Applied(10))];
+        assert_violation(
+            &written,
+            watch([(removed_by(WatchEventKind::Deleted), 2)]),
+            "1 deletes were delivered",
+        );
+        assert_violation(
+            &written,
+            watch([(removed_by(WatchEventKind::Expired), 2)]),
+            "is an expiry",
+        );
+        let ttl_write = [put_with_ttl(1, 2, "a", (100, 200), Applied(10))];
+        let expired = watch([(removed_by(WatchEventKind::Expired), 2)]);
+        assert_eq!(check_watch(&ttl_write, expired), Vec::<String>::new());
+        let deleted = [
+            put(1, 2, "a", Applied(10)),
+            delete(3, 4, WriteCondition::None, Unknown),
+            delete(3, 4, WriteCondition::None, Unknown),
+        ];
+        let mut again = removed_by(WatchEventKind::Deleted);
+        again.push(watch_event(7, 30, WatchEventKind::Deleted));
+        assert_violation(&deleted, watch([(again, 3)]), "a key that did not exist");
+    }
+
+    #[test]
+    fn detects_event_delivered_before_it_is_readable() {
         let events = [
-            put(1, 2, "a", Done(10)),
-            put(3, 20, "b", Done(20)),
+            put(1, 2, "a", Applied(10)),
+            put(3, 20, "b", Applied(20)),
             read(6, 7, Some((10, "a"))),
         ];
-        let told_at = |at| watch([(vec![set(4, 10, "a"), set(at, 20, "b")], 2)]);
-        assert_eq!(findings(&events, told_at(6)), Vec::<String>::new());
-        refused(&events, told_at(5), "found 10");
+        let delivered_at = |at| watch([(vec![put_event(4, 10, "a"), put_event(at, 20, "b")], 2)]);
+        assert_eq!(check_watch(&events, delivered_at(6)), Vec::<String>::new());
+        assert_violation(&events, delivered_at(5), "returned revision 10");
     }
 
     #[test]
-    fn a_transaction_that_is_told_in_pieces_is_found() {
-        let at = |key: &str, mut event: Event| {
+    fn detects_interleaved_transaction_events() {
+        let with_key = |key: &str, mut event: Event| {
             event.key = key.to_owned();
             event
         };
         let events = [
-            at("k", put(1, 2, "a", Done(10))),
-            at("l", put(1, 2, "a", Done(10))),
-            at("m", put(1, 2, "b", Done(10))),
+            with_key("k", put(1, 2, "a", Applied(10))),
+            with_key("l", put(1, 2, "a", Applied(10))),
+            with_key("m", put(1, 2, "b", Applied(10))),
         ];
-        let change = |key: &str, value| Change {
+        let change = |key: &str, value| WatchEvent {
             key: key.to_owned(),
-            ..set(3, 10, value)
+            ..put_event(3, 10, value)
         };
         let (k, l, m) = (change("k", "a"), change("l", "a"), change("m", "b"));
         let together = watch([(vec![m.clone(), k.clone(), l.clone()], 3)]);
-        assert_eq!(findings(&events, together), Vec::<String>::new());
-        refused(&events, watch([(vec![k, m, l], 3)]), "in pieces");
+        assert_eq!(check_watch(&events, together), Vec::<String>::new());
+        assert_violation(&events, watch([(vec![k, m, l], 3)]), "not contiguous");
     }
 }

@@ -1,342 +1,379 @@
-//! Carries a schedule out, and heals what it did.
+//! Executes a fault schedule and undoes each fault when it ends.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::schedule::{Cut, Fault, Planned, Victim};
-use crate::netns_cluster::{Filler, MemberIndex, Role, Site, Sync, Tracer};
-use crate::workload::LETTERS;
+use super::schedule::{Fault, Partition, ScheduledFault, Victim};
+use crate::netns_cluster::{
+    DiskFiller, MemberIndex, MemberRole, NetnsCluster, SyncFault, SyncFaultInjector,
+};
+use crate::workload::KEY_PREFIXES;
 
-/// Free space that a full disk is left with: less than stores keep in reserve.
-const LEFT_FREE_BYTES: u64 = 64 << 20;
+/// Free space left on a full disk. Less than the stores' reserve.
+const FULL_DISK_FREE_BYTES: u64 = 64 << 20;
 
-/// What was done.
+/// Statistics of an executed schedule.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Summary {
-    /// Faults that took place.
+pub struct NemesisSummary {
+    /// Number of faults injected.
     pub faults: usize,
-    /// Faults that could not be made, such as one of a leader that nobody knew.
-    pub missed: usize,
-    /// Times that a store's fsync failed and its process went on as if nothing were: it is the promise that it ends.
+    /// Number of faults that could not be injected, for example because the target leader was
+    /// unknown.
+    pub skipped: usize,
+    /// Number of times a store kept running after a failed fsync. It is required to exit.
     pub survived_failed_syncs: usize,
 }
 
-/// A fault under way.
-struct Underway {
+/// A fault that is currently in effect.
+struct ActiveFault {
     until: Instant,
-    undo: Undo,
+    undo: UndoAction,
 }
 
-/// What ends a fault.
-enum Undo {
+/// The action that ends a fault.
+enum UndoAction {
     Restart(Vec<MemberIndex>),
     Resume(MemberIndex),
-    Mend(BTreeSet<(MemberIndex, MemberIndex)>),
-    LoseNothing,
-    Clocks(Vec<MemberIndex>),
-    Sync(Tracer),
-    FailedSync(Tracer, MemberIndex),
-    Free(Filler),
+    HealPartition(BTreeSet<(MemberIndex, MemberIndex)>),
+    StopPacketLoss,
+    ResetClocks(Vec<MemberIndex>),
+    RestoreSync(SyncFaultInjector),
+    RestartAfterFailedSync(SyncFaultInjector, MemberIndex),
+    FreeDisk(DiskFiller),
 }
 
-/// Faults at work on a site.
+/// Injects faults into a cluster.
 pub struct Nemesis<'a> {
-    site: &'a mut Site,
-    underway: Vec<Underway>,
-    summary: Summary,
+    cluster: &'a mut NetnsCluster,
+    active: Vec<ActiveFault>,
+    summary: NemesisSummary,
 }
 
 impl<'a> Nemesis<'a> {
-    /// For this site.
-    pub fn new(site: &'a mut Site) -> Self {
+    /// Creates a nemesis for `cluster`.
+    pub fn new(cluster: &'a mut NetnsCluster) -> Self {
         Self {
-            site,
-            underway: Vec::new(),
-            summary: Summary::default(),
+            cluster,
+            active: Vec::new(),
+            summary: NemesisSummary::default(),
         }
     }
 
-    /// Carries the schedule out; `tell` hears of each fault when it begins. Every fault is over when this ends.
+    /// Executes the schedule, calling `log` as each fault starts. On success, all faults have
+    /// ended.
     ///
     /// # Errors
-    /// A member ended by itself, or could not be started again.
-    pub async fn run(mut self, schedule: &[Planned], mut tell: impl FnMut(&str)) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
-        for planned in schedule {
-            let due = begun + Duration::from_millis(planned.at_ms);
+    /// Fails if a member exits unexpectedly or cannot be restarted.
+    pub async fn run(
+        mut self,
+        schedule: &[ScheduledFault],
+        mut log: impl FnMut(&str),
+    ) -> anyhow::Result<NemesisSummary> {
+        let started = Instant::now();
+        for scheduled in schedule {
+            let due = started + Duration::from_millis(scheduled.at_ms);
             while Instant::now() < due {
-                self.end_those_over(Instant::now())?;
+                self.undo_expired(Instant::now())?;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            let begin = self.begin(planned.fault).await;
-            match begin {
+            let result = self.inject(scheduled.fault).await;
+            match result {
                 Ok((undo, victim)) => {
-                    tell(&format!("{planned} {victim}"));
+                    log(&format!("{scheduled} {victim}"));
                     self.summary.faults += 1;
-                    self.underway.push(Underway {
-                        until: Instant::now() + Duration::from_millis(planned.lasts_ms),
+                    self.active.push(ActiveFault {
+                        until: Instant::now() + Duration::from_millis(scheduled.duration_ms),
                         undo,
                     });
                 }
                 Err(error) => {
-                    tell(&format!("{planned}: not made: {error:#}"));
-                    self.summary.missed += 1;
+                    log(&format!("{scheduled}: skipped: {error:#}"));
+                    self.summary.skipped += 1;
                 }
             }
         }
-        while !self.underway.is_empty() {
-            self.end_those_over(Instant::now())?;
+        while !self.active.is_empty() {
+            self.undo_expired(Instant::now())?;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(self.summary)
     }
 
-    fn end_those_over(&mut self, now: Instant) -> anyhow::Result<()> {
-        while let Some(over) = self.underway.iter().position(|fault| fault.until <= now) {
-            let fault = self.underway.swap_remove(over);
+    fn undo_expired(&mut self, now: Instant) -> anyhow::Result<()> {
+        while let Some(index) = self.active.iter().position(|fault| fault.until <= now) {
+            let fault = self.active.swap_remove(index);
             self.undo(fault.undo)?;
         }
         self.check_exits()
     }
 
-    /// Nobody ends by itself, but one whose disk is made to fail.
+    /// Fails if a member has exited, unless its fsyncs are being made to fail.
     fn check_exits(&mut self) -> anyhow::Result<()> {
-        for member in self.site.exited() {
+        for member in self.cluster.exited() {
             let expected = self
-                .underway
+                .active
                 .iter()
-                .any(|fault| matches!(fault.undo, Undo::FailedSync(_, victim) if victim == member));
-            ensure!(expected, "{} has ended by itself", self.site.name(member));
+                .any(|fault| matches!(fault.undo, UndoAction::RestartAfterFailedSync(_, victim) if victim == member));
+            ensure!(
+                expected,
+                "{} exited unexpectedly",
+                self.cluster.name(member)
+            );
         }
         Ok(())
     }
 
-    fn undo(&mut self, undo: Undo) -> anyhow::Result<()> {
+    fn undo(&mut self, undo: UndoAction) -> anyhow::Result<()> {
         match undo {
-            Undo::Restart(members) => {
+            UndoAction::Restart(members) => {
                 for member in members {
-                    self.site.restart(member)?;
+                    self.cluster.restart(member)?;
                 }
                 Ok(())
             }
-            Undo::Resume(member) => self.site.resume(member),
-            Undo::Clocks(members) => {
+            UndoAction::Resume(member) => self.cluster.resume(member),
+            UndoAction::ResetClocks(members) => {
                 let mut members = members.into_iter();
-                members.try_for_each(|member| self.site.set_clock(member, 0))
+                members.try_for_each(|member| self.cluster.set_clock_offset(member, 0))
             }
-            Undo::Mend(pairs) => self.site.mend(&pairs),
-            Undo::LoseNothing => self.site.lose(0),
-            Undo::Sync(tracer) => {
-                drop(tracer);
+            UndoAction::HealPartition(links) => self.cluster.heal(&links),
+            UndoAction::StopPacketLoss => self.cluster.set_packet_loss(0),
+            UndoAction::RestoreSync(injector) => {
+                drop(injector);
                 Ok(())
             }
-            Undo::Free(filler) => {
+            UndoAction::FreeDisk(filler) => {
                 drop(filler);
                 Ok(())
             }
-            Undo::FailedSync(tracer, member) => {
-                let has_ended = self.site.exited().contains(&member);
-                self.summary.survived_failed_syncs += usize::from(!has_ended && tracer.has_failed_some());
-                drop(tracer);
-                // It may be about to end.
-                self.site.kill(member)?;
-                self.site.restart(member)
+            UndoAction::RestartAfterFailedSync(injector, member) => {
+                let has_exited = self.cluster.exited().contains(&member);
+                self.summary.survived_failed_syncs +=
+                    usize::from(!has_exited && injector.has_injected_error());
+                drop(injector);
+                // The process may be about to exit.
+                self.cluster.kill(member)?;
+                self.cluster.restart(member)
             }
         }
     }
 
-    async fn begin(&mut self, fault: Fault) -> anyhow::Result<(Undo, String)> {
+    async fn inject(&mut self, fault: Fault) -> anyhow::Result<(UndoAction, String)> {
         let victim = match fault {
             Fault::Kill(victim)
             | Fault::Stop(victim)
             | Fault::Pause(victim)
-            | Fault::Clock(victim, _)
+            | Fault::ClockSkew(victim, _)
             | Fault::SlowSync(victim, _)
             | Fault::FailSync(victim)
-            | Fault::DiskFull(victim) => Some(self.find(victim).await?),
+            | Fault::DiskFull(victim) => Some(self.resolve_victim(victim).await?),
             Fault::KillAll
-            | Fault::KillStoresBut(_)
-            | Fault::ClocksApart(_)
-            | Fault::Cut(_)
-            | Fault::Loss(_) => None,
+            | Fault::KillStoresExcept(_)
+            | Fault::SkewStoreClocks(_)
+            | Fault::Partition(_)
+            | Fault::PacketLoss(_) => None,
         };
-        let name = victim.map_or(String::new(), |victim| self.site.name(victim).to_owned());
+        let name = victim.map_or(String::new(), |victim| self.cluster.name(victim).to_owned());
         let undo = match (fault, victim) {
             (Fault::Kill(_), Some(victim)) => {
-                self.site.kill(victim)?;
-                Undo::Restart(vec![victim])
+                self.cluster.kill(victim)?;
+                UndoAction::Restart(vec![victim])
             }
             (Fault::Stop(_), Some(victim)) => {
-                self.site.stop(victim)?;
-                Undo::Restart(vec![victim])
+                self.cluster.stop(victim)?;
+                UndoAction::Restart(vec![victim])
             }
             (Fault::Pause(_), Some(victim)) => {
-                self.site.pause(victim)?;
-                Undo::Resume(victim)
+                self.cluster.pause(victim)?;
+                UndoAction::Resume(victim)
             }
-            (Fault::Clock(_, seconds), Some(victim)) => {
-                self.site.set_clock(victim, seconds)?;
-                Undo::Clocks(vec![victim])
+            (Fault::ClockSkew(_, seconds), Some(victim)) => {
+                self.cluster.set_clock_offset(victim, seconds)?;
+                UndoAction::ResetClocks(vec![victim])
             }
-            (Fault::SlowSync(_, ms), Some(victim)) => {
-                Undo::Sync(self.site.slow_disk(victim, Sync::Delayed(ms))?)
+            (Fault::SlowSync(_, ms), Some(victim)) => UndoAction::RestoreSync(
+                self.cluster
+                    .inject_sync_fault(victim, SyncFault::Delayed(ms))?,
+            ),
+            (Fault::FailSync(_), Some(victim)) => UndoAction::RestartAfterFailedSync(
+                self.cluster.inject_sync_fault(victim, SyncFault::Fails)?,
+                victim,
+            ),
+            (Fault::DiskFull(_), Some(victim)) => {
+                UndoAction::FreeDisk(self.cluster.fill_disk(victim, FULL_DISK_FREE_BYTES)?)
             }
-            (Fault::FailSync(_), Some(victim)) => {
-                Undo::FailedSync(self.site.slow_disk(victim, Sync::Fails)?, victim)
+            (Fault::PacketLoss(percent), _) => {
+                self.cluster.set_packet_loss(percent)?;
+                UndoAction::StopPacketLoss
             }
-            (Fault::DiskFull(_), Some(victim)) => Undo::Free(self.site.fill_disk(victim, LEFT_FREE_BYTES)?),
-            (Fault::Loss(percent), _) => {
-                self.site.lose(percent)?;
-                Undo::LoseNothing
+            (Fault::Partition(partition), _) => {
+                let links = self.partitioned_links(partition).await?;
+                self.cluster.partition(&links)?;
+                UndoAction::HealPartition(links)
             }
-            (Fault::Cut(cut), _) => {
-                let pairs = self.pairs(cut).await?;
-                self.site.cut(&pairs)?;
-                Undo::Mend(pairs)
-            }
-            (Fault::ClocksApart(seconds), _) => {
-                let stores = self.site.of(Role::Store);
+            (Fault::SkewStoreClocks(seconds), _) => {
+                let stores = self.cluster.with_role(MemberRole::Store);
                 for (store, number) in stores.iter().zip(-1..) {
-                    self.site.set_clock(*store, seconds * number)?;
+                    self.cluster.set_clock_offset(*store, seconds * number)?;
                 }
-                Undo::Clocks(stores)
+                UndoAction::ResetClocks(stores)
             }
-            (Fault::KillStoresBut(number), _) => {
-                let mut stores = self.site.of(Role::Store);
+            (Fault::KillStoresExcept(number), _) => {
+                let mut stores = self.cluster.with_role(MemberRole::Store);
                 stores.remove(number % stores.len());
                 self.kill(stores)?
             }
             (_, _) => {
-                let roles = [Role::Placement, Role::Store, Role::Router].into_iter();
-                let all = roles.flat_map(|role| self.site.of(role)).collect();
+                let roles =
+                    [MemberRole::Placement, MemberRole::Store, MemberRole::Router].into_iter();
+                let all = roles
+                    .flat_map(|role| self.cluster.with_role(role))
+                    .collect();
                 self.kill(all)?
             }
         };
         Ok((undo, name))
     }
 
-    fn kill(&mut self, members: Vec<MemberIndex>) -> anyhow::Result<Undo> {
+    fn kill(&mut self, members: Vec<MemberIndex>) -> anyhow::Result<UndoAction> {
         for member in &members {
-            self.site.kill(*member)?;
+            self.cluster.kill(*member)?;
         }
-        Ok(Undo::Restart(members))
+        Ok(UndoAction::Restart(members))
     }
 
-    async fn find(&self, victim: Victim) -> anyhow::Result<MemberIndex> {
+    async fn resolve_victim(&self, victim: Victim) -> anyhow::Result<MemberIndex> {
         let one_of = |role, number: usize| {
-            let members = self.site.of(role);
+            let members = self.cluster.with_role(role);
             members[number % members.len()]
         };
         match victim {
-            Victim::Store(number) => Ok(one_of(Role::Store, number)),
-            Victim::Router(number) => Ok(one_of(Role::Router, number)),
-            Victim::Placement(number) => Ok(one_of(Role::Placement, number)),
-            Victim::Leader(letter) => self.leader(letter).await,
+            Victim::Store(number) => Ok(one_of(MemberRole::Store, number)),
+            Victim::Router(number) => Ok(one_of(MemberRole::Router, number)),
+            Victim::Placement(number) => Ok(one_of(MemberRole::Placement, number)),
+            Victim::Leader(prefix) => self.find_leader(prefix).await,
             Victim::PlacementLeader => {
-                let cluster = self.ask("/v1/cluster").await?;
-                let leader = cluster["leader"].as_str().context("no leader")?;
-                self.site.named(leader).context("an unknown leader")
+                let info = self.query_placement("/v1/cluster").await?;
+                let leader = info["leader"].as_str().context("no placement leader")?;
+                self.cluster
+                    .find_by_name(leader)
+                    .context("unknown placement leader")
             }
         }
     }
 
-    /// Looks for the leader of a letter's range for a second: it may be changing.
-    async fn leader(&self, letter: usize) -> anyhow::Result<MemberIndex> {
-        let begun = Instant::now();
+    /// Returns the leader of the range that holds a key prefix. Retries for one second, because the
+    /// leader may be changing.
+    async fn find_leader(&self, prefix: usize) -> anyhow::Result<MemberIndex> {
+        let started = Instant::now();
         loop {
-            match self.leader_now(letter).await {
-                Err(_) if begun.elapsed() < Duration::from_secs(1) => {
+            match self.try_find_leader(prefix).await {
+                Err(_) if started.elapsed() < Duration::from_secs(1) => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                found => return found,
+                result => return result,
             }
         }
     }
 
-    async fn leader_now(&self, letter: usize) -> anyhow::Result<MemberIndex> {
-        let key = format!("{}-", LETTERS[letter % LETTERS.len()]);
-        let ranges = self.ask(&format!("/v1/ranges?key={key}")).await?;
+    async fn try_find_leader(&self, prefix: usize) -> anyhow::Result<MemberIndex> {
+        let key = format!("{}-", KEY_PREFIXES[prefix % KEY_PREFIXES.len()]);
+        let ranges = self
+            .query_placement(&format!("/v1/ranges?key={key}"))
+            .await?;
         let id = ranges["items"][0]["leader_store"]
             .as_u64()
-            .context("no leader is known")?;
-        let stores = self.ask("/v1/stores").await?;
-        let stores = stores["items"].as_array().context("no stores")?;
+            .context("the range has no known leader")?;
+        let stores = self.query_placement("/v1/stores").await?;
+        let stores = stores["items"]
+            .as_array()
+            .context("response has no `items`")?;
         let store = stores
             .iter()
             .find(|store| store["id"] == id)
-            .context("no store")?;
-        let name = store["name"].as_str().context("no name")?;
-        self.site.named(name).context("an unknown store")
+            .context("the leader's store is not listed")?;
+        let name = store["name"].as_str().context("store has no `name`")?;
+        self.cluster.find_by_name(name).context("unknown store")
     }
 
-    /// Asks one placement member after the other.
-    async fn ask(&self, path: &str) -> anyhow::Result<serde_json::Value> {
-        for admin in self.site.admins() {
-            let answer = tokio::time::timeout(Duration::from_millis(500), admin.get(path)).await;
-            if let Ok(Ok(answer)) = answer {
-                return Ok(answer);
+    /// Sends a GET to each placement member until one responds.
+    async fn query_placement(&self, path: &str) -> anyhow::Result<serde_json::Value> {
+        for admin in self.cluster.admins() {
+            let response = tokio::time::timeout(Duration::from_millis(500), admin.get(path)).await;
+            if let Ok(Ok(response)) = response {
+                return Ok(response);
             }
         }
-        anyhow::bail!("no placement member answers")
+        anyhow::bail!("no placement member responded")
     }
 
-    /// The pairs whose packets a partition drops: from the first, to the second.
-    async fn pairs(&self, cut: Cut) -> anyhow::Result<BTreeSet<(MemberIndex, MemberIndex)>> {
+    /// Returns the (source, destination) pairs whose packets a partition drops.
+    async fn partitioned_links(
+        &self,
+        partition: Partition,
+    ) -> anyhow::Result<BTreeSet<(MemberIndex, MemberIndex)>> {
         let [placements, stores, routers] =
-            [Role::Placement, Role::Store, Role::Router].map(|role| self.site.of(role));
+            [MemberRole::Placement, MemberRole::Store, MemberRole::Router]
+                .map(|role| self.cluster.with_role(role));
         let all: Vec<MemberIndex> = [&placements[..], &stores, &routers].concat();
-        let others = |some: &[MemberIndex]| -> Vec<MemberIndex> {
+        let others = |side: &[MemberIndex]| -> Vec<MemberIndex> {
             let others = all.iter().copied();
-            others.filter(|member| !some.contains(member)).collect()
+            others.filter(|member| !side.contains(member)).collect()
         };
-        Ok(match cut {
-            Cut::LeaderAlone(letter) => {
-                let leader = [self.leader(letter).await?];
+        Ok(match partition {
+            Partition::IsolateLeader(prefix) => {
+                let leader = [self.find_leader(prefix).await?];
                 between(&leader, &others(&leader))
             }
-            Cut::LeaderWithRouter(letter) => {
-                let pair = [self.leader(letter).await?, routers[letter % routers.len()]];
+            Partition::IsolateLeaderWithRouter(prefix) => {
+                let pair = [
+                    self.find_leader(prefix).await?,
+                    routers[prefix % routers.len()],
+                ];
                 between(&pair, &others(&pair))
             }
-            Cut::Halves => {
+            Partition::Halves => {
                 let half: Vec<MemberIndex> = all.iter().copied().step_by(2).collect();
                 between(&half, &others(&half))
             }
-            Cut::Ring => {
-                let far = |(at, from): (usize, &MemberIndex)| {
-                    let opposite = stores[(at + stores.len() / 2) % stores.len()];
+            Partition::Ring => {
+                let opposite_links = |(index, from): (usize, &MemberIndex)| {
+                    let opposite = stores[(index + stores.len() / 2) % stores.len()];
                     between(&[*from], &[opposite])
                 };
-                stores.iter().enumerate().flat_map(far).collect()
+                stores.iter().enumerate().flat_map(opposite_links).collect()
             }
-            Cut::FromLeader(letter) => {
-                let leader = [self.leader(letter).await?];
+            Partition::DropFromLeader(prefix) => {
+                let leader = [self.find_leader(prefix).await?];
                 one_way(&leader, &others(&leader))
             }
-            Cut::ToLeader(letter) => {
-                let leader = [self.leader(letter).await?];
+            Partition::DropToLeader(prefix) => {
+                let leader = [self.find_leader(prefix).await?];
                 one_way(&others(&leader), &leader)
             }
-            Cut::StoresOnly => one_way(&stores, &stores),
-            Cut::RouterFromLeader(letter) => {
-                between(&[self.leader(letter).await?], &[routers[letter % routers.len()]])
-            }
-            Cut::PlacementFromRouters => between(&placements, &routers),
-            Cut::PlacementFromStores => between(&placements, &stores),
-            Cut::PlacementAway => between(&placements, &others(&placements)),
+            Partition::BetweenStores => one_way(&stores, &stores),
+            Partition::RouterFromLeader(prefix) => between(
+                &[self.find_leader(prefix).await?],
+                &[routers[prefix % routers.len()]],
+            ),
+            Partition::PlacementFromRouters => between(&placements, &routers),
+            Partition::PlacementFromStores => between(&placements, &stores),
+            Partition::IsolatePlacement => between(&placements, &others(&placements)),
         })
     }
 }
 
 fn one_way(from: &[MemberIndex], to: &[MemberIndex]) -> BTreeSet<(MemberIndex, MemberIndex)> {
-    let pairs = from.iter().flat_map(|from| to.iter().map(|to| (*from, *to)));
-    pairs.filter(|(from, to)| from != to).collect()
+    let links = from
+        .iter()
+        .flat_map(|from| to.iter().map(|to| (*from, *to)));
+    links.filter(|(from, to)| from != to).collect()
 }
 
-fn between(some: &[MemberIndex], others: &[MemberIndex]) -> BTreeSet<(MemberIndex, MemberIndex)> {
-    let mut pairs = one_way(some, others);
-    pairs.extend(one_way(others, some));
-    pairs
+fn between(side: &[MemberIndex], others: &[MemberIndex]) -> BTreeSet<(MemberIndex, MemberIndex)> {
+    let mut links = one_way(side, others);
+    links.extend(one_way(others, side));
+    links
 }

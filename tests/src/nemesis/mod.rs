@@ -1,9 +1,11 @@
-//! What breaks a cluster on purpose: a [`schedule`](mod@schedule) that a seed decides, and [`executor`] that carries it out on a
-//! [`Site`](crate::netns_cluster::Site), while [`admin_ops`] split, merge and move its ranges all along.
+//! Fault injection, after Jepsen's nemesis. [`schedule`](mod@schedule) derives a fault schedule
+//! from a seed, and [`executor`] executes it on a
+//! [`NetnsCluster`](crate::netns_cluster::NetnsCluster). Meanwhile, [`admin_ops`] continuously
+//! splits, merges and moves ranges.
 
 pub mod admin_ops;
 pub mod executor;
 pub mod schedule;
 
-pub use executor::{Nemesis, Summary};
-pub use schedule::{Cut, Fault, Planned, Victim, schedule};
+pub use executor::{Nemesis, NemesisSummary};
+pub use schedule::{Fault, Partition, ScheduledFault, Victim, schedule};

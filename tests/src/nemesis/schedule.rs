@@ -1,4 +1,4 @@
-//! Which fault happens when: a function of the seed, the duration and how harsh it is to be.
+//! Fault schedules: a pure function of the seed, the duration and the number of concurrent faults.
 
 use std::fmt;
 
@@ -6,178 +6,183 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// Who suffers.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// The store that leads the range of this letter at that moment.
+    /// The store that currently leads the range of the key prefix with this index.
     Leader(usize),
-    /// A store.
+    /// A store, by index.
     Store(usize),
-    /// The leading placement member.
+    /// The placement leader.
     PlacementLeader,
-    /// A placement member.
+    /// A placement member, by index.
     Placement(usize),
-    /// A router.
+    /// A router, by index.
     Router(usize),
 }
 
-/// Between whom packets are dropped.
+/// A network partition. A variant's index selects a key prefix, and "the leader" is the leader of
+/// that prefix's range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
-    /// The leader of a letter's range and everybody else.
-    LeaderAlone(usize),
-    /// The leader with one router, and everybody else: clients of that router know of nobody newer.
-    LeaderWithRouter(usize),
-    /// Every other member, and the rest.
+pub enum Partition {
+    /// Isolates the leader from all other members.
+    IsolateLeader(usize),
+    /// Isolates the leader together with one router, whose clients therefore never learn of a new
+    /// leader.
+    IsolateLeaderWithRouter(usize),
+    /// Separates every second member from the rest.
     Halves,
-    /// Each store sees only its two neighbours.
+    /// Each store can reach only its two neighbors among the stores.
     Ring,
-    /// The leader is not heard.
-    FromLeader(usize),
-    /// The leader hears nobody.
-    ToLeader(usize),
-    /// Stores don't see each other; everybody sees them.
-    StoresOnly,
-    /// A router and the leader of a letter's range.
+    /// Drops all packets from the leader.
+    DropFromLeader(usize),
+    /// Drops all packets to the leader.
+    DropToLeader(usize),
+    /// Stores cannot reach each other, but all other members can reach them.
+    BetweenStores,
+    /// Separates one router from the leader.
     RouterFromLeader(usize),
-    /// The placement members and the routers, who have to learn from stores alone what changes.
+    /// Separates the placement members from the routers, which must learn of range changes from the
+    /// stores alone.
     PlacementFromRouters,
-    /// The placement members and the stores.
+    /// Separates the placement members from the stores.
     PlacementFromStores,
-    /// The placement members and everybody else.
-    PlacementAway,
+    /// Isolates the placement members from all other members.
+    IsolatePlacement,
 }
 
-/// What goes wrong.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// kill -9, and a start when the fault is over.
+    /// SIGKILL, followed by a restart when the fault ends.
     Kill(Victim),
-    /// SIGTERM, as for an upgrade, and a start when the fault is over.
+    /// SIGTERM, as in a rolling upgrade, followed by a restart when the fault ends.
     Stop(Victim),
-    /// kill -9 of every process.
+    /// SIGKILL of every process.
     KillAll,
-    /// kill -9 of all stores but one: most ranges lose their majority for a while.
-    KillStoresBut(usize),
-    /// SIGSTOP.
+    /// SIGKILL of all stores except one. Most ranges temporarily lose quorum.
+    KillStoresExcept(usize),
+    /// SIGSTOP, followed by SIGCONT when the fault ends.
     Pause(Victim),
-    /// A partition.
-    Cut(Cut),
-    /// So many of a hundred packets between members are lost.
-    Loss(u8),
-    /// A wall clock is off by so many seconds.
-    Clock(Victim, i64),
-    /// The wall clocks of any two stores are so many seconds apart, or a multiple.
-    ClocksApart(i64),
-    /// Each fsync takes so many milliseconds more.
+    /// A network partition.
+    Partition(Partition),
+    /// Drops this percentage of the packets between members.
+    PacketLoss(u8),
+    /// Offsets one member's wall clock by this many seconds.
+    ClockSkew(Victim, i64),
+    /// Offsets the stores' wall clocks so that any two differ by a multiple of this many seconds.
+    SkewStoreClocks(i64),
+    /// Delays each fsync by this many milliseconds.
     SlowSync(Victim, u64),
-    /// Each fsync fails: the process must end.
+    /// Fails each fsync. The process must exit.
     FailSync(Victim),
-    /// A store's disk is full but for less than its reserve.
+    /// Fills a store's disk until less than its reserve is free.
     DiskFull(Victim),
 }
 
-/// A fault and when.
+/// A fault with its start time and duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Planned {
-    /// Milliseconds after the start.
+pub struct ScheduledFault {
+    /// Start time, in milliseconds since the start of the schedule.
     pub at_ms: u64,
-    /// How long it lasts, milliseconds.
-    pub lasts_ms: u64,
-    /// What.
+    /// Duration in milliseconds.
+    pub duration_ms: u64,
+    /// The fault to inject.
     pub fault: Fault,
 }
 
-impl fmt::Display for Planned {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
             "{:>7.1} s, for {:>4.1} s: {:?}",
             self.at_ms as f64 / 1e3,
-            self.lasts_ms as f64 / 1e3,
+            self.duration_ms as f64 / 1e3,
             self.fault
         )
     }
 }
 
-/// Two election timeouts, and a bit: long enough for another leader.
+/// Slightly more than two election timeouts, which is long enough to elect a new leader.
 const PAUSE_MS: u64 = 2_000;
 
-/// The faults of this many milliseconds. Every kind has had its turn before one has its second; from harshness 2 on, so many
-/// happen side by side.
-pub fn schedule(seed: u64, duration_ms: u64, harshness: u8) -> Vec<Planned> {
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut planned = Vec::new();
-    for _ in 0..harshness.max(1) {
-        let (mut at_ms, mut deck) = (random.random_range(1_000..3_000), Vec::new());
+/// Returns a schedule that fits in `total_ms`. It overlays `concurrency` independent sequences of
+/// faults. Each sequence uses every kind of fault once before it repeats any.
+pub fn schedule(seed: u64, total_ms: u64, concurrency: u8) -> Vec<ScheduledFault> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut scheduled = Vec::new();
+    for _ in 0..concurrency.max(1) {
+        let (mut at_ms, mut deck) = (rng.random_range(1_000..3_000), Vec::new());
         loop {
             if deck.is_empty() {
-                deck = kinds(&mut random);
-                deck.shuffle(&mut random);
+                deck = fault_kinds(&mut rng);
+                deck.shuffle(&mut rng);
             }
-            let Some((fault, lasts_ms)) = deck.pop() else {
+            let Some((fault, duration_ms)) = deck.pop() else {
                 break;
             };
-            let lasts_ms = lasts_ms * random.random_range(70..130) / 100;
-            if at_ms + lasts_ms > duration_ms {
+            let duration_ms = duration_ms * rng.random_range(70..130) / 100;
+            if at_ms + duration_ms > total_ms {
                 break;
             }
-            planned.push(Planned {
+            scheduled.push(ScheduledFault {
                 at_ms,
-                lasts_ms,
+                duration_ms,
                 fault,
             });
-            at_ms += lasts_ms + random.random_range(500..3_000);
+            at_ms += duration_ms + rng.random_range(500..3_000);
         }
     }
-    planned.sort_by_key(|planned| planned.at_ms);
-    planned
+    scheduled.sort_by_key(|scheduled| scheduled.at_ms);
+    scheduled
 }
 
-/// One of each kind, and how long it lasts on average.
-fn kinds(random: &mut StdRng) -> Vec<(Fault, u64)> {
-    let mut letter = || random.random_range(0..5);
-    let cuts = [
-        Cut::LeaderAlone(letter()),
-        Cut::LeaderWithRouter(letter()),
-        Cut::Halves,
-        Cut::Ring,
-        Cut::FromLeader(letter()),
-        Cut::ToLeader(letter()),
-        Cut::StoresOnly,
-        Cut::RouterFromLeader(letter()),
-        Cut::PlacementFromRouters,
-        Cut::PlacementFromStores,
-        Cut::PlacementAway,
+/// Returns one fault of each kind, with its mean duration in milliseconds.
+fn fault_kinds(rng: &mut StdRng) -> Vec<(Fault, u64)> {
+    let mut random_index = || rng.random_range(0..5);
+    let partitions = [
+        Partition::IsolateLeader(random_index()),
+        Partition::IsolateLeaderWithRouter(random_index()),
+        Partition::Halves,
+        Partition::Ring,
+        Partition::DropFromLeader(random_index()),
+        Partition::DropToLeader(random_index()),
+        Partition::BetweenStores,
+        Partition::RouterFromLeader(random_index()),
+        Partition::PlacementFromRouters,
+        Partition::PlacementFromStores,
+        Partition::IsolatePlacement,
     ];
-    let mut kinds: Vec<(Fault, u64)> = cuts.map(|cut| (Fault::Cut(cut), 5_000)).into();
+    let mut kinds: Vec<(Fault, u64)> = partitions
+        .map(|partition| (Fault::Partition(partition), 5_000))
+        .into();
     kinds.extend([
-        (Fault::Kill(Victim::Leader(letter())), 3_000),
-        (Fault::Kill(Victim::Leader(letter())), 500),
-        (Fault::Kill(Victim::Store(letter())), 3_000),
+        (Fault::Kill(Victim::Leader(random_index())), 3_000),
+        (Fault::Kill(Victim::Leader(random_index())), 500),
+        (Fault::Kill(Victim::Store(random_index())), 3_000),
         (Fault::Kill(Victim::PlacementLeader), 3_000),
-        (Fault::Kill(Victim::Router(letter())), 1_000),
-        (Fault::Stop(Victim::Leader(letter())), 3_000),
+        (Fault::Kill(Victim::Router(random_index())), 1_000),
+        (Fault::Stop(Victim::Leader(random_index())), 3_000),
         (Fault::Stop(Victim::PlacementLeader), 1_000),
-        (Fault::Stop(Victim::Router(letter())), 1_000),
+        (Fault::Stop(Victim::Router(random_index())), 1_000),
         (Fault::KillAll, 500),
-        (Fault::Kill(Victim::Leader(letter())), 50),
-        (Fault::KillStoresBut(letter()), 1_500),
-        (Fault::ClocksApart(2), 8_000),
-        (Fault::Pause(Victim::Leader(letter())), PAUSE_MS),
-        (Fault::Pause(Victim::Leader(letter())), 700),
-        (Fault::Pause(Victim::Leader(letter())), PAUSE_MS),
+        (Fault::Kill(Victim::Leader(random_index())), 50),
+        (Fault::KillStoresExcept(random_index()), 1_500),
+        (Fault::SkewStoreClocks(2), 8_000),
+        (Fault::Pause(Victim::Leader(random_index())), PAUSE_MS),
+        (Fault::Pause(Victim::Leader(random_index())), 700),
+        (Fault::Pause(Victim::Leader(random_index())), PAUSE_MS),
         (Fault::Pause(Victim::PlacementLeader), PAUSE_MS),
-        (Fault::Pause(Victim::Router(letter())), PAUSE_MS),
-        (Fault::Loss(5), 5_000),
-        (Fault::Loss(25), 4_000),
-        (Fault::Clock(Victim::Leader(letter()), 600), 4_000),
-        (Fault::Clock(Victim::Store(letter()), -600), 4_000),
-        (Fault::Clock(Victim::PlacementLeader, 600), 4_000),
-        (Fault::SlowSync(Victim::Leader(letter()), 300), 4_000),
-        (Fault::SlowSync(Victim::Store(letter()), 5_000), 8_000),
-        (Fault::FailSync(Victim::Leader(letter())), 3_000),
-        (Fault::DiskFull(Victim::Store(letter())), 5_000),
+        (Fault::Pause(Victim::Router(random_index())), PAUSE_MS),
+        (Fault::PacketLoss(5), 5_000),
+        (Fault::PacketLoss(25), 4_000),
+        (Fault::ClockSkew(Victim::Leader(random_index()), 600), 4_000),
+        (Fault::ClockSkew(Victim::Store(random_index()), -600), 4_000),
+        (Fault::ClockSkew(Victim::PlacementLeader, 600), 4_000),
+        (Fault::SlowSync(Victim::Leader(random_index()), 300), 4_000),
+        (Fault::SlowSync(Victim::Store(random_index()), 5_000), 8_000),
+        (Fault::FailSync(Victim::Leader(random_index())), 3_000),
+        (Fault::DiskFull(Victim::Store(random_index())), 5_000),
     ]);
     kinds
 }
@@ -187,36 +192,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_schedule_and_another_another() {
+    fn schedule_is_determined_by_the_seed() {
         let minute = 60_000;
         assert_eq!(schedule(5, minute, 2), schedule(5, minute, 2));
         assert_ne!(schedule(5, minute, 2), schedule(6, minute, 2));
     }
 
     #[test]
-    fn every_kind_has_its_turn_and_nothing_outlasts_the_run() {
+    fn schedule_covers_every_kind_and_ends_in_time() {
         let duration = 400_000;
-        let planned = schedule(9, duration, 1);
-        let kinds = kinds(&mut StdRng::seed_from_u64(0));
+        let scheduled = schedule(9, duration, 1);
+        let kinds = fault_kinds(&mut StdRng::seed_from_u64(0));
         for (kind, _) in kinds {
-            let happened = planned
-                .iter()
-                .any(|planned| std::mem::discriminant(&planned.fault) == std::mem::discriminant(&kind));
-            assert!(happened, "{kind:?}");
+            let is_scheduled = scheduled.iter().any(|scheduled| {
+                std::mem::discriminant(&scheduled.fault) == std::mem::discriminant(&kind)
+            });
+            assert!(is_scheduled, "{kind:?}");
         }
         assert!(
-            planned
+            scheduled
                 .iter()
-                .all(|planned| planned.at_ms + planned.lasts_ms <= duration)
+                .all(|scheduled| scheduled.at_ms + scheduled.duration_ms <= duration)
         );
     }
 
     #[test]
-    fn alone_faults_follow_each_other_and_harsher_ones_overlap() {
-        let overlap = |planned: &[Planned]| {
-            planned
+    fn faults_overlap_only_with_concurrency() {
+        let overlap = |scheduled: &[ScheduledFault]| {
+            scheduled
                 .windows(2)
-                .any(|pair| pair[0].at_ms + pair[0].lasts_ms > pair[1].at_ms)
+                .any(|pair| pair[0].at_ms + pair[0].duration_ms > pair[1].at_ms)
         };
         assert!(!overlap(&schedule(1, 300_000, 1)));
         assert!(overlap(&schedule(1, 300_000, 2)));

@@ -1,5 +1,6 @@
-//! A cluster whose every member has a network of its own: a process in a network namespace with one address, behind a bridge, so that
-//! packets between any two members can be dropped, in either direction. Linux alone, and root alone: see [`network::enclose`].
+//! A test cluster in Linux network namespaces. Each member has its own namespace and IP address on
+//! a shared bridge, so packets between any two members can be dropped in either direction. Requires
+//! root; see [`network::enter_namespaces`].
 
 mod disk_faults;
 pub mod network;
@@ -10,192 +11,212 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-pub use disk_faults::{Filler, Tracer};
-use network::Network;
-use process::Process;
-pub use process::Role;
+pub use disk_faults::{DiskFiller, SyncFaultInjector};
+use network::BridgeNetwork;
+use process::MemberProcess;
+pub use process::MemberRole;
 
 use crate::{Admin, Client};
 
-/// How large a cluster, and what is wrong with it.
+/// Size and configuration of a [`NetnsCluster`].
 #[derive(Clone, Debug)]
-pub struct Plan {
-    /// Stores.
+pub struct NetnsOptions {
+    /// Number of stores.
     pub stores: usize,
-    /// Placement members.
+    /// Number of placement members.
     pub placements: usize,
-    /// Routers.
+    /// Number of routers.
     pub routers: usize,
-    /// What goes wrong in stores, as `FAILPOINTS` has it: see `store/src/failpoint.rs`.
-    pub faults: String,
-    /// Another version's program: members change between the two whenever they are started.
-    pub beside: Option<PathBuf>,
+    /// Value of the `FAILPOINTS` environment variable for the stores.
+    pub failpoints: String,
+    /// The binary of another version. If set, members switch between the two versions at every
+    /// start.
+    pub other_version: Option<PathBuf>,
 }
 
-impl Default for Plan {
+impl Default for NetnsOptions {
     fn default() -> Self {
         Self {
             stores: 4,
             placements: 3,
             routers: 2,
-            faults: String::new(),
-            beside: None,
+            failpoints: String::new(),
+            other_version: None,
         }
     }
 }
 
-/// A member, by its place in the site.
+/// The index of a member in a [`NetnsCluster`].
 pub type MemberIndex = usize;
 
-/// The cluster and its networks.
-pub struct Site {
+/// A running cluster and its network.
+pub struct NetnsCluster {
     dir: PathBuf,
-    // Before what they run in.
-    processes: Vec<Process>,
-    network: Network,
+    // Declared first, so that the processes are dropped before their namespaces.
+    processes: Vec<MemberProcess>,
+    network: BridgeNetwork,
 }
 
-impl Site {
-    /// Starts a cluster with `program` in `dir` and waits until its first range has a replica on three stores.
+impl NetnsCluster {
+    /// Starts a cluster with `program` in `dir` and waits until its first range is replicated on
+    /// three stores.
     ///
     /// # Errors
-    /// Networks can't be made here, or the cluster does not come up.
-    pub async fn start(program: &Path, dir: &Path, plan: Plan) -> anyhow::Result<Self> {
+    /// Fails if the namespaces cannot be created or the cluster does not start.
+    pub async fn start(program: &Path, dir: &Path, options: NetnsOptions) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir.join("logs"))?;
-        // A build during the run changes nothing for it, and what is kept of a failure has the program that failed.
+        // Run a copy, so that a rebuild cannot affect the run and the artifacts of a failure
+        // include the binary.
         let copy = dir.join("holdfast");
         std::fs::copy(program, &copy)?;
-        let processes = process::lay_out(&copy, dir, &plan);
-        let network = Network::build(processes.len())?;
-        let mut site = Self {
+        let processes = process::configure_members(&copy, dir, &options);
+        let network = BridgeNetwork::build(processes.len())?;
+        let mut cluster = Self {
             dir: dir.to_owned(),
             network,
             processes,
         };
-        for process in &mut site.processes {
+        for process in &mut cluster.processes {
             process.prepare()?;
             process.start()?;
         }
-        site.admin()
-            .settled(plan.stores.min(3), Duration::from_secs(60))
+        cluster
+            .admin()
+            .wait_settled(options.stores.min(3), Duration::from_secs(60))
             .await
-            .context("the cluster did not come up")?;
-        for router in site.of(Role::Router) {
-            site.answers(router).await?;
+            .context("the cluster did not start")?;
+        for router in cluster.with_role(MemberRole::Router) {
+            cluster.wait_for_router(router).await?;
         }
-        Ok(site)
+        Ok(cluster)
     }
 
-    async fn answers(&self, router: MemberIndex) -> anyhow::Result<()> {
-        let (client, begun) = (Client::new(self.processes[router].url()), Instant::now());
-        while client.get("0").await.map(|answer| answer.status).unwrap_or(0) != 404 {
+    async fn wait_for_router(&self, router: MemberIndex) -> anyhow::Result<()> {
+        let (client, started) = (Client::new(self.processes[router].url()), Instant::now());
+        while client
+            .get("0")
+            .await
+            .map(|response| response.status)
+            .unwrap_or(0)
+            != 404
+        {
             ensure!(
-                begun.elapsed() < Duration::from_secs(30),
-                "a router does not answer"
+                started.elapsed() < Duration::from_secs(30),
+                "a router is not responding"
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
 
-    /// Where everything lies.
+    /// Returns the directory with the cluster's data and logs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The members with a role, in order.
-    pub fn of(&self, role: Role) -> Vec<MemberIndex> {
+    /// Returns the members with this role, in order.
+    pub fn with_role(&self, role: MemberRole) -> Vec<MemberIndex> {
         (0..self.processes.len())
             .filter(|member| self.processes[*member].role == role)
             .collect()
     }
 
-    /// A member's name.
+    /// Returns a member's name.
     pub fn name(&self, member: MemberIndex) -> &str {
         &self.processes[member].name
     }
 
-    /// The member with this name.
-    pub fn named(&self, name: &str) -> Option<MemberIndex> {
-        self.processes.iter().position(|process| process.name == name)
+    /// Returns the member with this name.
+    pub fn find_by_name(&self, name: &str) -> Option<MemberIndex> {
+        self.processes
+            .iter()
+            .position(|process| process.name == name)
     }
 
-    /// Where routers serve clients.
-    pub fn routers(&self) -> Vec<String> {
-        let routers = self.of(Role::Router).into_iter();
+    /// Returns the base URLs of the routers.
+    pub fn router_urls(&self) -> Vec<String> {
+        let routers = self.with_role(MemberRole::Router).into_iter();
         routers.map(|router| self.processes[router].url()).collect()
     }
 
-    /// A client of the first placement member.
+    /// Returns a client for the first placement member.
     pub fn admin(&self) -> Admin {
         self.admins().swap_remove(0)
     }
 
-    /// Clients of every placement member.
+    /// Returns a client for each placement member.
     pub fn admins(&self) -> Vec<Admin> {
-        let members = self.of(Role::Placement).into_iter();
+        let members = self.with_role(MemberRole::Placement).into_iter();
         members
             .map(|member| Admin::new(self.processes[member].url()))
             .collect()
     }
 
-    /// kill -9.
+    /// Sends SIGKILL to a member.
     pub fn kill(&mut self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].kill()
     }
 
-    /// SIGTERM: it hands over what it leads and ends, while others go on.
+    /// Sends SIGTERM to a member, which transfers its leaders away and exits. Does not wait.
     pub fn stop(&mut self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].stop()
     }
 
-    /// Starts a member again that was killed or has exited, or was stopped, once it has ended; nothing if it runs.
+    /// Restarts a member that was killed, exited or was stopped, first waiting for a graceful
+    /// shutdown to finish. Does nothing if the member is running.
     pub fn restart(&mut self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].start()
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP to a member.
     pub fn pause(&self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].pause()
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT to a member.
     pub fn resume(&self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].resume()
     }
 
-    /// Drops every packet from the first to the second of each pair, until they are [mended](Self::mend).
-    pub fn cut(&mut self, pairs: &BTreeSet<(MemberIndex, MemberIndex)>) -> anyhow::Result<()> {
-        self.network.cut(pairs)
+    /// Drops all packets on each (source, destination) link until it is [healed](Self::heal).
+    pub fn partition(
+        &mut self,
+        links: &BTreeSet<(MemberIndex, MemberIndex)>,
+    ) -> anyhow::Result<()> {
+        self.network.partition(links)
     }
 
-    /// Ends a cut of these pairs; what another one drops goes on being dropped.
-    pub fn mend(&mut self, pairs: &BTreeSet<(MemberIndex, MemberIndex)>) -> anyhow::Result<()> {
-        self.network.mend(pairs)
+    /// Ends one partition of these links. A link stays down if another partition also covers it.
+    pub fn heal(&mut self, links: &BTreeSet<(MemberIndex, MemberIndex)>) -> anyhow::Result<()> {
+        self.network.heal(links)
     }
 
-    /// Loses so many of a hundred packets between members.
-    pub fn lose(&mut self, percent: u8) -> anyhow::Result<()> {
-        self.network.lose(percent)
+    /// Drops this percentage of the packets between members.
+    pub fn set_packet_loss(&mut self, percent: u8) -> anyhow::Result<()> {
+        self.network.set_packet_loss(percent)
     }
 
-    /// Sets a member's wall clock off by so much; only its wall clock.
-    pub fn set_clock(&self, member: MemberIndex, seconds: i64) -> anyhow::Result<()> {
-        self.processes[member].set_clock(seconds)
+    /// Offsets a member's wall clock by `seconds`. Its monotonic clock is unaffected.
+    pub fn set_clock_offset(&self, member: MemberIndex, seconds: i64) -> anyhow::Result<()> {
+        self.processes[member].set_clock_offset(seconds)
     }
 
-    /// Makes a member's synchronous writes take so long, or fail, until the answer is dropped.
-    pub fn slow_disk(&self, member: MemberIndex, sync: Sync) -> anyhow::Result<Tracer> {
+    /// Delays or fails a member's fsyncs until the returned guard is dropped.
+    pub fn inject_sync_fault(
+        &self,
+        member: MemberIndex,
+        fault: SyncFault,
+    ) -> anyhow::Result<SyncFaultInjector> {
         let process = &self.processes[member];
-        Tracer::attach(process.pid().context("it does not run")?, sync)
+        SyncFaultInjector::attach(process.pid().context("the process is not running")?, fault)
     }
 
-    /// Fills a store's disk but for so much, until the answer is dropped.
-    pub fn fill_disk(&self, member: MemberIndex, leave_bytes: u64) -> anyhow::Result<Filler> {
-        Filler::fill(&self.processes[member].data_dir, leave_bytes)
+    /// Fills a store's disk, except for `leave_bytes`, until the returned guard is dropped.
+    pub fn fill_disk(&self, member: MemberIndex, leave_bytes: u64) -> anyhow::Result<DiskFiller> {
+        DiskFiller::fill(&self.processes[member].data_dir, leave_bytes)
     }
 
-    /// Members that have ended by themselves since they were started.
+    /// Returns the members that have exited on their own since they were started.
     pub fn exited(&mut self) -> Vec<MemberIndex> {
         let processes = self.processes.iter_mut().enumerate();
         processes
@@ -203,15 +224,15 @@ impl Site {
             .collect()
     }
 
-    /// Copies the data of every member, which are killed for it.
+    /// Kills every member and copies its data directory into `to`.
     ///
     /// # Errors
-    /// The data can't be copied.
-    pub fn keep_data(mut self, to: &Path) -> anyhow::Result<()> {
+    /// Fails if the data cannot be copied.
+    pub fn save_data(mut self, to: &Path) -> anyhow::Result<()> {
         std::fs::create_dir_all(to)?;
         for process in &mut self.processes {
             process.kill()?;
-            if process.role != Role::Router {
+            if process.role != MemberRole::Router {
                 let from = process.data_dir.display().to_string();
                 network::run("cp", &["-a", &from, &to.display().to_string()])?;
             }
@@ -219,17 +240,20 @@ impl Site {
         Ok(())
     }
 
-    /// Lines of the logs that tell of panics, and of damage that no fault explains.
-    pub fn complaints(&self) -> Vec<String> {
-        self.processes.iter().flat_map(Process::complaints).collect()
+    /// Returns the log lines that report panics or corruption, which no injected fault can explain.
+    pub fn log_errors(&self) -> Vec<String> {
+        self.processes
+            .iter()
+            .flat_map(MemberProcess::log_errors)
+            .collect()
     }
 }
 
-/// What becomes of a synchronous write.
+/// A fault injected into `fsync` and `fdatasync`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sync {
-    /// It takes so many milliseconds more.
+pub enum SyncFault {
+    /// Each call is delayed by this many milliseconds.
     Delayed(u64),
-    /// It fails with EIO.
+    /// Each call fails with `EIO`.
     Fails,
 }

@@ -1,7 +1,8 @@
-//! Network namespaces, a bridge, and rules that drop packets: by `ip` and `nft`.
+//! Network namespaces, a bridge and packet drop rules, set up with `ip` and `nft`.
 //!
-//! Everything is made inside a namespace of the whole run ([`enclose`]), which goes with its last process: nothing is left behind on
-//! the machine, whatever becomes of the run, and several runs don't meet.
+//! Everything is created inside an outer namespace for the whole run ([`enter_namespaces`]), which
+//! disappears with its last process. A run therefore leaves nothing on the host, however it ends,
+//! and concurrent runs do not interfere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,10 +12,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 
-/// In the environment of a process that runs inside.
-const INSIDE: &str = "HOLDFAST_FAULTS_INSIDE";
+/// Environment variable that is set inside the outer namespace.
+const INSIDE_ENV_VAR: &str = "HOLDFAST_FAULTS_INSIDE";
 
-/// What the networks are made with, and the Debian packages that have it.
+/// The required tools and the Debian packages that provide them.
 const TOOLS: [(&str, &str); 5] = [
     ("unshare", "util-linux"),
     ("ip", "iproute2"),
@@ -23,28 +24,31 @@ const TOOLS: [(&str, &str); 5] = [
     ("faketime", "faketime"),
 ];
 
-/// Runs this very program again with networks, mounts and process ids of its own, unless it does already. All its processes end
-/// with it.
+/// Re-executes this program in new network, mount and PID namespaces, unless it is already inside
+/// them. All child processes end when the program does.
 ///
 /// # Errors
-/// A tool is missing, or this is not root.
-pub fn enclose() -> anyhow::Result<()> {
-    if std::env::var_os(INSIDE).is_some() {
-        // Names of namespaces are mounts.
+/// Fails if a tool is missing or the user is not root.
+pub fn enter_namespaces() -> anyhow::Result<()> {
+    if std::env::var_os(INSIDE_ENV_VAR).is_some() {
+        // Named network namespaces are mounts under `/run/netns`.
         run("mkdir", &["-p", "/run/netns"])?;
         return run("mount", &["-t", "tmpfs", "tmpfs", "/run/netns"]);
     }
     ensure!(
         rustix::process::geteuid().is_root(),
-        "faults between networks need root: the run makes network namespaces. Run it as root, as CI does"
+        "the fault tests create network namespaces and need root; run them as root, as CI does"
     );
     for (tool, package) in TOOLS {
-        let found = Command::new("which")
+        let status = Command::new("which")
             .arg(tool)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()?;
-        ensure!(found.success(), "`{tool}` is missing: apt-get install {package}");
+        ensure!(
+            status.success(),
+            "`{tool}` is missing: apt-get install {package}"
+        );
     }
     let error = Command::new("unshare")
         .args([
@@ -57,31 +61,31 @@ pub fn enclose() -> anyhow::Result<()> {
         ])
         .arg(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
-        .env(INSIDE, "1")
+        .env(INSIDE_ENV_VAR, "1")
         .exec();
-    Err(error).context("unshare: network namespaces can't be made here")
+    Err(error).context("unshare failed to create the namespaces")
 }
 
-/// The address of a member.
+/// Returns the IP address of a member.
 pub(super) fn address(member: usize) -> String {
     format!("10.77.0.{}", member + 10)
 }
 
-/// The namespace of a member.
+/// Returns the name of a member's network namespace.
 pub(super) fn namespace(member: usize) -> String {
     format!("m{member}")
 }
 
-/// The networks of all members.
-pub(super) struct Network {
+/// The bridge and the namespaces of all members.
+pub(super) struct BridgeNetwork {
     members: usize,
-    /// How many faults drop the packets from the first to the second.
-    cut: BTreeMap<(usize, usize), usize>,
+    /// Number of active partitions that cover each (source, destination) link.
+    partitions: BTreeMap<(usize, usize), usize>,
     loss_percent: u8,
 }
 
-impl Network {
-    /// Makes them, all connected.
+impl BridgeNetwork {
+    /// Creates a fully connected network for `members` members.
     pub(super) fn build(members: usize) -> anyhow::Result<Self> {
         ip("link set lo up")?;
         ip("link add hub type bridge")?;
@@ -100,44 +104,47 @@ impl Network {
         }
         Ok(Self {
             members,
-            cut: BTreeMap::new(),
+            partitions: BTreeMap::new(),
             loss_percent: 0,
         })
     }
 
-    pub(super) fn cut(&mut self, pairs: &BTreeSet<(usize, usize)>) -> anyhow::Result<()> {
-        for pair in pairs {
-            *self.cut.entry(*pair).or_default() += 1;
+    pub(super) fn partition(&mut self, links: &BTreeSet<(usize, usize)>) -> anyhow::Result<()> {
+        for link in links {
+            *self.partitions.entry(*link).or_default() += 1;
         }
-        self.enforce()
+        self.apply_rules()
     }
 
-    pub(super) fn mend(&mut self, pairs: &BTreeSet<(usize, usize)>) -> anyhow::Result<()> {
-        for pair in pairs {
-            if let Some(count) = self.cut.get_mut(pair) {
+    pub(super) fn heal(&mut self, links: &BTreeSet<(usize, usize)>) -> anyhow::Result<()> {
+        for link in links {
+            if let Some(count) = self.partitions.get_mut(link) {
                 *count -= 1;
             }
         }
-        self.cut.retain(|_, count| *count > 0);
-        self.enforce()
+        self.partitions.retain(|_, count| *count > 0);
+        self.apply_rules()
     }
 
-    pub(super) fn lose(&mut self, percent: u8) -> anyhow::Result<()> {
+    pub(super) fn set_packet_loss(&mut self, percent: u8) -> anyhow::Result<()> {
         self.loss_percent = percent;
-        self.enforce()
+        self.apply_rules()
     }
 
-    /// Puts the rules of every member in place, each in one transaction. A packet is dropped where it arrives.
-    fn enforce(&self) -> anyhow::Result<()> {
+    /// Installs each member's nftables rules in one transaction. Packets are dropped at the
+    /// destination.
+    fn apply_rules(&self) -> anyhow::Result<()> {
         for member in 0..self.members {
             let mut rules = String::from("table ip faults\ndelete table ip faults\n");
-            rules.push_str("table ip faults { chain arriving { type filter hook input priority 0;\n");
-            for (from, _) in self.cut.keys().filter(|(_, to)| *to == member) {
+            rules.push_str(
+                "table ip faults { chain arriving { type filter hook input priority 0;\n",
+            );
+            for (from, _) in self.partitions.keys().filter(|(_, to)| *to == member) {
                 writeln!(rules, "ip saddr {} drop", address(*from))?;
             }
             if self.loss_percent > 0 {
                 let percent = self.loss_percent;
-                // Not between the clients and a router.
+                // Traffic from the test clients is exempt.
                 writeln!(
                     rules,
                     "ip saddr != 10.77.0.1 numgen random mod 100 < {percent} drop"
@@ -150,7 +157,7 @@ impl Network {
     }
 }
 
-impl Drop for Network {
+impl Drop for BridgeNetwork {
     fn drop(&mut self) {
         for member in 0..self.members {
             let _ = ip(&format!("link del hub{member}"));
@@ -167,21 +174,23 @@ fn nft(namespace: &str, rules: &str) -> anyhow::Result<()> {
         .spawn()?;
     nft.stdin
         .take()
-        .context("no standard input")?
+        .context("nft has no stdin")?
         .write_all(rules.as_bytes())?;
     ensure!(
         nft.wait()?.success(),
-        "nft in {namespace} does not take:\n{rules}"
+        "nft in {namespace} rejected the rules:\n{rules}"
     );
     Ok(())
 }
 
 fn ip(arguments: &str) -> anyhow::Result<()> {
-    run("ip", &arguments.split(' ').collect::<Vec<_>>())
-        .context("network namespaces can't be made here: is this root, with CAP_NET_ADMIN and CAP_SYS_ADMIN?")
+    run("ip", &arguments.split(' ').collect::<Vec<_>>()).context(
+        "failed to configure network namespaces; this needs root with CAP_NET_ADMIN and \
+                  CAP_SYS_ADMIN",
+    )
 }
 
-/// Runs a program of the system, which must succeed.
+/// Runs a system command and fails if it exits unsuccessfully.
 pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(program)
         .args(arguments)
@@ -189,8 +198,8 @@ pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
         .output()
         .context(program.to_owned())?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{program} {}: {}", arguments.join(" "), said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{program} {}: {}", arguments.join(" "), stderr.trim());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The processes of a site.
+//! The member processes of a cluster in network namespaces.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::network::{self, address, namespace};
-use super::{MemberIndex, Plan};
+use super::{MemberIndex, NetnsOptions};
 
-/// What a member is.
+/// The role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum MemberRole {
     /// A placement member.
     Placement,
     /// A store.
@@ -22,76 +22,82 @@ pub enum Role {
     Router,
 }
 
-/// Of a store's disk, and what has to be free of it: small enough to be filled.
-const DISK: &str = "size=1g";
+/// Size of a store's tmpfs, followed by its free-space reserve. Both are small so that tests can
+/// fill the disk.
+const TMPFS_OPTIONS: &str = "size=1g";
 const DISK_RESERVE_BYTES: u64 = 128 << 20;
 
-/// A member and its process, if it runs.
-pub(super) struct Process {
-    pub(super) role: Role,
+/// A member's configuration and, while it is running, its process.
+pub(super) struct MemberProcess {
+    pub(super) role: MemberRole,
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
     program: PathBuf,
-    /// Another version's program, which takes turns with that.
-    beside: Option<PathBuf>,
+    /// The binary of another version, which alternates with `program`.
+    other_version: Option<PathBuf>,
     starts: usize,
     member: MemberIndex,
     arguments: Vec<String>,
-    faults: String,
-    clock: PathBuf,
+    failpoints: String,
+    clock_file: PathBuf,
     log: PathBuf,
     child: Option<Child>,
-    /// It was told to end in order.
+    /// True after SIGTERM was sent.
     stopping: bool,
 }
 
-/// How long an ordered end may take, on a disk that is made slow, too.
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+/// Maximum duration of a graceful shutdown, even on a slowed disk.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The members of a plan, none of them started.
-pub(super) fn lay_out(program: &Path, dir: &Path, plan: &Plan) -> Vec<Process> {
-    let roles = std::iter::repeat_n(Role::Placement, plan.placements)
-        .chain(std::iter::repeat_n(Role::Store, plan.stores))
-        .chain(std::iter::repeat_n(Role::Router, plan.routers));
+/// Returns the members that `options` describes, without starting them.
+pub(super) fn configure_members(
+    program: &Path,
+    dir: &Path,
+    options: &NetnsOptions,
+) -> Vec<MemberProcess> {
+    let roles = std::iter::repeat_n(MemberRole::Placement, options.placements)
+        .chain(std::iter::repeat_n(MemberRole::Store, options.stores))
+        .chain(std::iter::repeat_n(MemberRole::Router, options.routers));
     let rpc = |member: usize| format!("{}:7450", address(member));
-    let placements: Vec<String> = (0..plan.placements).map(rpc).collect();
+    let placements: Vec<String> = (0..options.placements).map(rpc).collect();
     let mut numbers = [0; 3];
     roles
         .enumerate()
         .map(|(member, role)| {
             numbers[role as usize] += 1;
-            let (word, number) = (role.word(), numbers[role as usize]);
-            let name = format!("{word}-{number}");
+            let (role_name, number) = (role.as_str(), numbers[role as usize]);
+            let name = format!("{role_name}-{number}");
             let data_dir = dir.join(&name);
-            let mut arguments = vec![word.to_owned(), "--insecure".to_owned()];
-            let mut give = |flag: &str, value: String| arguments.extend([format!("--{flag}"), value]);
-            give("http", format!("{}:{}", address(member), role.http_port()));
-            if role != Role::Router {
-                give("name", name.clone());
-                give("data-dir", data_dir.display().to_string());
-                give("rpc", rpc(member));
+            let mut arguments = vec![role_name.to_owned(), "--insecure".to_owned()];
+            let mut add_flag =
+                |flag: &str, value: String| arguments.extend([format!("--{flag}"), value]);
+            add_flag("http", format!("{}:{}", address(member), role.http_port()));
+            if role != MemberRole::Router {
+                add_flag("name", name.clone());
+                add_flag("data-dir", data_dir.display().to_string());
+                add_flag("rpc", rpc(member));
             }
-            if role == Role::Placement {
-                let members: Vec<String> = (0..plan.placements)
+            if role == MemberRole::Placement {
+                let members: Vec<String> = (0..options.placements)
                     .map(|member| format!("placement-{}={}", member + 1, rpc(member)))
                     .collect();
-                give("members", members.join(","));
+                add_flag("members", members.join(","));
             } else {
-                give("placement", placements.join(","));
+                add_flag("placement", placements.join(","));
             }
-            Process {
+            MemberProcess {
                 role,
                 member,
                 arguments,
                 data_dir,
                 program: program.to_owned(),
-                beside: plan.beside.clone(),
+                other_version: options.other_version.clone(),
                 starts: 0,
-                faults: match role {
-                    Role::Store => plan.faults.clone(),
-                    Role::Placement | Role::Router => String::new(),
+                failpoints: match role {
+                    MemberRole::Store => options.failpoints.clone(),
+                    MemberRole::Placement | MemberRole::Router => String::new(),
                 },
-                clock: dir.join(format!("{name}.clock")),
+                clock_file: dir.join(format!("{name}.clock")),
                 log: dir.join(format!("logs/{name}.log")),
                 name,
                 child: None,
@@ -101,8 +107,8 @@ pub(super) fn lay_out(program: &Path, dir: &Path, plan: &Plan) -> Vec<Process> {
         .collect()
 }
 
-impl Role {
-    fn word(self) -> &'static str {
+impl MemberRole {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Placement => "placement",
             Self::Store => "store",
@@ -119,42 +125,48 @@ impl Role {
     }
 }
 
-impl Process {
-    /// Where it serves HTTP.
+impl MemberProcess {
+    /// Returns the base URL of the HTTP server.
     pub(super) fn url(&self) -> String {
         format!("http://{}:{}", address(self.member), self.role.http_port())
     }
 
-    /// Its process, if it runs.
+    /// Returns the process ID, if the member is running.
     pub(super) fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Its clock, and for a store a disk of its own.
+    /// Creates the clock offset file and, for a store, mounts its tmpfs.
     pub(super) fn prepare(&self) -> anyhow::Result<()> {
-        self.set_clock(0)?;
-        if self.role == Role::Store {
+        self.set_clock_offset(0)?;
+        if self.role == MemberRole::Store {
             let dir = self.data_dir.display().to_string();
             std::fs::create_dir_all(&self.data_dir)?;
-            network::run("mount", &["-t", "tmpfs", "-o", DISK, "tmpfs", &dir])?;
+            network::run(
+                "mount",
+                &["-t", "tmpfs", "-o", TMPFS_OPTIONS, "tmpfs", &dir],
+            )?;
         }
         Ok(())
     }
 
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         if self.stopping {
-            self.await_end()?;
+            self.wait_for_exit()?;
         }
         if self.child.is_some() && !self.has_exited() {
             return Ok(());
         }
-        let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log)?;
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &namespace(self.member)])
             .arg(self.next_program())
             .args(&self.arguments)
-            .env("FAILPOINTS", &self.faults)
+            .env("FAILPOINTS", &self.failpoints)
             .env(
                 "HOLDFAST_STORE_DISK_RESERVE_BYTES",
                 DISK_RESERVE_BYTES.to_string(),
@@ -162,14 +174,14 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        // A cluster is founded once, by one member, in an empty directory.
+        // A cluster is bootstrapped once, by one member, in an empty directory.
         if self.name == "placement-1" && !self.data_dir.exists() {
             command.arg("--bootstrap");
         }
-        if self.role != Role::Router {
+        if self.role != MemberRole::Router {
             command
-                .env("LD_PRELOAD", faketime()?)
-                .env("FAKETIME_TIMESTAMP_FILE", &self.clock)
+                .env("LD_PRELOAD", faketime_library()?)
+                .env("FAKETIME_TIMESTAMP_FILE", &self.clock_file)
                 .env("FAKETIME_CACHE_DURATION", "1")
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
                 .env("DONT_FAKE_MONOTONIC", "1")
@@ -180,32 +192,37 @@ impl Process {
         Ok(())
     }
 
-    /// Every other member begins with the other version, and each changes it with every start.
+    /// Returns the binary for the next start. Every second member begins with the other version,
+    /// and each member switches at every start.
     fn next_program(&self) -> &Path {
-        match &self.beside {
-            Some(beside) if (self.member + self.starts) % 2 == 1 => beside,
+        match &self.other_version {
+            Some(other_version) if (self.member + self.starts) % 2 == 1 => other_version,
             _ => &self.program,
         }
     }
 
-    /// Asks for an ordered end, and does not wait for it.
+    /// Requests a graceful shutdown without waiting for it.
     pub(super) fn stop(&mut self) -> anyhow::Result<()> {
-        self.send(Signal::TERM)?;
+        self.send_signal(Signal::TERM)?;
         self.stopping = self.child.is_some();
         Ok(())
     }
 
-    fn await_end(&mut self) -> anyhow::Result<()> {
+    fn wait_for_exit(&mut self) -> anyhow::Result<()> {
         self.resume()?;
-        let begun = Instant::now();
-        while !self.is_over() {
-            ensure!(begun.elapsed() < STOP_WITHIN, "{} does not stop", self.name);
+        let started = Instant::now();
+        while !self.is_terminated() {
+            ensure!(
+                started.elapsed() < SHUTDOWN_TIMEOUT,
+                "{} did not shut down in time",
+                self.name
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
         self.kill()
     }
 
-    fn is_over(&mut self) -> bool {
+    fn is_terminated(&mut self) -> bool {
         let child = self.child.as_mut();
         child.is_none_or(|child| !matches!(child.try_wait(), Ok(None)))
     }
@@ -220,31 +237,31 @@ impl Process {
     }
 
     pub(super) fn pause(&self) -> anyhow::Result<()> {
-        self.send(Signal::STOP)
+        self.send_signal(Signal::STOP)
     }
 
     pub(super) fn resume(&self) -> anyhow::Result<()> {
-        self.send(Signal::CONT)
+        self.send_signal(Signal::CONT)
     }
 
-    fn send(&self, signal: Signal) -> anyhow::Result<()> {
+    fn send_signal(&self, signal: Signal) -> anyhow::Result<()> {
         let Some(pid) = self.pid() else { return Ok(()) };
-        let pid = Pid::from_raw(i32::try_from(pid)?).context("not a pid")?;
+        let pid = Pid::from_raw(i32::try_from(pid)?).context("invalid pid")?;
         Ok(kill_process(pid, signal)?)
     }
 
-    pub(super) fn set_clock(&self, seconds: i64) -> anyhow::Result<()> {
-        let next = self.clock.with_extension("next");
-        std::fs::write(&next, format!("{seconds:+}\n"))?;
-        Ok(std::fs::rename(next, &self.clock)?)
+    pub(super) fn set_clock_offset(&self, seconds: i64) -> anyhow::Result<()> {
+        let temp_path = self.clock_file.with_extension("next");
+        std::fs::write(&temp_path, format!("{seconds:+}\n"))?;
+        Ok(std::fs::rename(temp_path, &self.clock_file)?)
     }
 
-    /// Whether it was started and has ended by itself.
+    /// Returns true if the process was started and has exited on its own.
     pub(super) fn has_exited(&mut self) -> bool {
-        self.child.is_some() && !self.stopping && self.is_over()
+        self.child.is_some() && !self.stopping && self.is_terminated()
     }
 
-    pub(super) fn complaints(&self) -> Vec<String> {
+    pub(super) fn log_errors(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
         text.lines()
             .filter(|line| {
@@ -255,24 +272,24 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         let _ = self.kill();
-        if self.role == Role::Store {
+        if self.role == MemberRole::Store {
             let _ = network::run("umount", &[&self.data_dir.display().to_string()]);
         }
     }
 }
 
-/// The library that shifts the wall clock.
-fn faketime() -> anyhow::Result<PathBuf> {
-    let found = ["x86_64-linux-gnu", "aarch64-linux-gnu"]
-        .map(|machine| PathBuf::from(format!("/usr/lib/{machine}/faketime/libfaketimeMT.so.1")))
+/// Returns the path of libfaketime, which offsets the wall clock.
+fn faketime_library() -> anyhow::Result<PathBuf> {
+    let library = ["x86_64-linux-gnu", "aarch64-linux-gnu"]
+        .map(|arch| PathBuf::from(format!("/usr/lib/{arch}/faketime/libfaketimeMT.so.1")))
         .into_iter()
         .find(|path| path.exists());
     ensure!(
-        found.is_some(),
+        library.is_some(),
         "libfaketime is missing: apt-get install faketime"
     );
-    found.context("libfaketime")
+    library.context("libfaketime")
 }

@@ -1,104 +1,109 @@
-//! Which keys a group of clients works on.
+//! Key selection for a group of clients.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// What keys begin with; ranges are split between these, and within.
-pub const LETTERS: [&str; 5] = ["b", "f", "k", "p", "t"];
+/// The key prefixes. Ranges are split both between and within them.
+pub const KEY_PREFIXES: [&str; 5] = ["b", "f", "k", "p", "t"];
 
-/// Operations on a key, on average, before the group goes on to the next generation of keys.
-const PER_KEY: u64 = 250;
+/// Average number of operations per key before a group moves to the next generation of keys.
+const OPS_PER_KEY: u64 = 250;
 
-/// Operations in a row that half of the group's clients do on one key.
-const FOCUS: u64 = 100;
+/// Number of consecutive operations during which one key is hot and receives half of the group's
+/// traffic.
+const HOT_KEY_OPS: u64 = 100;
 
-/// What a key is for.
+/// The kind of operations performed on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum KeyKind {
     Register,
     CompareAndSet,
     List,
     Counter,
     Set,
-    /// What is deleted, or has a time to live.
-    Fleeting,
+    /// A register with deletes and TTLs.
+    Ephemeral,
 }
 
-const KINDS: [Kind; 6] = [
-    Kind::Register,
-    Kind::CompareAndSet,
-    Kind::List,
-    Kind::Counter,
-    Kind::Set,
-    Kind::Fleeting,
+const KINDS: [KeyKind; 6] = [
+    KeyKind::Register,
+    KeyKind::CompareAndSet,
+    KeyKind::List,
+    KeyKind::Counter,
+    KeyKind::Set,
+    KeyKind::Ephemeral,
 ];
 
-/// Clients that share keys.
+/// A group of clients that share keys.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct ClientGroup {
     number: usize,
     round: u64,
-    chosen: AtomicU64,
+    op_count: AtomicU64,
 }
 
-impl Group {
+impl ClientGroup {
     pub(super) fn new(number: usize, round: u64) -> Self {
         Self {
             number,
             round,
-            chosen: AtomicU64::new(0),
+            op_count: AtomicU64::new(0),
         }
     }
 
-    /// The next key to work on: half of the time the one that the group is after at the moment.
-    pub(super) fn choose(&self, random: &mut StdRng) -> (Kind, String) {
-        let all = (LETTERS.len() * KINDS.len()) as u64;
-        let chosen = self.chosen.fetch_add(1, Ordering::Relaxed);
-        let generation = chosen / (PER_KEY * all);
-        let key = if random.random_bool(0.5) {
-            // Neighbours in time lie in different ranges.
-            chosen / FOCUS * 7 % all
+    /// Chooses the key for the next operation. Half of the time, this is the group's current hot
+    /// key.
+    pub(super) fn choose(&self, rng: &mut StdRng) -> (KeyKind, String) {
+        let key_count = (KEY_PREFIXES.len() * KINDS.len()) as u64;
+        let op_count = self.op_count.fetch_add(1, Ordering::Relaxed);
+        let generation = op_count / (OPS_PER_KEY * key_count);
+        let key = if rng.random_bool(0.5) {
+            // The stride puts consecutive hot keys in different ranges.
+            op_count / HOT_KEY_OPS * 7 % key_count
         } else {
-            random.random_range(0..all)
+            rng.random_range(0..key_count)
         } as usize;
-        let (letter, kind) = (LETTERS[key % LETTERS.len()], KINDS[key / LETTERS.len()]);
+        let (prefix, kind) = (
+            KEY_PREFIXES[key % KEY_PREFIXES.len()],
+            KINDS[key / KEY_PREFIXES.len()],
+        );
         let name = match kind {
-            Kind::Register => "register",
-            Kind::CompareAndSet => "swap",
-            Kind::List => "list",
-            Kind::Counter => "count",
-            Kind::Set => "set",
-            Kind::Fleeting => "fleeting",
+            KeyKind::Register => "register",
+            KeyKind::CompareAndSet => "swap",
+            KeyKind::List => "list",
+            KeyKind::Counter => "count",
+            KeyKind::Set => "set",
+            KeyKind::Ephemeral => "fleeting",
         };
         let (group, round) = (self.number, self.round);
         (
             kind,
-            format!("{letter}-{name}-{group}-{round:03}.{generation:03}"),
+            format!("{prefix}-{name}-{group}-{round:03}.{generation:03}"),
         )
     }
 }
 
-/// The key that is written together with a register, now and then, in one transaction.
-pub(super) fn twin(key: &str) -> String {
+/// Returns the key that is occasionally written in the same transaction as register `key`.
+pub(super) fn twin_key(key: &str) -> String {
     format!("{key}.twin")
 }
 
-/// A key under a letter that no round works on.
-pub fn probe(letter: &str) -> String {
-    format!("{letter}-probe-0-000.0")
+/// Returns a key under `prefix` that no round uses.
+pub fn probe_key(prefix: &str) -> String {
+    format!("{prefix}-probe-0-000.0")
 }
 
-/// An account of the [bank](crate::bank) under a letter: no round works on it, either.
-pub fn account(letter: &str, number: usize) -> String {
-    format!("{letter}-bank-0-000.{number}")
+/// Returns the key of a [bank](crate::bank) account under `prefix`. No round uses it.
+pub fn account_key(prefix: &str, number: usize) -> String {
+    format!("{prefix}-bank-0-000.{number}")
 }
 
-/// Whether a key is of another round: its history is not this one's.
-pub(super) fn is_of_another_round(key: &str, round: u64) -> bool {
-    let named = key.split('-').nth(3).and_then(|tail| tail.split_once('.'));
-    named
-        .and_then(|(named, _)| named.parse::<u64>().ok())
-        .is_some_and(|named| named != round)
+/// Returns true if `key` belongs to another round, and therefore to another history.
+pub(super) fn is_from_other_round(key: &str, round: u64) -> bool {
+    let key_round = key.split('-').nth(3).and_then(|tail| tail.split_once('.'));
+    key_round
+        .and_then(|(key_round, _)| key_round.parse::<u64>().ok())
+        .is_some_and(|key_round| key_round != round)
 }

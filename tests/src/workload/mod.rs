@@ -1,11 +1,13 @@
-//! Clients that keep a cluster busy through several routers and record all that they do and are told: see [`crate::history`].
+//! The key-value workload: clients that send operations through several routers and record them as
+//! a [`crate::history`].
 //!
-//! A group of eight clients shares its keys: registers, keys that are only written by compare-and-set, lists, counters, sets, and
-//! registers whose values are deleted and have times to live, under
-//! each of several letters, so that splits between letters put them into several ranges. After some hundred operations the group
-//! goes on to fresh keys, so that each key's history is short enough to be searched.
+//! Each group of eight clients shares its keys: registers, compare-and-set registers, lists,
+//! counters, sets, and registers with deletes and TTLs. Every kind exists under several key
+//! prefixes, so that splits spread the keys over several ranges. After a few hundred operations per
+//! key, the group moves on to new keys, which keeps each key's history short enough for the
+//! linearizability search.
 //!
-//! Beside them, [watchers](Load::watch) record what they are told of all that.
+//! Optional [watchers](Workload::start_watchers) record the events that these writes produce.
 
 mod keys;
 mod recorder;
@@ -18,38 +20,38 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use keys::Group;
-pub use keys::{LETTERS, account, probe};
+use keys::ClientGroup;
+pub use keys::{KEY_PREFIXES, account_key, probe_key};
 use recorder::Recorder;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use watcher::Watcher;
 
-use crate::history::watches::Known;
+use crate::history::watches::WatchChecker;
 use crate::history::{History, Micros};
 
-/// Clients that share keys: as many as the search takes.
-const GROUP: usize = 8;
+/// Number of clients that share keys. Limited by what the linearizability search can handle.
+const GROUP_SIZE: usize = 8;
 
-/// What is watched: everything, and some ranges in the middle.
-const WATCHED: [(&str, &str); 2] = [("", ""), ("f", "t")];
+/// The watched spans: the whole key space, and a few ranges in the middle.
+const WATCHED_SPANS: [(&str, &str); 2] = [("", ""), ("f", "t")];
 
-/// With nobody writing any more and nothing broken, watchers have been told everything within this.
-const TOLD_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum time for watchers to catch up after all writes and faults have ended.
+const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What was done, and how it was answered.
+/// The operations and responses recorded by a workload.
 #[derive(Debug, Default)]
-pub struct Recorded {
-    /// All of it.
+pub struct Recording {
+    /// All operations.
     pub history: History,
-    /// Answers by status; 0 for none.
+    /// Number of responses by HTTP status. Status 0 means no response.
     pub statuses: BTreeMap<u16, usize>,
-    /// Answers that no fault explains.
+    /// Responses that no injected fault can explain.
     pub unexpected: Vec<String>,
 }
 
-impl Recorded {
-    fn merge(&mut self, other: Recorded) {
+impl Recording {
+    fn merge(&mut self, other: Recording) {
         self.history.merge(other.history);
         for (status, count) in other.statuses {
             *self.statuses.entry(status).or_default() += count;
@@ -58,154 +60,180 @@ impl Recorded {
     }
 }
 
-/// What every client shares.
-struct Shared {
+/// State shared by all clients.
+struct WorkloadShared {
     stop: AtomicBool,
-    /// Operations that were answered as asked.
-    answered: AtomicUsize,
-    begun: Instant,
-    /// Of this run, so that a cluster that has seen another takes no write for a repetition.
-    name: u64,
+    /// Number of requests that completed with a status below 429.
+    completed: AtomicUsize,
+    started: Instant,
+    /// Random prefix for idempotency keys, so that a cluster does not mistake a write for a retry
+    /// from an earlier run.
+    run_id: u64,
     routers: Vec<String>,
     round: u64,
-    clocks: Clocks,
-    groups: Vec<Group>,
+    clocks: ClockMode,
+    groups: Vec<ClientGroup>,
 }
 
-impl Shared {
+impl WorkloadShared {
     fn now(&self) -> Micros {
-        self.begun.elapsed().as_micros() as Micros
+        self.started.elapsed().as_micros() as Micros
     }
 }
 
-/// What becomes of the clocks of a cluster's stores.
+/// The state of the stores' wall clocks during a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Clocks {
-    /// They agree, so that what has a time to live is there for so long, and no longer.
-    Agree,
-    /// They are set, or were: what has a time to live may go when one of them says so. An hour is beyond what they are set by.
-    AreSet,
+pub enum ClockMode {
+    /// The clocks agree, so TTLs expire on time and can be checked.
+    Synchronized,
+    /// The clocks are or were skewed, so a value may expire as soon as any one clock passes its
+    /// TTL. The skew is less than an hour.
+    Skewed,
 }
 
-/// Clients at work.
-pub struct Load {
-    shared: Arc<Shared>,
-    clients: Vec<JoinHandle<Recorded>>,
+/// A running workload.
+pub struct Workload {
+    shared: Arc<WorkloadShared>,
+    clients: Vec<JoinHandle<Recording>>,
     count: usize,
     watchers: Vec<Watcher>,
 }
 
-impl Load {
-    /// Starts so many clients of the routers at these addresses. The seed chooses what they do; each round, from 1 on, has keys of its own.
-    pub fn start(routers: Vec<String>, clients: usize, seed: u64, round: u64, clocks: Clocks) -> Self {
-        let shared = Arc::new(Shared {
+impl Workload {
+    /// Starts `clients` clients against `routers`. `seed` determines their operations. Each
+    /// `round`, numbered from 1, uses its own keys.
+    pub fn start(
+        routers: Vec<String>,
+        clients: usize,
+        seed: u64,
+        round: u64,
+        clocks: ClockMode,
+    ) -> Self {
+        let shared = Arc::new(WorkloadShared {
             stop: AtomicBool::new(false),
-            answered: AtomicUsize::new(0),
-            begun: Instant::now(),
-            name: rand::random(),
+            completed: AtomicUsize::new(0),
+            started: Instant::now(),
+            run_id: rand::random(),
             routers,
-            groups: (0..clients.div_ceil(GROUP))
-                .map(|group| Group::new(group, round))
+            groups: (0..clients.div_ceil(GROUP_SIZE))
+                .map(|group| ClientGroup::new(group, round))
                 .collect(),
             round,
             clocks,
         });
-        let work = |client: usize| tokio::spawn(worker::work(shared.clone(), client, client / GROUP, seed));
+        let spawn_client = |client: usize| {
+            tokio::spawn(worker::run_client(
+                shared.clone(),
+                client,
+                client / GROUP_SIZE,
+                seed,
+            ))
+        };
         Self {
-            clients: (0..clients).map(work).collect(),
+            clients: (0..clients).map(spawn_client).collect(),
             count: clients,
             shared,
             watchers: Vec::new(),
         }
     }
 
-    /// Has two more clients watch what the others write, from now on. The seed decides when they lose their connections.
-    pub fn watch(&mut self, seed: u64) {
-        let start = |(span, number): (_, u64)| Watcher::start(self.shared.clone(), span, seed ^ number);
-        self.watchers = WATCHED.into_iter().zip(1..).map(start).collect();
+    /// Starts two watchers that observe all later writes. `seed` determines when they drop their
+    /// connections.
+    pub fn start_watchers(&mut self, seed: u64) {
+        let start =
+            |(span, number): (_, u64)| Watcher::start(self.shared.clone(), span, seed ^ number);
+        self.watchers = WATCHED_SPANS.into_iter().zip(1..).map(start).collect();
     }
 
-    /// How many operations have been answered as asked.
-    pub fn answered(&self) -> usize {
-        self.shared.answered.load(Ordering::Relaxed)
+    /// Returns the number of completed operations.
+    pub fn completed(&self) -> usize {
+        self.shared.completed.load(Ordering::Relaxed)
     }
 
-    /// Waits for so many more of them.
+    /// Waits until `operations` more operations have completed.
     ///
     /// # Errors
-    /// They were not answered in this time.
-    pub async fn progress(&self, operations: usize, within: Duration) -> anyhow::Result<()> {
-        let (wanted, begun) = (self.answered() + operations, Instant::now());
-        while self.answered() < wanted {
+    /// Fails on timeout.
+    pub async fn wait_for_progress(
+        &self,
+        operations: usize,
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
+        let (target, started) = (self.completed() + operations, Instant::now());
+        while self.completed() < target {
             ensure!(
-                begun.elapsed() < within,
-                "no {operations} operations were answered within {within:?}"
+                started.elapsed() < timeout,
+                "fewer than {operations} operations completed within {timeout:?}"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// Stops the clients that read and write.
+    /// Stops the read/write clients. The watchers keep running.
     ///
     /// # Errors
-    /// A client broke.
-    pub async fn stop(self) -> anyhow::Result<Stopped> {
+    /// Fails if a client panicked.
+    pub async fn stop(self) -> anyhow::Result<StoppedWorkload> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let mut recorded = Recorded::default();
+        let mut recording = Recording::default();
         for client in self.clients {
-            recorded.merge(client.await?);
+            recording.merge(client.await?);
         }
-        Ok(Stopped {
-            recorded,
+        Ok(StoppedWorkload {
+            recording,
             reader: Recorder::new(self.shared, self.count),
             watchers: self.watchers,
         })
     }
 }
 
-/// A load whose clients have stopped, with all that they recorded.
-pub struct Stopped {
-    recorded: Recorded,
+/// A workload whose read/write clients have stopped, with their recording.
+pub struct StoppedWorkload {
+    recording: Recording,
     reader: Recorder,
     watchers: Vec<Watcher>,
 }
 
-impl Stopped {
-    /// Reads everything once more, for the record.
+impl StoppedWorkload {
+    /// Scans all keys and adds the result to the history.
     ///
     /// # Errors
-    /// It could not be read within half a minute although every fault was over.
-    pub async fn read_everything(&mut self) -> anyhow::Result<()> {
-        let begun = Instant::now();
+    /// Fails if no scan completes within 30 seconds.
+    pub async fn read_all(&mut self) -> anyhow::Result<()> {
+        let started = Instant::now();
         while !self.reader.scan("", "", false).await {
             ensure!(
-                begun.elapsed() < Duration::from_secs(30),
-                "a scan of everything does not get to its end, with every fault over"
+                started.elapsed() < Duration::from_secs(30),
+                "a full scan did not complete although all faults had ended"
             );
         }
         Ok(())
     }
 
-    /// Waits until the watchers have been told everything, and ends them. What they are not told in time is missing from their record.
-    pub async fn hear_out(&mut self) {
+    /// Waits for the watchers to catch up, then stops them. Events that do not arrive in time are
+    /// missing from the history.
+    pub async fn drain_watchers(&mut self) {
         let watchers = std::mem::take(&mut self.watchers);
         if watchers.is_empty() {
             return;
         }
-        self.recorded.merge(self.reader.take());
-        let (known, begun) = (Known::of(&self.recorded.history), Instant::now());
+        self.recording.merge(self.reader.take());
+        let (checker, started) = (
+            WatchChecker::from_history(&self.recording.history),
+            Instant::now(),
+        );
         for watcher in watchers {
-            while !watcher.has_been_told(&known) && begun.elapsed() < TOLD_WITHIN {
+            while !watcher.is_caught_up(&checker) && started.elapsed() < WATCH_CATCH_UP_TIMEOUT {
                 tokio::time::sleep(Duration::from_millis(250)).await;
             }
-            self.recorded.merge(watcher.end());
+            self.recording.merge(watcher.finish());
         }
     }
 
-    /// What was recorded.
-    pub fn recorded(mut self) -> Recorded {
-        self.recorded.merge(self.reader.take());
-        self.recorded
+    /// Returns everything that was recorded.
+    pub fn into_recording(mut self) -> Recording {
+        self.recording.merge(self.reader.take());
+        self.recording
     }
 }

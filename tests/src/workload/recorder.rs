@@ -1,4 +1,4 @@
-//! One client: operations over HTTP, and what it was told, as a history has it.
+//! A client that sends operations over HTTP and records them in a history.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,279 +8,317 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, header};
 use serde_json::{Value, json};
 
-use super::{Clocks, Recorded, Shared, keys};
-use crate::history::{Act, Condition, Event, Lifetime, Micros, Outcome, Page, Version};
-use crate::transport::Unsent;
-use crate::{Answer, Client};
+use super::{ClockMode, Recording, WorkloadShared, keys};
+use crate::history::{Event, KeyOp, Lifetime, Micros, Page, Version, WriteCondition, WriteOutcome};
+use crate::transport::NotSent;
+use crate::{Client, HttpResponse};
 
-/// How long a router may try.
-pub(super) const DEADLINE_MS: u64 = 3_000;
+/// The `timeout_ms` sent to the router.
+pub(super) const ROUTER_TIMEOUT_MS: u64 = 3_000;
 
-/// How long a client waits for its answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// Client-side timeout for a response.
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a write of unknown outcome is repeated under its name.
-const REPETITIONS: usize = 4;
+/// Maximum number of retries of an idempotent write whose outcome is unknown.
+const MAX_RETRIES: usize = 4;
 
-/// Rows of a page.
+/// Maximum number of rows per scan page.
 const PAGE_ROWS: usize = 100;
 
-/// Seconds that values live which are to go while it is looked,
-const BRIEF: u64 = 2;
+/// TTL of values that should expire during the run.
+const SHORT_TTL_SECS: u64 = 2;
 
-/// and that are longer than it is ever looked, even by a clock that is 10 minutes ahead.
-const LONG: u64 = 3_600;
+/// TTL of values that must outlive the run, even on a clock that is 10 minutes ahead.
+const LONG_TTL_SECS: u64 = 3_600;
 
-/// How exactly a value goes, microseconds: its end is counted in milliseconds, and so are the clocks.
-const EXACT: Micros = 100_000;
+/// Tolerance for expiry times, in microseconds. Expiry times and clocks have millisecond
+/// resolution.
+const TTL_TOLERANCE: Micros = 100_000;
 
-/// After an answer that was not what was asked for.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Delay after a failed request.
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
 pub(super) struct Recorder {
-    shared: Arc<Shared>,
+    shared: Arc<WorkloadShared>,
     client: usize,
     routers: Vec<Client>,
-    /// The router that it talks to now.
+    /// Index of the router currently in use.
     router: usize,
-    named: u64,
-    recorded: Recorded,
+    sequence: u64,
+    recording: Recording,
 }
 
-/// What is to become of a key.
+/// A mutation of a key.
 #[derive(Debug)]
-pub(super) enum Change {
-    /// This value, for so many seconds, or for ever.
+pub(super) enum Mutation {
+    /// Writes a value, with an optional TTL in seconds.
     Put(String, Option<u64>),
-    /// This value, and the key's [twin](keys::twin) as well, in one transaction.
+    /// Writes a value to the key and its [twin](keys::twin_key) in one transaction.
     PutBoth(String),
-    /// Nothing.
+    /// Deletes the key.
     Delete,
 }
 
-/// What an HTTP request came to.
-enum Heard {
-    Answer(Answer),
-    /// It never left.
-    Unsent,
-    /// No answer, or half of one.
-    Lost,
+/// The result of sending an HTTP request.
+enum SendResult {
+    Response(HttpResponse),
+    /// The request was never sent.
+    NotSent,
+    /// The response was missing or incomplete.
+    NoResponse,
 }
 
 impl Recorder {
-    pub(super) fn new(shared: Arc<Shared>, client: usize) -> Self {
+    pub(super) fn new(shared: Arc<WorkloadShared>, client: usize) -> Self {
         Self {
             routers: shared.routers.iter().cloned().map(Client::new).collect(),
             router: client % shared.routers.len(),
             shared,
             client,
-            named: 0,
-            recorded: Recorded::default(),
+            sequence: 0,
+            recording: Recording::default(),
         }
     }
 
-    /// What it has recorded since it was last asked.
-    pub(super) fn take(&mut self) -> Recorded {
-        std::mem::take(&mut self.recorded)
+    /// Returns everything recorded since the last call.
+    pub(super) fn take(&mut self) -> Recording {
+        std::mem::take(&mut self.recording)
     }
 
-    /// A value, or a name, that nobody else uses.
-    pub(super) fn unique(&mut self) -> String {
-        self.named += 1;
-        format!("{}.{}", self.client, self.named)
+    /// Returns a string that is unique across all clients, for use as a value or idempotency key.
+    pub(super) fn unique_value(&mut self) -> String {
+        self.sequence += 1;
+        format!("{}.{}", self.client, self.sequence)
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.routers[self.router].request(method, path).timeout(PATIENCE)
+        self.routers[self.router]
+            .request(method, path)
+            .timeout(CLIENT_TIMEOUT)
     }
 
-    async fn send(&mut self, request: RequestBuilder) -> Heard {
-        let heard = match self.routers[self.router].send(request).await {
-            Ok(answer) => Heard::Answer(answer),
-            Err(error) if is_unsent(&error) => Heard::Unsent,
-            Err(_) => Heard::Lost,
+    async fn send(&mut self, request: RequestBuilder) -> SendResult {
+        let result = match self.routers[self.router].send(request).await {
+            Ok(response) => SendResult::Response(response),
+            Err(error) if is_not_sent(&error) => SendResult::NotSent,
+            Err(_) => SendResult::NoResponse,
         };
-        let (status, ok) = match &heard {
-            Heard::Answer(answer) => (answer.status, answer.status < 429),
-            Heard::Unsent | Heard::Lost => (0, false),
+        let (status, ok) = match &result {
+            SendResult::Response(response) => (response.status, response.status < 429),
+            SendResult::NotSent | SendResult::NoResponse => (0, false),
         };
-        *self.recorded.statuses.entry(status).or_default() += 1;
+        *self.recording.statuses.entry(status).or_default() += 1;
         if ok {
-            self.shared.answered.fetch_add(1, Ordering::Relaxed);
+            self.shared.completed.fetch_add(1, Ordering::Relaxed);
         } else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ERROR_BACKOFF).await;
         }
-        if matches!(heard, Heard::Unsent) {
+        if matches!(result, SendResult::NotSent) {
             self.router = (self.router + 1) % self.routers.len();
         }
-        heard
+        result
     }
 
-    /// Nothing that a fault may do leads to such an answer.
-    fn unexpected(&mut self, what: &str, answer: &Answer) {
-        let body = String::from_utf8_lossy(&answer.body);
-        self.recorded
+    /// Records a response that no injected fault can explain.
+    fn record_unexpected(&mut self, request: &str, response: &HttpResponse) {
+        let body = String::from_utf8_lossy(&response.body);
+        self.recording
             .unexpected
-            .push(format!("{what}: {}: {body}", answer.status));
+            .push(format!("{request}: {}: {body}", response.status));
     }
 
-    fn event(&mut self, key: &str, start: Micros, act: Act) {
-        self.recorded.history.events.push(Event {
+    fn record_event(&mut self, key: &str, start: Micros, op: KeyOp) {
+        self.recording.history.events.push(Event {
             client: self.client as u32,
             key: key.to_owned(),
             start,
             end: self.shared.now(),
-            act,
+            op,
         });
     }
 
-    /// A linearizable read; `None` when it was not answered.
+    /// Performs a linearizable read. Returns `None` if the read failed, and `Some(None)` if the key
+    /// is absent.
     pub(super) async fn get(&mut self, key: &str) -> Option<Option<Version>> {
-        let request = self.request(Method::GET, &format!("{}?timeout_ms={DEADLINE_MS}", path(key)));
+        let request = self.request(
+            Method::GET,
+            &format!("{}?timeout_ms={ROUTER_TIMEOUT_MS}", key_path(key)),
+        );
         let start = self.shared.now();
-        let Heard::Answer(answer) = self.send(request).await else {
+        let SendResult::Response(response) = self.send(request).await else {
             return None;
         };
-        let found = match (answer.status, answer.revision) {
+        let version = match (response.status, response.revision) {
             (404, _) => None,
             (200, Some(revision)) => Some(Version {
                 revision,
-                value: String::from_utf8_lossy(&answer.body).into_owned(),
+                value: String::from_utf8_lossy(&response.body).into_owned(),
             }),
             (429 | 503 | 504, _) => return None,
             _ => {
-                self.unexpected(&format!("GET {key}"), &answer);
+                self.record_unexpected(&format!("GET {key}"), &response);
                 return None;
             }
         };
-        self.event(key, start, Act::Read(found.clone()));
-        Some(found)
+        self.record_event(key, start, KeyOp::Read(version.clone()));
+        Some(version)
     }
 
-    /// Seconds after which a value is to go: soon, if that is wanted and can be judged.
-    pub(super) fn time_to_live(&self, is_brief: bool) -> u64 {
+    /// Returns a TTL in seconds. It is short only if requested and if the clocks allow the expiry
+    /// to be checked.
+    pub(super) fn time_to_live(&self, is_short: bool) -> u64 {
         match self.shared.clocks {
-            Clocks::Agree if is_brief => BRIEF,
-            Clocks::Agree | Clocks::AreSet => LONG,
+            ClockMode::Synchronized if is_short => SHORT_TTL_SECS,
+            ClockMode::Synchronized | ClockMode::Skewed => LONG_TTL_SECS,
         }
     }
 
-    /// A write.
-    pub(super) async fn write(&mut self, key: &str, value: String, condition: Condition, is_named: bool) {
-        self.change(key, Change::Put(value, None), condition, is_named)
+    /// Writes a value without a TTL.
+    pub(super) async fn write(
+        &mut self,
+        key: &str,
+        value: String,
+        condition: WriteCondition,
+        idempotent: bool,
+    ) {
+        self.mutate(key, Mutation::Put(value, None), condition, idempotent)
             .await;
     }
 
-    /// A write or a deletion. A named one is repeated under its name while its outcome is unknown, through one router after the
-    /// other.
-    pub(super) async fn change(&mut self, key: &str, change: Change, condition: Condition, is_named: bool) {
-        let run = self.shared.name;
-        let name = is_named.then(|| format!("{run:x}-{}", self.unique()));
+    /// Performs and records a write or delete. If `idempotent` is true, sends an idempotency key
+    /// and retries through successive routers while the outcome is unknown.
+    pub(super) async fn mutate(
+        &mut self,
+        key: &str,
+        mutation: Mutation,
+        condition: WriteCondition,
+        idempotent: bool,
+    ) {
+        let run_id = self.shared.run_id;
+        let idempotency_key = idempotent.then(|| format!("{run_id:x}-{}", self.unique_value()));
         let start = self.shared.now();
-        let mut outcomes = self.attempt(key, &change, condition, name.as_deref()).await;
-        for _ in 0..REPETITIONS {
-            if name.is_none() || outcomes != [Outcome::Maybe; 2] {
+        let mut outcomes = self
+            .attempt(key, &mutation, condition, idempotency_key.as_deref())
+            .await;
+        for _ in 0..MAX_RETRIES {
+            if idempotency_key.is_none() || outcomes != [WriteOutcome::Unknown; 2] {
                 break;
             }
             self.router = (self.router + 1) % self.routers.len();
-            let again = self.attempt(key, &change, condition, name.as_deref()).await;
-            // That a repetition was refused says nothing about the one before.
-            if again != [Outcome::Refused; 2] {
-                outcomes = again;
+            let retry_outcomes = self
+                .attempt(key, &mutation, condition, idempotency_key.as_deref())
+                .await;
+            // A rejected retry does not reveal the outcome of the earlier attempt.
+            if retry_outcomes != [WriteOutcome::Rejected; 2] {
+                outcomes = retry_outcomes;
             }
         }
-        let [outcome, of_twin] = outcomes;
-        let written = |value, ttl: Option<u64>, outcome| Act::Write {
+        let [outcome, twin_outcome] = outcomes;
+        let write_op = |value, ttl: Option<u64>, outcome| KeyOp::Write {
             value,
             lifetime: ttl.and_then(lifetime),
             condition,
             outcome,
         };
-        let act = match change {
-            Change::Put(value, ttl) => written(value, ttl, outcome),
-            Change::PutBoth(value) => {
-                self.event(&keys::twin(key), start, written(value.clone(), None, of_twin));
-                written(value, None, outcome)
+        let op = match mutation {
+            Mutation::Put(value, ttl) => write_op(value, ttl, outcome),
+            Mutation::PutBoth(value) => {
+                self.record_event(
+                    &keys::twin_key(key),
+                    start,
+                    write_op(value.clone(), None, twin_outcome),
+                );
+                write_op(value, None, outcome)
             }
-            Change::Delete => Act::Delete { condition, outcome },
+            Mutation::Delete => KeyOp::Delete { condition, outcome },
         };
-        self.event(key, start, act);
+        self.record_event(key, start, op);
     }
 
-    /// What became of the key, and of its twin if that was to be written, too.
+    /// Sends one attempt. Returns the outcome for the key and for its twin; the latter matters only
+    /// for [`Mutation::PutBoth`].
     async fn attempt(
         &mut self,
         key: &str,
-        change: &Change,
-        condition: Condition,
-        name: Option<&str>,
-    ) -> [Outcome; 2] {
-        let url = format!("{}?timeout_ms={DEADLINE_MS}", path(key));
-        let mut request = match change {
-            Change::Put(value, None) => self.request(Method::PUT, &url).body(value.clone()),
-            Change::Put(value, Some(ttl)) => self
+        mutation: &Mutation,
+        condition: WriteCondition,
+        idempotency_key: Option<&str>,
+    ) -> [WriteOutcome; 2] {
+        let url = format!("{}?timeout_ms={ROUTER_TIMEOUT_MS}", key_path(key));
+        let mut request = match mutation {
+            Mutation::Put(value, None) => self.request(Method::PUT, &url).body(value.clone()),
+            Mutation::Put(value, Some(ttl)) => self
                 .request(Method::PUT, &format!("{url}&ttl={ttl}"))
                 .body(value.clone()),
-            Change::PutBoth(value) => self
-                .request(Method::POST, &format!("/v1/txn?timeout_ms={DEADLINE_MS}"))
-                .body(put_both(key, value)),
-            Change::Delete => self.request(Method::DELETE, &url),
+            Mutation::PutBoth(value) => self
+                .request(
+                    Method::POST,
+                    &format!("/v1/txn?timeout_ms={ROUTER_TIMEOUT_MS}"),
+                )
+                .body(put_both_body(key, value)),
+            Mutation::Delete => self.request(Method::DELETE, &url),
         };
         request = match condition {
-            Condition::None => request,
-            Condition::Absent => request.header(header::IF_NONE_MATCH, "*"),
-            Condition::Revision(revision) => request.header(header::IF_MATCH, format!("\"{revision}\"")),
+            WriteCondition::None => request,
+            WriteCondition::Absent => request.header(header::IF_NONE_MATCH, "*"),
+            WriteCondition::Revision(revision) => {
+                request.header(header::IF_MATCH, format!("\"{revision}\""))
+            }
         };
-        if let Some(name) = name {
-            request = request.header("idempotency-key", name);
+        if let Some(idempotency_key) = idempotency_key {
+            request = request.header("idempotency-key", idempotency_key);
         }
-        let answer = match self.send(request).await {
-            Heard::Answer(answer) => answer,
-            Heard::Unsent => return [Outcome::Refused; 2],
-            Heard::Lost => return [Outcome::Maybe; 2],
+        let response = match self.send(request).await {
+            SendResult::Response(response) => response,
+            SendResult::NotSent => return [WriteOutcome::Rejected; 2],
+            SendResult::NoResponse => return [WriteOutcome::Unknown; 2],
         };
-        if let Change::PutBoth(_) = change
-            && let Some(outcomes) = committed(&answer)
+        if let Mutation::PutBoth(_) = mutation
+            && let Some(outcomes) = txn_outcomes(&response)
         {
             return outcomes;
         }
-        let outcome = match (answer.status, answer.revision) {
-            (204, _) if matches!(change, Change::Delete) => Outcome::Done(0),
-            (201 | 204, Some(revision)) => Outcome::Done(revision),
-            (412, present) => Outcome::Failed(present),
-            (429 | 503 | 507, _) => Outcome::Refused,
-            (504, _) => Outcome::Maybe,
+        let outcome = match (response.status, response.revision) {
+            (204, _) if matches!(mutation, Mutation::Delete) => WriteOutcome::Applied(0),
+            (201 | 204, Some(revision)) => WriteOutcome::Applied(revision),
+            (412, current) => WriteOutcome::ConditionFailed(current),
+            (429 | 503 | 507, _) => WriteOutcome::Rejected,
+            (504, _) => WriteOutcome::Unknown,
             _ => {
-                self.unexpected(&format!("{change:?} {key}"), &answer);
-                Outcome::Maybe
+                self.record_unexpected(&format!("{mutation:?} {key}"), &response);
+                WriteOutcome::Unknown
             }
         };
         [outcome; 2]
     }
 
-    /// Scans a span page by page; whether it got to the end.
+    /// Scans a span page by page. Returns true if the scan reached the end.
     pub(super) async fn scan(&mut self, from: &str, to: &str, reverse: bool) -> bool {
         let (mut from, mut to) = (from.to_owned(), to.to_owned());
         loop {
             let query = format!(
-                "/v1/kv?start={}&end={}&limit={PAGE_ROWS}&reverse={reverse}&timeout_ms={DEADLINE_MS}",
+                "/v1/kv?start={}&end={}&limit={PAGE_ROWS}&reverse={reverse}&timeout_ms={ROUTER_TIMEOUT_MS}",
                 escape(&from),
                 escape(&to)
             );
             let request = self.request(Method::GET, &query);
             let start = self.shared.now();
-            let Heard::Answer(answer) = self.send(request).await else {
+            let SendResult::Response(response) = self.send(request).await else {
                 return false;
             };
-            if matches!(answer.status, 429 | 503 | 504) {
+            if matches!(response.status, 429 | 503 | 504) {
                 return false;
             }
-            let Some((rows, more)) = (answer.status == 200).then(|| page_of(&answer.body)).flatten() else {
-                self.unexpected(&query, &answer);
+            let Some((rows, has_more)) = (response.status == 200)
+                .then(|| parse_page(&response.body))
+                .flatten()
+            else {
+                self.record_unexpected(&query, &response);
                 return false;
             };
-            if rows.is_empty() && more {
-                // Ranges without rows, and then one that failed: how far it came, only the cursor knows.
+            if rows.is_empty() && has_more {
+                // The scan crossed empty ranges and then hit a failing one. Only the opaque cursor
+                // shows how far it got.
                 return false;
             }
             let last = rows.last().map(|(key, _)| key.clone());
@@ -295,42 +333,42 @@ impl Recorder {
             };
             let round = self.shared.round;
             page.rows
-                .retain(|(key, _)| !keys::is_of_another_round(key, round));
-            // A page that is not the last one covers what it has come to.
+                .retain(|(key, _)| !keys::is_from_other_round(key, round));
+            // A page other than the last covers the span only up to its last row.
             match last {
-                Some(last) if more && reverse => {
+                Some(last) if has_more && reverse => {
                     page.from = last.clone();
                     to = last;
                 }
-                Some(last) if more => {
+                Some(last) if has_more => {
                     from = format!("{last}\0");
                     page.to = from.clone();
                 }
                 _ => {
-                    self.recorded.history.pages.push(page);
+                    self.recording.history.pages.push(page);
                     return true;
                 }
             }
-            self.recorded.history.pages.push(page);
+            self.recording.history.pages.push(page);
         }
     }
 }
 
-fn is_unsent(error: &anyhow::Error) -> bool {
-    let refused = error.downcast_ref::<reqwest::Error>();
-    refused.is_some_and(reqwest::Error::is_connect) || error.is::<Unsent>()
+fn is_not_sent(error: &anyhow::Error) -> bool {
+    let http_error = error.downcast_ref::<reqwest::Error>();
+    http_error.is_some_and(reqwest::Error::is_connect) || error.is::<NotSent>()
 }
 
-/// Between which moments a value has to go; none if later than it is looked.
+/// Returns the expiry bounds for a TTL in seconds, or `None` if the value outlives the run.
 fn lifetime(ttl: u64) -> Option<Lifetime> {
     let micros = ttl * 1_000_000;
-    (ttl < LONG).then(|| Lifetime {
-        least: micros - EXACT,
-        most: micros + EXACT,
+    (ttl < LONG_TTL_SECS).then(|| Lifetime {
+        min: micros - TTL_TOLERANCE,
+        max: micros + TTL_TOLERANCE,
     })
 }
 
-fn page_of(body: &[u8]) -> Option<(Vec<(String, Version)>, bool)> {
+fn parse_page(body: &[u8]) -> Option<(Vec<(String, Version)>, bool)> {
     let page: Value = serde_json::from_slice(body).ok()?;
     let row = |item: &Value| {
         let version = Version {
@@ -339,24 +377,29 @@ fn page_of(body: &[u8]) -> Option<(Vec<(String, Version)>, bool)> {
         };
         Some((item["key"].as_str()?.to_owned(), version))
     };
-    let rows = page["items"].as_array()?.iter().map(row).collect::<Option<_>>()?;
+    let rows = page["items"]
+        .as_array()?
+        .iter()
+        .map(row)
+        .collect::<Option<_>>()?;
     Some((rows, page["next_cursor"].is_string()))
 }
 
-/// The body of a transaction that writes a value under a key and its twin.
-fn put_both(key: &str, value: &str) -> String {
+/// Builds a transaction that writes `value` to `key` and its twin.
+fn put_both_body(key: &str, value: &str) -> String {
     let put = |key: &str| json!({"put": {"key": key, "value": value}});
-    json!({"then": [put(key), put(&keys::twin(key))]}).to_string()
+    json!({"then": [put(key), put(&keys::twin_key(key))]}).to_string()
 }
 
-/// What became of the two keys of a transaction, if this answer says that it was done. Where a revision could not be told, the history
-/// can't say more than *maybe*.
-fn committed(answer: &Answer) -> Option<[Outcome; 2]> {
-    let told: Value = (answer.status == 200).then(|| serde_json::from_slice(&answer.body).ok())??;
-    let outcome = |place: usize| {
-        let revision = told["results"][place]["revision"].as_str();
+/// Returns the outcomes for both keys if the response reports a committed transaction. A key whose
+/// revision is missing from the response is recorded as unknown.
+fn txn_outcomes(response: &HttpResponse) -> Option<[WriteOutcome; 2]> {
+    let body: Value =
+        (response.status == 200).then(|| serde_json::from_slice(&response.body).ok())??;
+    let outcome = |index: usize| {
+        let revision = body["results"][index]["revision"].as_str();
         let revision = revision.and_then(|revision| revision.parse().ok());
-        revision.map_or(Outcome::Maybe, Outcome::Done)
+        revision.map_or(WriteOutcome::Unknown, WriteOutcome::Applied)
     };
     Some([outcome(0), outcome(1)])
 }
@@ -365,6 +408,6 @@ fn escape(text: &str) -> impl std::fmt::Display + '_ {
     percent_encode(text.as_bytes(), NON_ALPHANUMERIC)
 }
 
-fn path(key: &str) -> String {
+fn key_path(key: &str) -> String {
     format!("/v1/kv/{}", escape(key))
 }

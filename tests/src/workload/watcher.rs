@@ -1,5 +1,6 @@
-//! A client that watches what others write. It loses its connection now and then, on purpose, and comes back with the last id that it was
-//! told, maybe at another router; once it is told that something is forgotten, it begins anew. All of it is recorded.
+//! A client that watches the other clients' writes and records every event. It deliberately drops
+//! its connection at random times and resumes from the last event ID, possibly on another router.
+//! If its position has been compacted, it starts a new watch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,179 +15,190 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::keys::is_of_another_round;
-use super::recorder::{DEADLINE_MS, PATIENCE};
-use super::{Recorded, Shared};
+use super::keys::is_from_other_round;
+use super::recorder::{CLIENT_TIMEOUT, ROUTER_TIMEOUT_MS};
+use super::{Recording, WorkloadShared};
 use crate::Client;
 use crate::history::Micros;
-use crate::history::watches::{Change, Connection, Known, News, Watch};
-use crate::watch::{Block, Watching};
+use crate::history::watches::{
+    WatchChecker, WatchConnection, WatchEvent, WatchEventKind, WatchHistory,
+};
+use crate::watch::{SseBlock, WatchStream};
 
-/// How long a connection lasts, milliseconds, unless it breaks by itself before.
+/// Lifetime of a connection in milliseconds, unless it breaks earlier.
 const CONNECTED_MS: Range<u64> = 50..6_000;
 
-/// How long it stays away after that.
-const AWAY_MS: Range<u64> = 0..500;
+/// Delay before reconnecting, in milliseconds.
+const DISCONNECTED_MS: Range<u64> = 0..500;
 
-/// A watcher at work.
+/// A handle to a running watcher.
 pub(super) struct Watcher {
-    record: Arc<Mutex<Record>>,
-    span: Span,
+    record: Arc<Mutex<WatcherRecord>>,
+    span: WatchSpan,
     _task: AbortOnDropHandle<()>,
 }
 
-/// From the first key to the one behind the last.
-type Span = (&'static str, &'static str);
+/// Start key (inclusive) and end key (exclusive).
+type WatchSpan = (&'static str, &'static str);
 
-/// What a watcher has been told until now.
+/// Everything a watcher has received so far.
 #[derive(Default)]
-struct Record {
-    /// Watches that can't go on.
-    over: Vec<Watch>,
-    /// The one that does.
-    present: Option<Watch>,
-    /// Answers that no fault explains.
+struct WatcherRecord {
+    /// Watches that can no longer be resumed.
+    finished: Vec<WatchHistory>,
+    /// The active watch.
+    current: Option<WatchHistory>,
+    /// Responses that no injected fault can explain.
     unexpected: Vec<String>,
 }
 
 impl Watcher {
-    /// Starts one.
-    pub(super) fn start(shared: Arc<Shared>, span: Span, seed: u64) -> Self {
-        let record = Arc::<Mutex<Record>>::default();
+    /// Starts a watcher on `span`.
+    pub(super) fn start(shared: Arc<WorkloadShared>, span: WatchSpan, seed: u64) -> Self {
+        let record = Arc::<Mutex<WatcherRecord>>::default();
         let (from, to) = span;
-        let ear = Ear {
+        let task = WatcherTask {
             routers: shared.routers.iter().cloned().map(Client::new).collect(),
             shared,
             span,
-            query: format!("start={from}&end={to}&timeout_ms={DEADLINE_MS}"),
-            random: StdRng::seed_from_u64(seed),
-            id: None,
+            query: format!("start={from}&end={to}&timeout_ms={ROUTER_TIMEOUT_MS}"),
+            rng: StdRng::seed_from_u64(seed),
+            last_event_id: None,
             record: record.clone(),
         };
         Self {
             record,
             span,
-            _task: AbortOnDropHandle::new(tokio::spawn(ear.listen())),
+            _task: AbortOnDropHandle::new(tokio::spawn(task.run())),
         }
     }
 
-    /// Whether it has been told everything that the other clients know of.
-    pub(super) fn has_been_told(&self, known: &Known) -> bool {
+    /// Returns true if the active watch has received every change that the other clients observed.
+    pub(super) fn is_caught_up(&self, checker: &WatchChecker) -> bool {
         let record = self.record.lock();
-        let present = record.present.as_ref();
-        present.is_some_and(|watch| known.check(watch, true).is_empty())
+        let current = record.current.as_ref();
+        current.is_some_and(|watch| checker.check(watch, true).is_empty())
     }
 
-    /// Ends it; nothing more is to come.
-    pub(super) fn end(self) -> Recorded {
+    /// Stops the watcher and marks its last watch as complete.
+    pub(super) fn finish(self) -> Recording {
         let record = std::mem::take(&mut *self.record.lock());
-        let mut last = record.present.unwrap_or_else(|| watch(self.span, 0));
-        last.is_whole = true;
-        let mut recorded = Recorded {
+        let mut last = record.current.unwrap_or_else(|| new_watch(self.span, 0));
+        last.is_complete = true;
+        let mut recording = Recording {
             unexpected: record.unexpected,
-            ..Recorded::default()
+            ..Recording::default()
         };
-        recorded.history.watches = record.over;
-        recorded.history.watches.push(last);
-        recorded
+        recording.history.watches = record.finished;
+        recording.history.watches.push(last);
+        recording
     }
 }
 
-fn watch((from, to): Span, began: Micros) -> Watch {
-    Watch {
+fn new_watch((from, to): WatchSpan, started: Micros) -> WatchHistory {
+    WatchHistory {
         from: from.to_owned(),
         to: to.to_owned(),
-        began,
-        ..Watch::default()
+        started,
+        ..WatchHistory::default()
     }
 }
 
-/// What a watcher's task has.
-struct Ear {
-    shared: Arc<Shared>,
+/// The state of a watcher's background task.
+struct WatcherTask {
+    shared: Arc<WorkloadShared>,
     routers: Vec<Client>,
-    span: Span,
+    span: WatchSpan,
     query: String,
-    random: StdRng,
-    /// The last id; none if nothing can go on from what was told.
-    id: Option<String>,
-    record: Arc<Mutex<Record>>,
+    rng: StdRng,
+    /// `None` if there is no position to resume from.
+    last_event_id: Option<String>,
+    record: Arc<Mutex<WatcherRecord>>,
 }
 
-impl Ear {
-    /// Listens until it is ended.
-    async fn listen(mut self) {
+impl WatcherTask {
+    /// Connects and receives events until the task is aborted.
+    async fn run(mut self) {
         loop {
-            if let Some(answer) = self.connect().await {
-                let lasts = Duration::from_millis(self.random.random_range(CONNECTED_MS));
-                // Whichever comes first: the answer's end, or the connection's.
-                let _ = timeout_at(Instant::now() + lasts, self.hear(answer)).await;
+            if let Some(stream) = self.connect().await {
+                let duration = Duration::from_millis(self.rng.random_range(CONNECTED_MS));
+                // Receive until the stream ends or it is time to drop the connection.
+                let _ = timeout_at(Instant::now() + duration, self.receive(stream)).await;
             }
-            sleep(Duration::from_millis(self.random.random_range(AWAY_MS))).await;
+            sleep(Duration::from_millis(
+                self.rng.random_range(DISCONNECTED_MS),
+            ))
+            .await;
         }
     }
 
-    /// Begins, or comes back.
-    async fn connect(&mut self) -> Option<Watching> {
-        let router = self.routers.choose(&mut self.random)?;
-        let answer = timeout(PATIENCE, router.watch(&self.query, self.id.as_deref())).await;
-        match answer.ok()?.ok()? {
-            Ok(watching) => {
+    /// Starts or resumes the watch.
+    async fn connect(&mut self) -> Option<WatchStream> {
+        let router = self.routers.choose(&mut self.rng)?;
+        let response = timeout(
+            CLIENT_TIMEOUT,
+            router.watch(&self.query, self.last_event_id.as_deref()),
+        )
+        .await;
+        match response.ok()?.ok()? {
+            Ok(stream) => {
                 let mut record = self.record.lock();
-                if self.id.is_none() {
-                    record.end();
+                if self.last_event_id.is_none() {
+                    record.finish_current();
                 }
-                let began = || watch(self.span, self.shared.now());
-                let present = record.present.get_or_insert_with(began);
-                present.connections.push(Connection::default());
-                Some(watching)
+                let start_watch = || new_watch(self.span, self.shared.now());
+                let current = record.current.get_or_insert_with(start_watch);
+                current.connections.push(WatchConnection::default());
+                Some(stream)
             }
-            Err(refusal) => {
-                self.refused(refusal.status, &String::from_utf8_lossy(&refusal.body));
+            Err(rejection) => {
+                self.handle_rejection(rejection.status, &String::from_utf8_lossy(&rejection.body));
                 None
             }
         }
     }
 
-    /// Takes what comes over a connection.
-    async fn hear(&mut self, mut answer: Watching) {
-        while let Ok(Some(block)) = answer.next().await {
-            if let Err(error) = self.take(&block) {
-                let what = format!("watching {}: {error:#}: {block:?}", self.query);
-                return self.record.lock().unexpected.push(what);
+    /// Records the events of one connection.
+    async fn receive(&mut self, mut stream: WatchStream) {
+        while let Ok(Some(block)) = stream.next().await {
+            if let Err(error) = self.handle_block(&block) {
+                let description = format!("watching {}: {error:#}: {block:?}", self.query);
+                return self.record.lock().unexpected.push(description);
             }
         }
     }
 
-    fn take(&mut self, block: &Block) -> anyhow::Result<()> {
+    fn handle_block(&mut self, block: &SseBlock) -> anyhow::Result<()> {
         if block.event == "end" {
             let problem: Value = serde_json::from_str(&block.data)?;
-            let status = problem["status"].as_u64().context("no status")?;
-            self.refused(u16::try_from(status)?, &block.data);
+            let status = problem["status"]
+                .as_u64()
+                .context("problem document has no `status`")?;
+            self.handle_rejection(u16::try_from(status)?, &block.data);
             return Ok(());
         }
-        let change = change(block, self.shared.now())?;
+        let change = parse_event(block, self.shared.now())?;
         let round = self.shared.round;
-        let change = change.filter(|change| !is_of_another_round(&change.key, round));
+        let change = change.filter(|change| !is_from_other_round(&change.key, round));
         let mut record = self.record.lock();
-        let present = record.present.as_mut();
-        let connection = present.and_then(|watch| watch.connections.last_mut());
-        let connection = connection.context("it was not connected")?;
+        let current = record.current.as_mut();
+        let connection = current.and_then(|watch| watch.connections.last_mut());
+        let connection = connection.context("received a block without an active connection")?;
         connection.changes.extend(change);
         if block.id.is_some() {
-            connection.settled = connection.changes.len();
-            self.id.clone_from(&block.id);
+            connection.checkpointed = connection.changes.len();
+            self.last_event_id.clone_from(&block.id);
         }
         Ok(())
     }
 
-    /// The watch does not begin, or not go on.
-    fn refused(&mut self, status: u16, problem: &str) {
+    /// Handles an error that rejects or ends the watch.
+    fn handle_rejection(&mut self, status: u16, problem: &str) {
         let mut record = self.record.lock();
         match status {
-            410 if self.id.is_some() => {
-                self.id = None;
-                record.end();
+            410 if self.last_event_id.is_some() => {
+                self.last_event_id = None;
+                record.finish_current();
             }
             429 | 503 | 504 => {}
             _ => record
@@ -196,33 +208,33 @@ impl Ear {
     }
 }
 
-impl Record {
-    /// The present watch can't go on.
-    fn end(&mut self) {
-        self.over.extend(self.present.take());
+impl WatcherRecord {
+    /// Moves the active watch to the finished ones.
+    fn finish_current(&mut self) {
+        self.finished.extend(self.current.take());
     }
 }
 
-/// The change that a block tells, if it tells one.
-fn change(block: &Block, at: Micros) -> anyhow::Result<Option<Change>> {
+/// Parses the event in a block, if it has one.
+fn parse_event(block: &SseBlock, at: Micros) -> anyhow::Result<Option<WatchEvent>> {
     if block.event.is_empty() {
         return Ok(None);
     }
     let row: Value = serde_json::from_str(&block.data)?;
     let text = |name: &str| {
         let text = row[name].as_str().map(str::to_owned);
-        text.with_context(|| format!("no {name}"))
+        text.with_context(|| format!("event has no `{name}`"))
     };
-    let news = match &*block.event {
-        "put" => News::Put(text("value")?),
-        "delete" => News::Deleted,
-        "expire" => News::Expired,
-        _ => bail!("an unknown event"),
+    let kind = match &*block.event {
+        "put" => WatchEventKind::Put(text("value")?),
+        "delete" => WatchEventKind::Deleted,
+        "expire" => WatchEventKind::Expired,
+        _ => bail!("unknown event type"),
     };
-    Ok(Some(Change {
+    Ok(Some(WatchEvent {
         at,
         key: text("key")?,
         revision: text("revision")?.parse()?,
-        news,
+        kind,
     }))
 }

@@ -1,4 +1,4 @@
-//! What one client does: a mix of operations, chosen by the seed.
+//! The seeded mix of operations that each client runs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,29 +6,36 @@ use std::sync::atomic::Ordering;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::keys::{self, Kind};
-use super::recorder::{Change, Recorder};
-use super::{LETTERS, Recorded, Shared};
-use crate::history::Condition;
+use super::keys::{self, KeyKind};
+use super::recorder::{Mutation, Recorder};
+use super::{KEY_PREFIXES, Recording, WorkloadShared};
+use crate::history::WriteCondition;
 
-/// Works until the load stops.
-pub(super) async fn work(shared: Arc<Shared>, client: usize, group: usize, seed: u64) -> Recorded {
-    let mut random = StdRng::seed_from_u64(seed ^ (client as u64) << 32);
+/// Runs one client until the workload stops.
+pub(super) async fn run_client(
+    shared: Arc<WorkloadShared>,
+    client: usize,
+    group: usize,
+    seed: u64,
+) -> Recording {
+    let mut rng = StdRng::seed_from_u64(seed ^ (client as u64) << 32);
     let mut recorder = Recorder::new(shared.clone(), client);
     while !shared.stop.load(Ordering::Relaxed) {
-        if random.random_bool(0.005) {
-            scan_far(&mut recorder, &mut random).await;
+        if rng.random_bool(0.005) {
+            wide_scan(&mut recorder, &mut rng).await;
             continue;
         }
-        let (kind, key) = shared.groups[group].choose(&mut random);
+        let (kind, key) = shared.groups[group].choose(&mut rng);
         match kind {
-            Kind::Register => register(&mut recorder, &mut random, &key).await,
-            Kind::CompareAndSet => change(&mut recorder, &mut random, &key, |_, unique| unique).await,
-            Kind::List => {
-                let append = |list: &str, unique| format!("{list} {unique}").trim().to_owned();
-                change(&mut recorder, &mut random, &key, append).await;
+            KeyKind::Register => register(&mut recorder, &mut rng, &key).await,
+            KeyKind::CompareAndSet => {
+                read_modify_write(&mut recorder, &mut rng, &key, |_, unique| unique).await
             }
-            Kind::Counter => {
+            KeyKind::List => {
+                let append = |list: &str, unique| format!("{list} {unique}").trim().to_owned();
+                read_modify_write(&mut recorder, &mut rng, &key, append).await;
+            }
+            KeyKind::Counter => {
                 let increment = |count: &str, unique| {
                     let count: u64 = count
                         .split(' ')
@@ -37,117 +44,126 @@ pub(super) async fn work(shared: Arc<Shared>, client: usize, group: usize, seed:
                         .unwrap_or(0);
                     format!("{} {unique}", count + 1)
                 };
-                change(&mut recorder, &mut random, &key, increment).await;
+                read_modify_write(&mut recorder, &mut rng, &key, increment).await;
             }
-            Kind::Set => set(&mut recorder, &mut random, &key).await,
-            Kind::Fleeting => fleeting(&mut recorder, &mut random, &key).await,
+            KeyKind::Set => set(&mut recorder, &mut rng, &key).await,
+            KeyKind::Ephemeral => ephemeral(&mut recorder, &mut rng, &key).await,
         }
     }
     recorder.take()
 }
 
-/// Reads and writes a register, or its twin, or writes both in one transaction.
-async fn register(recorder: &mut Recorder, random: &mut StdRng, key: &str) {
-    let twin = keys::twin(key);
-    let one: &str = if random.random_bool(0.2) { &twin } else { key };
-    if random.random_bool(0.5) {
-        recorder.get(one).await;
+/// Reads or writes a register or its twin, or writes both in one transaction.
+async fn register(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
+    let twin = keys::twin_key(key);
+    let target: &str = if rng.random_bool(0.2) { &twin } else { key };
+    if rng.random_bool(0.5) {
+        recorder.get(target).await;
         return;
     }
-    let (value, is_named) = (recorder.unique(), random.random_bool(0.5));
-    if random.random_bool(0.3) {
-        let both = Change::PutBoth(value);
-        recorder.change(key, both, Condition::None, is_named).await;
+    let (value, idempotent) = (recorder.unique_value(), rng.random_bool(0.5));
+    if rng.random_bool(0.3) {
+        let both = Mutation::PutBoth(value);
+        recorder
+            .mutate(key, both, WriteCondition::None, idempotent)
+            .await;
     } else {
-        recorder.write(one, value, Condition::None, is_named).await;
+        recorder
+            .write(target, value, WriteCondition::None, idempotent)
+            .await;
     }
 }
 
-/// Reads, writes for ever or for a while, and deletes, some of it on condition of what was just read.
-async fn fleeting(recorder: &mut Recorder, random: &mut StdRng, key: &str) {
-    let found = match random.random_bool(0.6) {
+/// Reads, writes with or without a TTL, and deletes. Some mutations are conditional on the
+/// preceding read.
+async fn ephemeral(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
+    let current = match rng.random_bool(0.6) {
         true => recorder.get(key).await,
         false => None,
     };
-    let condition = match &found {
-        _ if random.random_bool(0.5) => Condition::None,
-        None => Condition::None,
-        Some(None) => Condition::Absent,
-        Some(Some(version)) => Condition::Revision(version.revision),
+    let condition = match &current {
+        _ if rng.random_bool(0.5) => WriteCondition::None,
+        None => WriteCondition::None,
+        Some(None) => WriteCondition::Absent,
+        Some(Some(version)) => WriteCondition::Revision(version.revision),
     };
-    let change = match random.random_range(0..10) {
+    let mutation = match rng.random_range(0..10) {
         0..4 => return,
-        // Of what is absent there is nothing to ask for.
-        4..7 if condition != Condition::Absent => Change::Delete,
+        // A delete cannot be conditional on absence.
+        4..7 if condition != WriteCondition::Absent => Mutation::Delete,
         4..9 => {
-            let ttl = recorder.time_to_live(random.random_bool(0.7));
-            Change::Put(recorder.unique(), Some(ttl))
+            let ttl = recorder.time_to_live(rng.random_bool(0.7));
+            Mutation::Put(recorder.unique_value(), Some(ttl))
         }
-        _ => Change::Put(recorder.unique(), None),
+        _ => Mutation::Put(recorder.unique_value(), None),
     };
     recorder
-        .change(key, change, condition, random.random_bool(0.5))
+        .mutate(key, mutation, condition, rng.random_bool(0.5))
         .await;
 }
 
-/// Reads, and mostly puts back what is made of it, unless someone else was faster.
-async fn change(
+/// Reads a key and usually writes back an updated value with a compare-and-set.
+async fn read_modify_write(
     recorder: &mut Recorder,
-    random: &mut StdRng,
+    rng: &mut StdRng,
     key: &str,
-    make: impl Fn(&str, String) -> String,
+    update: impl Fn(&str, String) -> String,
 ) {
-    let Some(found) = recorder.get(key).await else {
+    let Some(current) = recorder.get(key).await else {
         return;
     };
-    if random.random_bool(0.2) {
+    if rng.random_bool(0.2) {
         return;
     }
-    let unique = recorder.unique();
-    let (value, condition) = match &found {
-        None => (make("", unique), Condition::Absent),
+    let unique = recorder.unique_value();
+    let (value, condition) = match &current {
+        None => (update("", unique), WriteCondition::Absent),
         Some(version) => (
-            make(&version.value, unique),
-            Condition::Revision(version.revision),
+            update(&version.value, unique),
+            WriteCondition::Revision(version.revision),
         ),
     };
     recorder
-        .write(key, value, condition, random.random_bool(0.5))
+        .write(key, value, condition, rng.random_bool(0.5))
         .await;
 }
 
-/// Adds a member, or looks at all of them.
-async fn set(recorder: &mut Recorder, random: &mut StdRng, key: &str) {
-    if random.random_bool(0.2) {
-        let reverse = random.random_bool(0.3);
+/// Adds a member to a set, or scans the set.
+async fn set(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
+    if rng.random_bool(0.2) {
+        let reverse = rng.random_bool(0.3);
         recorder
             .scan(&format!("{key}/"), &format!("{key}0"), reverse)
             .await;
         return;
     }
-    // Half of them by several clients at once, of whom one may win.
-    let member = match random.random_bool(0.5) {
-        true => random.random_range(0..150).to_string(),
-        false => recorder.unique(),
+    // Half of the members come from a small pool, so that several clients race to add them and at
+    // most one succeeds.
+    let member = match rng.random_bool(0.5) {
+        true => rng.random_range(0..150).to_string(),
+        false => recorder.unique_value(),
     };
-    let value = recorder.unique();
+    let value = recorder.unique_value();
     recorder
         .write(
             &format!("{key}/{member}"),
             value,
-            Condition::Absent,
-            random.random_bool(0.5),
+            WriteCondition::Absent,
+            rng.random_bool(0.5),
         )
         .await;
 }
 
-/// A letter, two of them, or everything.
-async fn scan_far(recorder: &mut Recorder, random: &mut StdRng) {
-    let first = random.random_range(0..LETTERS.len());
-    let (from, to) = match random.random_range(0..4) {
+/// Scans one key prefix, several, or the whole key space.
+async fn wide_scan(recorder: &mut Recorder, rng: &mut StdRng) {
+    let first = rng.random_range(0..KEY_PREFIXES.len());
+    let (from, to) = match rng.random_range(0..4) {
         0 => ("", ""),
-        1 => (LETTERS[first], "z"),
-        _ => (LETTERS[first], LETTERS.get(first + 1).copied().unwrap_or("z")),
+        1 => (KEY_PREFIXES[first], "z"),
+        _ => (
+            KEY_PREFIXES[first],
+            KEY_PREFIXES.get(first + 1).copied().unwrap_or("z"),
+        ),
     };
-    recorder.scan(from, to, random.random_bool(0.3)).await;
+    recorder.scan(from, to, rng.random_bool(0.3)).await;
 }

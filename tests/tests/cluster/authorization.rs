@@ -1,10 +1,10 @@
-//! Every role, every operation, every place of a key, against an oracle, on real processes while ranges split; and what such a
-//! cluster's logs must not say.
+//! Checks authorization for every role, operation and key prefix against an oracle, on real
+//! processes while ranges split. Also checks that the logs contain no secrets.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Admin, Secured, check_tiling};
+use holdfast_tests::{Admin, TlsCluster, check_tiling};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
-/// Name, role, prefixes: none of them for all keys.
-const HOLDERS: [(&str, &str, &[&str]); 7] = [
+/// Name, role and key prefixes of each token. No prefixes means all keys.
+const PRINCIPALS: [(&str, &str, &[&str]); 7] = [
     ("admin", "admin", &[]),
     ("writer", "read-write", &[]),
     ("reader", "read-only", &[]),
@@ -24,17 +24,19 @@ const HOLDERS: [(&str, &str, &[&str]); 7] = [
     ("reader-bc", "read-only", &["b/", "c/"]),
 ];
 
-const PLACES: [&str; 4] = ["a/", "b/", "c/", "d/"];
+const PREFIXES: [&str; 4] = ["a/", "b/", "c/", "d/"];
 
-/// Inside of prefixes, and on their bounds.
-const SPLITS: [&str; 9] = ["b/", "a/5", "c/25", "a/", "b/55", "d/7", "c/", "a/50", "a/55"];
+/// Split keys, both inside the prefixes and on their boundaries.
+const SPLITS: [&str; 9] = [
+    "b/", "a/5", "c/25", "a/", "b/55", "d/7", "c/", "a/50", "a/55",
+];
 
-/// What every value begins with, so that one is found wherever it should not be.
+/// Prefix of every value, so that leaked values can be found.
 const CANARY: &str = "canary-of-a-value";
 
-/// What a request does, and to which keys.
+/// The kind of access that a request needs, and to which keys.
 #[derive(Clone, Debug)]
-enum Does {
+enum RequiredAccess {
     Read(String),
     Write(String),
     ReadSpan(String, String),
@@ -42,66 +44,77 @@ enum Does {
     Administer,
 }
 
-/// What a request that is let through does to the keys.
+/// The effect of a permitted request on the data.
 #[derive(Clone, Debug)]
-enum Effect {
-    Nothing,
-    Puts(String, String),
-    Removes(String),
-    RemovesAll(String, String),
+enum WriteEffect {
+    None,
+    Put(String, String),
+    Delete(String),
+    DeleteRange(String, String),
 }
 
 #[derive(Clone, Debug)]
-struct Request {
+struct TestRequest {
     method: Method,
-    /// A router's unless it begins with the name of a placement member.
+    /// Path on a router, unless it starts with the name of a placement member.
     path: String,
     body: String,
-    does: Vec<Does>,
-    effect: Effect,
-    /// What it answers, if it reads one key: the value or nothing.
-    reads: Option<String>,
+    access: Vec<RequiredAccess>,
+    effect: WriteEffect,
+    /// The key, if the request is a point read whose result should be checked against the model.
+    read_key: Option<String>,
 }
 
-/// One of every operation, on keys under a place. Ends of spans are of the form that includes all keys of the place.
-fn operations(place: &str, random: &mut StdRng) -> Vec<Request> {
-    let key = format!("{place}{:02}", random.random_range(0..100));
-    let value = format!("{CANARY}-{:08x}", random.random::<u32>());
-    let (from, to) = (format!("{place}2"), format!("{place}7"));
-    let behind = place.replace('/', "0");
-    let request = |method, path: String, body: String, does: Vec<Does>| Request {
+/// Returns one request of each kind for keys under `prefix`. Spans over the whole prefix end at its
+/// successor key.
+fn operations(prefix: &str, rng: &mut StdRng) -> Vec<TestRequest> {
+    let key = format!("{prefix}{:02}", rng.random_range(0..100));
+    let value = format!("{CANARY}-{:08x}", rng.random::<u32>());
+    let (from, to) = (format!("{prefix}2"), format!("{prefix}7"));
+    let prefix_end = prefix.replace('/', "0");
+    let request = |method, path: String, body: String, access: Vec<RequiredAccess>| TestRequest {
         method,
         path,
         body,
-        does,
-        effect: Effect::Nothing,
-        reads: None,
+        access,
+        effect: WriteEffect::None,
+        read_key: None,
     };
-    let get = |path: String, does| request(Method::GET, path, String::new(), vec![does]);
-    let read = || Does::Read(key.clone());
-    let write = || Does::Write(key.clone());
-    let span = || Does::ReadSpan(from.clone(), to.clone());
-    let whole = || Does::ReadSpan(place.to_owned(), behind.clone());
-    let everything = || Does::ReadSpan(String::new(), String::new());
-    let puts = || Effect::Puts(key.clone(), value.clone());
+    let get = |path: String, access| request(Method::GET, path, String::new(), vec![access]);
+    let read = || RequiredAccess::Read(key.clone());
+    let write = || RequiredAccess::Write(key.clone());
+    let span = || RequiredAccess::ReadSpan(from.clone(), to.clone());
+    let whole_prefix = || RequiredAccess::ReadSpan(prefix.to_owned(), prefix_end.clone());
+    let everything = || RequiredAccess::ReadSpan(String::new(), String::new());
+    let put_effect = || WriteEffect::Put(key.clone(), value.clone());
     let transaction = json!({
         "if": [{"key": key, "exists": true}],
         "then": [{"put": {"key": key, "value": value}}],
         "else": [{"put": {"key": key, "value": value}}],
     });
     vec![
-        Request {
-            reads: Some(key.clone()),
+        TestRequest {
+            read_key: Some(key.clone()),
             ..get(format!("/v1/kv/{key}"), read())
         },
-        request(Method::HEAD, format!("/v1/kv/{key}"), String::new(), vec![read()]),
+        request(
+            Method::HEAD,
+            format!("/v1/kv/{key}"),
+            String::new(),
+            vec![read()],
+        ),
         get(format!("/v1/explain/{key}"), read()),
-        Request {
-            effect: puts(),
-            ..request(Method::PUT, format!("/v1/kv/{key}"), value.clone(), vec![write()])
+        TestRequest {
+            effect: put_effect(),
+            ..request(
+                Method::PUT,
+                format!("/v1/kv/{key}"),
+                value.clone(),
+                vec![write()],
+            )
         },
-        Request {
-            effect: Effect::Removes(key.clone()),
+        TestRequest {
+            effect: WriteEffect::Delete(key.clone()),
             ..request(
                 Method::DELETE,
                 format!("/v1/kv/{key}"),
@@ -109,8 +122,8 @@ fn operations(place: &str, random: &mut StdRng) -> Vec<Request> {
                 vec![write()],
             )
         },
-        Request {
-            effect: puts(),
+        TestRequest {
+            effect: put_effect(),
             ..request(
                 Method::POST,
                 "/v1/txn".to_owned(),
@@ -119,108 +132,126 @@ fn operations(place: &str, random: &mut StdRng) -> Vec<Request> {
             )
         },
         get(format!("/v1/kv?start={from}&end={to}"), span()),
-        get(format!("/v1/kv?prefix={place}"), whole()),
-        get(format!("/v1/kv?count=true&start={place}&end={behind}"), whole()),
+        get(format!("/v1/kv?prefix={prefix}"), whole_prefix()),
         get(
-            format!("/v1/kv?start={from}&end={behind}x"),
-            Does::ReadSpan(from.clone(), format!("{behind}x")),
+            format!("/v1/kv?count=true&start={prefix}&end={prefix_end}"),
+            whole_prefix(),
+        ),
+        get(
+            format!("/v1/kv?start={from}&end={prefix_end}x"),
+            RequiredAccess::ReadSpan(from.clone(), format!("{prefix_end}x")),
         ),
         get("/v1/kv?keys_only=true".to_owned(), everything()),
-        Request {
-            effect: Effect::RemovesAll(format!("{place}9"), behind.clone()),
+        TestRequest {
+            effect: WriteEffect::DeleteRange(format!("{prefix}9"), prefix_end.clone()),
             ..request(
                 Method::DELETE,
-                format!("/v1/kv?start={place}9&end={behind}"),
+                format!("/v1/kv?start={prefix}9&end={prefix_end}"),
                 String::new(),
-                vec![Does::WriteSpan(format!("{place}9"), behind.clone())],
+                vec![RequiredAccess::WriteSpan(
+                    format!("{prefix}9"),
+                    prefix_end.clone(),
+                )],
             )
         },
         get("placement-1/v1/ranges".to_owned(), everything()),
         get("placement-1/v1/heatmap".to_owned(), everything()),
-        get("placement-1/v1/tokens".to_owned(), Does::Administer),
+        get(
+            "placement-1/v1/tokens".to_owned(),
+            RequiredAccess::Administer,
+        ),
         request(
             Method::PATCH,
             "placement-1/v1/config".to_owned(),
             "{}".to_owned(),
-            vec![Does::Administer],
+            vec![RequiredAccess::Administer],
         ),
         get(format!("placement-1/router/v1/kv/{key}"), read()),
-        get(format!("placement-1/router/v1/kv?prefix={place}"), whole()),
+        get(
+            format!("placement-1/router/v1/kv?prefix={prefix}"),
+            whole_prefix(),
+        ),
     ]
 }
 
-/// Whether a holder may do that; written without a look at the code under test.
-fn oracle((_, role, prefixes): (&str, &str, &[&str]), does: &Does) -> bool {
+/// Returns true if the principal has this access. Written independently of the code under test.
+fn oracle((_, role, prefixes): (&str, &str, &[&str]), access: &RequiredAccess) -> bool {
     let writes = role != "read-only";
     let all = prefixes.is_empty();
     let key = |key: &str| all || prefixes.iter().any(|prefix| key.starts_with(prefix));
-    // The keys between two bounds all have a prefix when the first has it, and the second does or is what follows the prefix.
+    // A span lies within a prefix if its start has the prefix, and its end either has the prefix or
+    // is the prefix's successor.
     let span = |start: &str, end: &str| {
         let ends_in = |prefix: &str| end.starts_with(prefix) || end == prefix.replace('/', "0");
         all || prefixes
             .iter()
             .any(|prefix| start.starts_with(prefix) && ends_in(prefix))
     };
-    match does {
-        Does::Read(at) => key(at),
-        Does::Write(at) => writes && key(at),
-        Does::ReadSpan(start, end) => span(start, end),
-        Does::WriteSpan(start, end) => writes && span(start, end),
-        Does::Administer => role == "admin",
+    match access {
+        RequiredAccess::Read(accessed_key) => key(accessed_key),
+        RequiredAccess::Write(accessed_key) => writes && key(accessed_key),
+        RequiredAccess::ReadSpan(start, end) => span(start, end),
+        RequiredAccess::WriteSpan(start, end) => writes && span(start, end),
+        RequiredAccess::Administer => role == "admin",
     }
 }
 
-/// What the keys have to be.
+/// The expected contents of the store.
 #[derive(Default)]
 struct Model(BTreeMap<String, String>);
 
 impl Model {
-    fn take(&mut self, effect: Effect) {
+    fn apply(&mut self, effect: WriteEffect) {
         match effect {
-            Effect::Nothing => {}
-            Effect::Puts(key, value) => drop(self.0.insert(key, value)),
-            Effect::Removes(key) => drop(self.0.remove(&key)),
-            Effect::RemovesAll(start, end) => self.0.retain(|key, _| *key < start || *key >= end),
+            WriteEffect::None => {}
+            WriteEffect::Put(key, value) => drop(self.0.insert(key, value)),
+            WriteEffect::Delete(key) => drop(self.0.remove(&key)),
+            WriteEffect::DeleteRange(start, end) => {
+                self.0.retain(|key, _| *key < start || *key >= end)
+            }
         }
     }
 }
 
-struct Asked<'a> {
-    cluster: &'a Secured,
+struct AuthChecker<'a> {
+    cluster: &'a TlsCluster,
     http: reqwest::Client,
     model: Model,
     random: StdRng,
-    refused: usize,
+    rejected: usize,
     allowed: usize,
 }
 
-impl Asked<'_> {
-    /// Every operation at every place by everybody, in an order of its own.
-    async fn everything(&mut self, tokens: &[String]) -> anyhow::Result<()> {
+impl AuthChecker<'_> {
+    /// Sends every operation on every prefix as every principal, in random order.
+    async fn check_all(&mut self, tokens: &[String]) -> anyhow::Result<()> {
         let mut requests = Vec::new();
-        for place in PLACES {
-            for who in 0..tokens.len() + 2 {
-                let all = operations(place, &mut self.random);
-                requests.extend(all.into_iter().map(|request| (who, request)));
+        for prefix in PREFIXES {
+            for principal_index in 0..tokens.len() + 2 {
+                let all = operations(prefix, &mut self.random);
+                requests.extend(all.into_iter().map(|request| (principal_index, request)));
             }
         }
         requests.shuffle(&mut self.random);
-        for (who, request) in requests {
-            let what = format!("{who}: {} {}", request.method, request.path);
-            let token = tokens.get(who).map(String::as_str);
-            // Behind the last holder there is one with a token that nobody made, and one with none.
-            let token = token.or_else(|| (who == tokens.len()).then_some("hf_nobody-made-this"));
-            let holder = HOLDERS.get(who);
-            self.one(token, holder.copied(), request).await.context(what)?;
+        for (principal_index, request) in requests {
+            let description = format!("{principal_index}: {} {}", request.method, request.path);
+            let token = tokens.get(principal_index).map(String::as_str);
+            // The two indexes after the last principal stand for an unknown token and for no token.
+            let token = token
+                .or_else(|| (principal_index == tokens.len()).then_some("hf_nobody-made-this"));
+            let principal = PRINCIPALS.get(principal_index);
+            self.check_one(token, principal.copied(), request)
+                .await
+                .context(description)?;
         }
         Ok(())
     }
 
-    async fn one(
+    async fn check_one(
         &mut self,
         token: Option<&str>,
-        holder: Option<(&str, &str, &[&str])>,
-        request: Request,
+        principal: Option<(&str, &str, &[&str])>,
+        request: TestRequest,
     ) -> anyhow::Result<()> {
         let router = ["router-1", "router-2"][usize::from(self.random.random::<bool>())];
         let (member, path) = match request.path.strip_prefix("placement-1") {
@@ -228,95 +259,130 @@ impl Asked<'_> {
             None => (router, request.path.as_str()),
         };
         let url = format!("{}{path}", self.cluster.url(member)?);
-        let mut asked = self.http.request(request.method.clone(), url);
+        let mut builder = self.http.request(request.method.clone(), url);
         if let Some(token) = token {
-            asked = asked.bearer_auth(token);
+            builder = builder.bearer_auth(token);
         }
         if member == "placement-1" && !request.body.is_empty() {
-            asked = asked.header("content-type", "application/json");
+            builder = builder.header("content-type", "application/json");
         }
-        let answer = asked.body(request.body).send().await?;
-        let (status, text) = (answer.status().as_u16(), answer.text().await?);
-        let expected = match holder {
+        let response = builder.body(request.body).send().await?;
+        let (status, text) = (response.status().as_u16(), response.text().await?);
+        let expected = match principal {
             None => Some(401),
-            Some(holder) => {
-                let all = request.does.iter().all(|does| oracle(holder, does));
-                (!all).then_some(403)
+            Some(principal) => {
+                let permitted = request
+                    .access
+                    .iter()
+                    .all(|access| oracle(principal, access));
+                (!permitted).then_some(403)
             }
         };
         match expected {
             Some(expected) => {
-                ensure!(status == expected, "{status}, not {expected}: {text}");
-                ensure!(!text.contains(CANARY), "a refusal with a value: {text}");
-                self.refused += 1;
+                ensure!(
+                    status == expected,
+                    "got {status}, expected {expected}: {text}"
+                );
+                ensure!(!text.contains(CANARY), "rejection leaks a value: {text}");
+                self.rejected += 1;
             }
             None => {
                 ensure!([200, 201, 204, 404].contains(&status), "{status}: {text}");
-                if let Some(key) = &request.reads {
+                if let Some(key) = &request.read_key {
                     let read = (status == 200).then_some(&text);
                     ensure!(read == self.model.0.get(key), "{key} is {read:?}");
                 }
-                self.model.take(request.effect);
+                self.model.apply(request.effect);
                 self.allowed += 1;
             }
         }
         Ok(())
     }
 
-    /// All keys, as an admin sees them.
+    /// Returns all keys and values, read with an admin token.
     async fn keys(&self, token: &str) -> anyhow::Result<BTreeMap<String, String>> {
         let url = format!("{}/v1/kv?limit=1000", self.cluster.url("router-1")?);
-        let answer: Value = self.http.get(url).bearer_auth(token).send().await?.json().await?;
-        let items = answer["items"].as_array().context("items")?;
-        let text = |item: &Value, name: &str| item[name].as_str().map(str::to_owned).context("text");
+        let response: Value = self
+            .http
+            .get(url)
+            .bearer_auth(token)
+            .send()
+            .await?
+            .json()
+            .await?;
+        let items = response["items"]
+            .as_array()
+            .context("response has no items")?;
+        let text = |item: &Value, name: &str| {
+            item[name]
+                .as_str()
+                .map(str::to_owned)
+                .context("field is not a string")
+        };
         let item = |item: &Value| Ok((text(item, "key")?, text(item, "value")?));
         items.iter().map(item).collect()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rights_hold_while_ranges_split_and_no_log_has_a_secret() -> anyhow::Result<()> {
-    let cluster = Secured::start(PROGRAM).await?;
+async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Result<()> {
+    let cluster = TlsCluster::start(PROGRAM).await?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
         .no_proxy()
         .build()?;
     let mut tokens = Vec::new();
-    for (name, role, prefixes) in HOLDERS {
+    for (name, role, prefixes) in PRINCIPALS {
         tokens.push(cluster.create_token_for(name, role, prefixes).await?.1);
     }
-    heard_of(&cluster, &http, tokens.last().context("a token")?).await?;
+    wait_for_token(
+        &cluster,
+        &http,
+        tokens.last().context("no token was created")?,
+    )
+    .await?;
 
-    let mut asked = Asked {
+    let mut checker = AuthChecker {
         cluster: &cluster,
         http,
         model: Model::default(),
         random: StdRng::seed_from_u64(20_26),
-        refused: 0,
+        rejected: 0,
         allowed: 0,
     };
-    asked.everything(&tokens).await?;
+    checker.check_all(&tokens).await?;
     let splits = tokio::spawn(split(cluster.admin()?));
     while !splits.is_finished() {
-        asked.everything(&tokens).await?;
+        checker.check_all(&tokens).await?;
     }
     splits.await??;
-    asked.everything(&tokens).await?;
-    println!("{} requests refused, {} allowed", asked.refused, asked.allowed);
-    ensure!(asked.refused > 500 && asked.allowed > 500, "too little was tried");
+    checker.check_all(&tokens).await?;
+    println!(
+        "{} requests rejected, {} allowed",
+        checker.rejected, checker.allowed
+    );
+    ensure!(
+        checker.rejected > 500 && checker.allowed > 500,
+        "too few requests were sent"
+    );
 
     let ranges = cluster.admin()?.ranges().await?;
     check_tiling(&ranges)?;
     ensure!(ranges.len() > SPLITS.len(), "{ranges:?}");
     ensure!(
-        asked.keys(&tokens[0]).await? == asked.model.0,
-        "a refused request did something, or an allowed one nothing"
+        checker.keys(&tokens[0]).await? == checker.model.0,
+        "a rejected request had an effect, or an allowed one had none"
     );
-    no_secret_is_logged(&cluster, &tokens)
+    assert_no_secret_logged(&cluster, &tokens)
 }
 
-/// Both routers have to know the token that was made last.
-async fn heard_of(cluster: &Secured, http: &reqwest::Client, token: &str) -> anyhow::Result<()> {
+/// Waits until both routers accept `token`, the most recently created one.
+async fn wait_for_token(
+    cluster: &TlsCluster,
+    http: &reqwest::Client,
+    token: &str,
+) -> anyhow::Result<()> {
     for router in ["router-1", "router-2"] {
         let url = format!("{}/v1/kv/b/heard", cluster.url(router)?);
         loop {
@@ -338,8 +404,8 @@ async fn split(admin: Admin) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Looks for tokens, values and private keys in what all members have logged, debugging lines included.
-fn no_secret_is_logged(cluster: &Secured, tokens: &[String]) -> anyhow::Result<()> {
+/// Searches all members' logs, including debug output, for tokens, values and private keys.
+fn assert_no_secret_logged(cluster: &TlsCluster, tokens: &[String]) -> anyhow::Result<()> {
     let mut secrets = vec![CANARY.to_owned(), "PRIVATE KEY".to_owned()];
     secrets.extend(tokens.iter().cloned());
     for file in std::fs::read_dir(cluster.pki())? {
@@ -353,10 +419,10 @@ fn no_secret_is_logged(cluster: &Secured, tokens: &[String]) -> anyhow::Result<(
             );
         }
     }
-    ensure!(secrets.len() > tokens.len() + 8, "keys were not found");
+    ensure!(secrets.len() > tokens.len() + 8, "private keys not found");
     for (member, log) in cluster.logs()? {
-        ensure!(log.contains("DEBUG"), "{member} was to be wordy");
-        // A token's beginning would be a hint as well.
+        ensure!(log.contains("DEBUG"), "{member} did not log at debug level");
+        // Even the beginning of a token is a leak.
         let found = log.lines().find(|line| {
             secrets
                 .iter()
@@ -366,18 +432,18 @@ fn no_secret_is_logged(cluster: &Secured, tokens: &[String]) -> anyhow::Result<(
         let audited = log
             .lines()
             .any(|line| line.contains("audit") && line.contains("forbidden"));
-        let refuses = !member.starts_with("store");
+        let checks_access = !member.starts_with("store");
         ensure!(
-            audited == refuses,
-            "{member}: what was refused is in the audit log"
+            audited == checks_access,
+            "{member}: only routers and placement members must log rejections to the audit log"
         );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_2_and_1_are_agreed_on() -> anyhow::Result<()> {
-    let cluster = Secured::start(PROGRAM).await?;
+async fn http2_and_http1_are_negotiated_over_tls() -> anyhow::Result<()> {
+    let cluster = TlsCluster::start(PROGRAM).await?;
     let ca = Certificate::from_pem(&cluster.ca()?)?;
     let client = || {
         reqwest::Client::builder()
@@ -386,18 +452,22 @@ async fn http_2_and_1_are_agreed_on() -> anyhow::Result<()> {
     };
     for member in ["placement-1", "store-1", "router-1"] {
         let url = format!("{}/health", cluster.url(member)?);
-        let both = client().build()?.get(&url).send().await?;
+        let negotiated = client().build()?.get(&url).send().await?;
         ensure!(
-            both.version() == Version::HTTP_2,
+            negotiated.version() == Version::HTTP_2,
             "{member}: {:?}",
-            both.version()
+            negotiated.version()
         );
-        let one = client().http1_only().build()?.get(&url).send().await?;
-        ensure!(one.version() == Version::HTTP_11, "{member}: {:?}", one.version());
+        let http1 = client().http1_only().build()?.get(&url).send().await?;
+        ensure!(
+            http1.version() == Version::HTTP_11,
+            "{member}: {:?}",
+            http1.version()
+        );
         let plain = url.replace("https:", "http:");
         ensure!(
             client().build()?.get(&plain).send().await.is_err(),
-            "{member} answers plain text"
+            "{member} accepts plaintext"
         );
     }
     cluster.assert_no_errors()

@@ -1,6 +1,7 @@
-//! Everything at once: random splits, merges, moves and transfers under load, many in a row.
+//! Chaos test: a long sequence of concurrent random splits, merges, moves and leader transfers
+//! under load.
 //!
-//! `HOLDFAST_CHANGES` says how many (400 if not given), `HOLDFAST_SEED` which.
+//! `HOLDFAST_CHANGES` sets the number of changes (default 400) and `HOLDFAST_SEED` the random seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,30 +9,30 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::{Admin, Client, Options, Range, Writers, check_tiling};
+use holdfast_tests::{Admin, Client, ClusterOptions, Range, Writers, check_tiling};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::{cluster, from_environment};
+use crate::{env_or, start_cluster};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Stores; each range is on three of them.
+/// Number of stores. Each range has replicas on three of them.
 const STORES: u64 = 5;
 
-/// Changes asked for at a time.
-const HANDS: u64 = 4;
+/// Number of changes requested concurrently.
+const WORKERS: u64 = 4;
 
-/// Ranges between which their number is kept.
+/// Bounds within which the number of ranges is kept.
 const RANGES: std::ops::Range<usize> = 8..40;
 
-/// A change: its name, its path and its body.
-type Change = (&'static str, String, Value);
+/// An admin request: its name, path and body.
+type RangeChange = (&'static str, String, Value);
 
-fn choose(ranges: &[Range], random: &mut StdRng) -> Option<Change> {
-    let range = ranges.choose(random)?;
+fn choose_change(ranges: &[Range], rng: &mut StdRng) -> Option<RangeChange> {
+    let range = ranges.choose(rng)?;
     let id = range.id;
     let kinds = if ranges.len() <= RANGES.start {
         0..1
@@ -40,80 +41,85 @@ fn choose(ranges: &[Range], random: &mut StdRng) -> Option<Change> {
     } else {
         0..4
     };
-    let change = match random.random_range(kinds) {
+    let change = match rng.random_range(kinds) {
         0 => {
-            let letter = char::from(random.random_range(b'a'..=b'h'));
+            let letter = char::from(rng.random_range(b'a'..=b'h'));
             let key = format!(
                 "{letter}{:03}-{:02}",
-                random.random_range(0..8),
-                random.random_range(0..20)
+                rng.random_range(0..8),
+                rng.random_range(0..20)
             );
             ("split", "/v1/ranges/split".to_owned(), json!({"key": key}))
         }
         1 => ("merge", format!("/v1/ranges/{id}/merge"), json!({})),
         2 => {
             let voters = range.voters();
-            let free: Vec<u64> = (1..=STORES).filter(|store| !voters.contains(store)).collect();
-            let body = json!({"from_store": voters.choose(random)?, "to_store": free.choose(random)?});
+            let spare_stores: Vec<u64> = (1..=STORES)
+                .filter(|store| !voters.contains(store))
+                .collect();
+            let body =
+                json!({"from_store": voters.choose(rng)?, "to_store": spare_stores.choose(rng)?});
             ("move", format!("/v1/ranges/{id}/move"), body)
         }
         _ => {
-            let body = json!({"to_store": range.voters().choose(random)?});
+            let body = json!({"to_store": range.voters().choose(rng)?});
             ("transfer", format!("/v1/ranges/{id}/transfer-leader"), body)
         }
     };
     Some(change)
 }
 
-/// Makes changes until `done` has reached `wanted`; how many of each kind. A change that another one forestalls is refused,
-/// and counts for nothing.
+/// Requests changes until `done` reaches `target_count`, and returns the count of each outcome. A
+/// change that is rejected because it conflicts with another does not count toward the target.
 async fn make_changes(
     admin: Admin,
-    mut random: StdRng,
+    mut rng: StdRng,
     done: Arc<AtomicUsize>,
-    wanted: usize,
+    target_count: usize,
 ) -> anyhow::Result<BTreeMap<String, usize>> {
-    let mut made = BTreeMap::new();
-    while done.load(Ordering::Relaxed) < wanted {
+    let mut counts = BTreeMap::new();
+    while done.load(Ordering::Relaxed) < target_count {
         let ranges = admin.ranges().await?;
-        let Some((kind, path, body)) = choose(&ranges, &mut random) else {
+        let Some((kind, path, body)) = choose_change(&ranges, &mut rng) else {
             continue;
         };
-        let (status, answer) = admin.post_json(&format!("{path}?wait=true"), &body).await?;
-        let outcome = match (status, answer["state"].as_str()) {
+        let (status, response) = admin.post_json(&format!("{path}?wait=true"), &body).await?;
+        let outcome = match (status, response["state"].as_str()) {
             (200, Some("done")) => {
                 done.fetch_add(1, Ordering::Relaxed);
                 kind.to_owned()
             }
-            // It may have been overtaken while it ran: a range that it names was split or moved by another hand.
+            // The operator may have become obsolete while it ran, because another worker split or
+            // moved one of its ranges.
             (200 | 202, Some(state)) => format!("{kind}: {state}"),
-            (400 | 404 | 409 | 429 | 503, _) => format!("{kind}: refused"),
-            _ => anyhow::bail!("{kind} {body}: {status}: {answer}"),
+            (400 | 404 | 409 | 429 | 503, _) => format!("{kind}: rejected"),
+            _ => anyhow::bail!("{kind} {body}: {status}: {response}"),
         };
-        *made.entry(outcome).or_default() += 1;
+        *counts.entry(outcome).or_default() += 1;
     }
-    Ok(made)
+    Ok(counts)
 }
 
-/// Every replica of every range has the same rows: whichever of them leads, a scan gives the same.
+/// Checks that all replicas of every range have the same rows: a scan returns the same result
+/// whichever replica is the leader.
 async fn check_replicas(admin: &Admin, client: &Client, ranges: &[Range]) -> anyhow::Result<()> {
     let mut first = None;
-    for place in 0..3 {
+    for index in 0..3 {
         for range in ranges {
-            let store = range.voters()[place];
+            let store = range.voters()[index];
             admin
-                .until("the replica leads", MINUTE, async || {
+                .wait_until("the replica becomes leader", MINUTE, async || {
                     let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
-                    let (_, answer) = admin.post_json(&path, &json!({"to_store": store})).await?;
-                    Ok(answer["state"] == "done")
+                    let (_, response) = admin.post_json(&path, &json!({"to_store": store})).await?;
+                    Ok(response["state"] == "done")
                 })
                 .await?;
         }
-        let rows = client.scan_everything().await?;
+        let rows = client.scan_all().await?;
         let expected = first.get_or_insert_with(|| rows.clone());
         ensure!(
             *expected == rows,
-            "replicas differ: {} rows, {} expected",
+            "replicas diverge: got {} rows, expected {}",
             rows.len(),
             expected.len()
         );
@@ -122,16 +128,16 @@ async fn check_replicas(admin: &Admin, client: &Client, ranges: &[Range]) -> any
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_split_merge_move_and_change_leaders_at_random_and_nothing_is_lost() -> anyhow::Result<()> {
-    let wanted = usize::try_from(from_environment("HOLDFAST_CHANGES", 400)?)?;
-    let seed = from_environment("HOLDFAST_SEED", 7)?;
-    let cluster = cluster(Options {
+async fn random_range_changes_lose_no_writes() -> anyhow::Result<()> {
+    let target_count = usize::try_from(env_or("HOLDFAST_CHANGES", 400)?)?;
+    let seed = env_or("HOLDFAST_SEED", 7)?;
+    let cluster = start_cluster(ClusterOptions {
         stores: u16::try_from(STORES)?,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     let admin = cluster.admin();
-    admin.place_by_hand().await?;
+    admin.disable_schedulers().await?;
     let writers = Writers::start(
         &cluster.client(),
         &["a", "b", "c", "d", "e", "f", "g", "h"],
@@ -140,25 +146,28 @@ async fn ranges_split_merge_move_and_change_leaders_at_random_and_nothing_is_los
     );
 
     let done = Arc::new(AtomicUsize::new(0));
-    let hands = (0..HANDS).map(|hand| {
-        let random = StdRng::seed_from_u64(seed.wrapping_mul(HANDS) + hand);
-        tokio::spawn(make_changes(admin.clone(), random, done.clone(), wanted))
+    let workers = (0..WORKERS).map(|worker| {
+        let rng = StdRng::seed_from_u64(seed.wrapping_mul(WORKERS) + worker);
+        tokio::spawn(make_changes(admin.clone(), rng, done.clone(), target_count))
     });
-    let mut made = BTreeMap::<String, usize>::new();
-    for hand in hands.collect::<Vec<_>>() {
-        for (kind, count) in hand.await?? {
-            *made.entry(kind).or_default() += count;
+    let mut counts = BTreeMap::<String, usize>::new();
+    for worker in workers.collect::<Vec<_>>() {
+        for (kind, count) in worker.await?? {
+            *counts.entry(kind).or_default() += count;
         }
     }
-    println!("{made:#?}");
+    println!("{counts:#?}");
     for kind in ["split", "merge", "move", "transfer"] {
-        ensure!(made.contains_key(kind), "none of kind {kind}: {made:#?}");
+        ensure!(
+            counts.contains_key(kind),
+            "no {kind} succeeded: {counts:#?}"
+        );
     }
 
     let history = writers.stop().await?;
     println!("{} writes acknowledged", history.acknowledged());
-    history.verify_unharmed(&cluster.client()).await?;
-    let ranges = admin.settled(3, MINUTE).await?;
+    history.verify_no_failures(&cluster.client()).await?;
+    let ranges = admin.wait_settled(3, MINUTE).await?;
     check_tiling(&ranges)?;
     check_replicas(&admin, &cluster.client(), &ranges).await?;
     cluster.assert_no_errors()

@@ -1,14 +1,15 @@
-//! The very command lines of the systems that this one grew out of, host and port aside.
+//! Tests the compatibility routes with the exact command lines documented by Holdfast's predecessor
+//! systems, apart from host and port.
 
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::Options;
+use holdfast_tests::ClusterOptions;
 use serde_json::{Value, json};
 
-use crate::cluster;
+use crate::start_cluster;
 
-/// Runs a documented line against the router at `url`; what it prints.
+/// Runs a documented command line against the router at `url` and returns its stdout.
 fn run(line: &str, url: &str) -> anyhow::Result<String> {
     let line = line.replace("http://HOST", url);
     let output = Command::new("sh")
@@ -24,12 +25,12 @@ fn run(line: &str, url: &str) -> anyhow::Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lines_of_earlier_systems_run_unchanged() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let url = cluster.client().url().to_owned();
     let json = |line: &str| -> anyhow::Result<Value> {
-        let printed = run(line, &url)?;
-        serde_json::from_str(&printed).with_context(|| format!("{line} printed {printed:?}"))
+        let stdout = run(line, &url)?;
+        serde_json::from_str(&stdout).with_context(|| format!("{line} printed {stdout:?}"))
     };
 
     // Axon
@@ -38,7 +39,8 @@ async fn the_lines_of_earlier_systems_run_unchanged() -> anyhow::Result<()> {
     )?;
     let read = json("curl http://HOST/kv/raft")?;
     ensure!(
-        (&read["key"], &read["value"]) == (&json!("raft"), &json!("is a distributed systems algorithm")),
+        (&read["key"], &read["value"])
+            == (&json!("raft"), &json!("is a distributed systems algorithm")),
         "{read}"
     );
     let all = json("curl http://HOST/kv")?;
@@ -60,7 +62,9 @@ async fn the_lines_of_earlier_systems_run_unchanged() -> anyhow::Result<()> {
         "{status}"
     );
     ensure!(json("curl http://HOST/join?peerAddress=127.0.0.1:9")?["message"].is_string());
-    json(r#"curl -X POST http://HOST/delete -H "Content-Type: application/json" -d '{"key":"foo"}'"#)?;
+    json(
+        r#"curl -X POST http://HOST/delete -H "Content-Type: application/json" -d '{"key":"foo"}'"#,
+    )?;
     ensure!(json("curl http://HOST/get?key=foo")?["code"] == "not_found");
 
     // kvstore: without a content type

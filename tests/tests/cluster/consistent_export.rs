@@ -1,16 +1,17 @@
-//! Exports of one moment, while money moves between ranges: all of it is in each of them.
+//! Takes consistent exports during cross-range bank transfers and checks that each has the full
+//! total balance.
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::TryStreamExt;
-use holdfast_client::{Client, Exported, Scan};
+use holdfast_client::{Client, ExportItem, Scan};
 use holdfast_tests::bank::Bank;
-use holdfast_tests::workload::LETTERS;
-use holdfast_tests::{Admin, Cluster, Options};
+use holdfast_tests::workload::KEY_PREFIXES;
+use holdfast_tests::{Admin, Cluster, ClusterOptions};
 
-use crate::cluster;
-use crate::import_export::{kv, run};
+use crate::import_export::{kv_command, run_command};
+use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -19,37 +20,37 @@ const CLIENTS: usize = 8;
 const EXPORTS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_money_is_on_its_way_in_an_export_of_one_moment() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
-    spread(&cluster.admin()).await?;
+async fn consistent_export_preserves_the_total_balance() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    split_and_spread(&cluster.admin()).await?;
     let router = cluster.client().url().to_owned();
     let client = Client::new(&router)?;
     let bank = Bank::open(vec![router], CLIENTS, 1).await?;
     let mut sums = Vec::new();
     for _ in 0..EXPORTS {
-        bank.progress(5, MINUTE).await?;
-        sums.push(money(&client).await?);
+        bank.wait_for_progress(5, MINUTE).await?;
+        sums.push(total_balance(&client).await?);
     }
     let violations = bank.close().await?.violations();
     ensure!(violations.is_empty(), "{violations:#?}");
-    let there_is = money(&client).await?;
+    let expected = total_balance(&client).await?;
     ensure!(
-        there_is > 0 && sums.iter().all(|sum| *sum == there_is),
-        "{there_is}: {sums:?}"
+        expected > 0 && sums.iter().all(|sum| *sum == expected),
+        "{expected}: {sums:?}"
     );
-    a_file_of_one_moment_is_as_any_other(&cluster, &client).await?;
+    check_export_file_round_trip(&cluster, &client).await?;
     cluster.assert_no_errors()
 }
 
-/// A range for each letter, led by all stores in turn.
-async fn spread(admin: &Admin) -> anyhow::Result<()> {
-    admin.place_by_hand().await?;
-    for letter in &LETTERS[1..] {
+/// Creates one range per letter and assigns the leaders to the stores round-robin.
+async fn split_and_spread(admin: &Admin) -> anyhow::Result<()> {
+    admin.disable_schedulers().await?;
+    for letter in &KEY_PREFIXES[1..] {
         admin.split(letter).await?;
     }
-    for (turn, range) in admin.settled(3, MINUTE).await?.into_iter().enumerate() {
+    for (round, range) in admin.wait_settled(3, MINUTE).await?.into_iter().enumerate() {
         let voters = range.voters();
-        let to = voters[turn % voters.len()];
+        let to = voters[round % voters.len()];
         if range.leader_store != Some(to) {
             admin.transfer_leader(range.id, to).await?;
         }
@@ -57,38 +58,41 @@ async fn spread(admin: &Admin) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What all accounts had at one moment.
-async fn money(client: &Client) -> anyhow::Result<u64> {
-    let accounts: Vec<Exported> = client.export(Scan::everything()).try_collect().await?;
-    let amount = |account: &Exported| -> anyhow::Result<u64> {
+/// Returns the sum of all balances in a consistent export.
+async fn total_balance(client: &Client) -> anyhow::Result<u64> {
+    let accounts: Vec<ExportItem> = client.export(Scan::all()).try_collect().await?;
+    let amount = |account: &ExportItem| -> anyhow::Result<u64> {
         let value = str::from_utf8(&account.value)?;
-        let amount = value.split(' ').next().context("an empty account")?;
+        let amount = value.split(' ').next().context("account has no balance")?;
         Ok(amount.parse::<u64>()?)
     };
     accounts.iter().map(amount).sum()
 }
 
-async fn a_file_of_one_moment_is_as_any_other(cluster: &Cluster, client: &Client) -> anyhow::Result<()> {
+async fn check_export_file_round_trip(cluster: &Cluster, client: &Client) -> anyhow::Result<()> {
     client.write("lock", "mine").ttl(3_000).send().await?;
-    let export = |name: &str, how: &[&str]| -> anyhow::Result<Vec<u8>> {
+    let export = |name: &str, flags: &[&str]| -> anyhow::Result<Vec<u8>> {
         let file = cluster.dir().join(name);
         let path = file.to_string_lossy();
-        run(kv(cluster, &[&["export", &path][..], how].concat()))?;
+        run_command(kv_command(
+            cluster,
+            &[&["export", &path][..], flags].concat(),
+        ))?;
         Ok(std::fs::read(&file)?)
     };
-    let page_by_page = export("pages.ndjson", &[])?;
-    let of_one_moment = export("moment.ndjson", &["--one-moment"])?;
-    ensure!(of_one_moment == page_by_page, "the files differ");
-    let removed = client.delete_all(Scan::everything());
+    let paged = export("pages.ndjson", &[])?;
+    let consistent = export("moment.ndjson", &["--one-moment"])?;
+    ensure!(consistent == paged, "the files differ");
+    let removed = client.delete_range(Scan::all());
     removed.try_collect::<Vec<u64>>().await?;
     let file = cluster.dir().join("moment.ndjson");
-    run(kv(cluster, &["import", &file.to_string_lossy()]))?;
-    let again = export("again.tsv", &["--one-moment"])?;
-    let (before, after) = (lines(&of_one_moment), lines(&again));
+    run_command(kv_command(cluster, &["import", &file.to_string_lossy()]))?;
+    let reexported = export("again.tsv", &["--one-moment"])?;
+    let (before, after) = (count_lines(&consistent), count_lines(&reexported));
     ensure!(before == after && before > 1, "{before} rows, then {after}");
     Ok(())
 }
 
-fn lines(text: &[u8]) -> usize {
+fn count_lines(text: &[u8]) -> usize {
     text.iter().filter(|byte| **byte == b'\n').count()
 }

@@ -1,41 +1,41 @@
-//! Tokens that are revoked and certificates that are exchanged while clients are at work.
+//! Tests token revocation and certificate rotation while clients are sending requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
-use holdfast_client::{Client, Error, Options, Tls, Token};
-use holdfast_tests::Secured;
+use holdfast_client::{Client, ClientOptions, Error, TlsOptions, Token};
+use holdfast_tests::TlsCluster;
 
 use crate::PROGRAM;
 
-/// How soon after its revocation a token is worth nothing, at every router.
+/// Maximum time for a revocation to take effect on every router.
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Requests over one client, and so over few connections, before there is a new one.
-const REQUESTS_A_CLIENT: usize = 20;
+/// Number of requests after which a new client, with new connections, is created.
+const REQUESTS_PER_CLIENT: usize = 20;
 
-/// What became of the requests of one token at one router.
+/// Results of the requests sent with one token to one router.
 #[derive(Default)]
-struct Seen {
-    /// When each that succeeded was begun.
+struct RequestLog {
+    /// Start times of the requests that succeeded.
     successes: Vec<Instant>,
-    /// When each that was refused as unknown was begun.
-    refusals: Vec<Instant>,
+    /// Start times of the requests that were rejected with 401.
+    rejections: Vec<Instant>,
 }
 
-/// A router, and a token that is shown to it.
+/// A router and the credentials to use with it.
 #[derive(Clone)]
-struct Door {
+struct RouterLogin {
     router: &'static str,
     url: String,
     ca: Vec<u8>,
     token: String,
 }
 
-impl Door {
-    fn of(cluster: &Secured, router: &'static str, token: &str) -> anyhow::Result<Self> {
+impl RouterLogin {
+    fn new(cluster: &TlsCluster, router: &'static str, token: &str) -> anyhow::Result<Self> {
         Ok(Self {
             router,
             url: cluster.url(router)?,
@@ -44,30 +44,33 @@ impl Door {
         })
     }
 
-    /// A client with connections of its own.
+    /// Creates a client with its own connections.
     fn client(&self) -> Result<Client, Error> {
-        let options = Options {
-            tls: Some(Tls::trusting(self.ca.clone())),
+        let options = ClientOptions {
+            tls: Some(TlsOptions::from_ca(self.ca.clone())),
             token: Some(Token::new(&self.token)?),
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        Client::with(&self.url, options)
+        Client::with_options(&self.url, options)
     }
 }
 
-/// Writes and reads back, one after the other, until `stop`; anything but success or 401 fails.
-async fn work(door: Door, stop: Arc<AtomicBool>) -> anyhow::Result<Seen> {
-    let router = door.router;
-    let key = format!("{router}/{}", &door.token[3..11]);
-    let mut seen = Seen::default();
+/// Writes a key and reads it back until `stop` is set. Fails on any error other than 401.
+async fn write_and_read(login: RouterLogin, stop: Arc<AtomicBool>) -> anyhow::Result<RequestLog> {
+    let router = login.router;
+    let key = format!("{router}/{}", &login.token[3..11]);
+    let mut log = RequestLog::default();
     let (mut number, mut written) = (0usize, String::new());
     while !stop.load(Ordering::Relaxed) {
-        let client = door.client()?;
-        for _ in 0..REQUESTS_A_CLIENT {
-            let begun = Instant::now();
+        let client = login.client()?;
+        for _ in 0..REQUESTS_PER_CLIENT {
+            let started_at = Instant::now();
             number += 1;
-            let wanted = number.to_string();
-            let put = client.put(&key, wanted.clone()).await.map(|_| written = wanted);
+            let next_value = number.to_string();
+            let put = client
+                .put(&key, next_value.clone())
+                .await
+                .map(|_| written = next_value);
             let outcome = match put {
                 Ok(()) => client.get(&key).await,
                 Err(error) => Err(error),
@@ -75,32 +78,37 @@ async fn work(door: Door, stop: Arc<AtomicBool>) -> anyhow::Result<Seen> {
             match outcome {
                 Ok(record) => {
                     let value = record.map(|record| record.value);
-                    ensure!(value.as_deref() == Some(written.as_bytes()), "{key}: {value:?}");
-                    seen.successes.push(begun);
+                    ensure!(
+                        value.as_deref() == Some(written.as_bytes()),
+                        "{key}: {value:?}"
+                    );
+                    log.successes.push(started_at);
                 }
-                Err(Error::Refused(problem)) if problem.status == 401 => seen.refusals.push(begun),
+                Err(Error::Rejected(problem)) if problem.status == 401 => {
+                    log.rejections.push(started_at)
+                }
                 Err(error) => bail!("{router}: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    Ok(seen)
+    Ok(log)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_revoked_and_certificates_exchanged_under_load() -> anyhow::Result<()> {
-    let cluster = Secured::start(PROGRAM).await?;
-    // The first has to be an admin's.
+async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Result<()> {
+    let cluster = TlsCluster::start(PROGRAM).await?;
+    // The first token must be an admin token.
     cluster.create_token("root", "admin").await?;
-    let (_, keeper) = cluster.create_token("keeper", "read-write").await?;
-    let (leaver_id, leaver) = cluster.create_token("leaver", "read-write").await?;
-    // Every router has to have heard of both.
+    let (_, valid) = cluster.create_token("keeper", "read-write").await?;
+    let (to_revoke_id, to_revoke) = cluster.create_token("leaver", "read-write").await?;
+    // Wait until every router accepts both tokens.
     for router in ["router-1", "router-2"] {
-        for token in [&keeper, &leaver] {
-            let client = Door::of(&cluster, router, token)?.client()?;
+        for token in [&valid, &to_revoke] {
+            let client = RouterLogin::new(&cluster, router, token)?.client()?;
             while let Err(error) = client.put("heard", "of").await {
                 ensure!(
-                    matches!(&error, Error::Refused(problem) if problem.status == 401),
+                    matches!(&error, Error::Rejected(problem) if problem.status == 401),
                     "{error}"
                 );
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -110,49 +118,54 @@ async fn tokens_are_revoked_and_certificates_exchanged_under_load() -> anyhow::R
 
     let stop = Arc::new(AtomicBool::new(false));
     let start = |router, token: &str| -> anyhow::Result<_> {
-        Ok(tokio::spawn(work(
-            Door::of(&cluster, router, token)?,
+        Ok(tokio::spawn(write_and_read(
+            RouterLogin::new(&cluster, router, token)?,
             stop.clone(),
         )))
     };
-    let keepers = [start("router-1", &keeper)?, start("router-2", &keeper)?];
-    let leavers = [start("router-1", &leaver)?, start("router-2", &leaver)?];
+    let valid_tasks = [start("router-1", &valid)?, start("router-2", &valid)?];
+    let revoked_tasks = [
+        start("router-1", &to_revoke)?,
+        start("router-2", &to_revoke)?,
+    ];
 
-    cluster.exchange_certificates(30).await?;
-    let asked = Instant::now();
-    cluster.revoke_token(leaver_id).await?;
-    let revoked = Instant::now();
-    cluster.exchange_certificates(60).await?;
-    tokio::time::sleep_until((revoked + 2 * REVOKED_WITHIN).into()).await;
+    cluster.rotate_certificates(30).await?;
+    let requested_at = Instant::now();
+    cluster.revoke_token(to_revoke_id).await?;
+    let revoked_at = Instant::now();
+    cluster.rotate_certificates(60).await?;
+    tokio::time::sleep_until((revoked_at + 2 * REVOKED_WITHIN).into()).await;
     stop.store(true, Ordering::Relaxed);
 
-    for keeper in keepers {
-        let seen = keeper.await??;
-        ensure!(seen.refusals.is_empty(), "a good token was refused");
+    for valid in valid_tasks {
+        let log = valid.await??;
+        ensure!(log.rejections.is_empty(), "a valid token was rejected");
         ensure!(
-            seen.successes.iter().any(|begun| *begun > revoked),
-            "it did nothing"
+            log.successes
+                .iter()
+                .any(|started_at| *started_at > revoked_at),
+            "the valid token was not used after the revocation"
         );
     }
-    for leaver in leavers {
-        let seen = leaver.await??;
+    for to_revoke in revoked_tasks {
+        let log = to_revoke.await??;
         ensure!(
-            seen.refusals
+            log.rejections
                 .iter()
-                .all(|begun| *begun + Duration::from_secs(1) > asked),
-            "refused too soon"
+                .all(|started_at| *started_at + Duration::from_secs(1) > requested_at),
+            "token was rejected before it was revoked"
         );
-        let last = seen.successes.iter().max().copied();
+        let last = log.successes.iter().max().copied();
         ensure!(
-            last.is_some_and(|last| last < revoked + REVOKED_WITHIN),
+            last.is_some_and(|last| last < revoked_at + REVOKED_WITHIN),
             "{:?}",
-            last.map(|last| last - revoked)
+            last.map(|last| last - revoked_at)
         );
         ensure!(
-            seen.refusals
+            log.rejections
                 .iter()
-                .any(|begun| *begun > revoked + REVOKED_WITHIN),
-            "it was not tried"
+                .any(|started_at| *started_at > revoked_at + REVOKED_WITHIN),
+            "the revoked token was not tried after the deadline"
         );
     }
     cluster.assert_no_errors()

@@ -1,14 +1,14 @@
-//! The edges of keys, values and parameters, through a real router and real stores.
+//! Tests edge cases of keys, values and parameters through a real router and real stores.
 
 use anyhow::ensure;
-use holdfast_tests::Options;
+use holdfast_tests::ClusterOptions;
 use reqwest::Method;
 
-use crate::cluster;
+use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_key_and_any_value_round_trips_and_what_is_too_large_is_refused() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn binary_data_round_trips_and_oversize_is_rejected() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
 
     let keys: Vec<Vec<u8>> = vec![
@@ -29,14 +29,14 @@ async fn any_key_and_any_value_round_trips_and_what_is_too_large_is_refused() ->
         );
     }
     let scanned: Vec<_> = client
-        .scan_everything()
+        .scan_all()
         .await?
         .into_iter()
         .map(|(key, _)| key)
         .collect();
     let mut sorted = keys.clone();
     sorted.sort();
-    ensure!(scanned == sorted, "a scan gives {scanned:?}");
+    ensure!(scanned == sorted, "unexpected scan result: {scanned:?}");
 
     for length in [0, 8 * 1024 * 1024] {
         let value: Vec<u8> = (0..length).map(|i| (i % 251) as u8).collect();
@@ -48,7 +48,7 @@ async fn any_key_and_any_value_round_trips_and_what_is_too_large_is_refused() ->
         );
         ensure!(
             client.get("value").await?.body == value,
-            "a value of {length} bytes came back different"
+            "value of {length} bytes did not round-trip"
         );
     }
 
@@ -66,24 +66,24 @@ async fn any_key_and_any_value_round_trips_and_what_is_too_large_is_refused() ->
         "/v1/kv?limit=-1",
         "/v1/kv?cursor=x",
     ] {
-        let answer = client.send(client.request(Method::GET, path)).await?;
+        let response = client.send(client.request(Method::GET, path)).await?;
         ensure!(
-            (400..500).contains(&answer.status) && answer.status != 404,
+            (400..500).contains(&response.status) && response.status != 404,
             "{path}: {}",
-            answer.status
+            response.status
         );
         ensure!(
-            answer.code().is_some(),
+            response.code().is_some(),
             "{path}: not a problem document: {}",
-            String::from_utf8_lossy(&answer.body)
+            String::from_utf8_lossy(&response.body)
         );
     }
     cluster.assert_no_errors()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conditions_hold_and_revisions_grow() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn conditions_are_enforced_and_revisions_increase() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
     let first = client.put("k", "1").await?.revision.unwrap_or_default();
     ensure!(client.compare_and_set("k", first + 1, "x").await?.status == 412);
@@ -93,21 +93,24 @@ async fn conditions_hold_and_revisions_grow() -> anyhow::Result<()> {
         "{second:?}"
     );
     ensure!(client.delete("k").await?.status == 204);
-    ensure!(client.delete("k").await?.status == 204, "deleting what is absent");
-    ensure!(client.get("k").await?.status == 404);
-    let again = client.put("k", "3").await?;
     ensure!(
-        again.status == 201 && again.revision > second.revision,
-        "{again:?}"
+        client.delete("k").await?.status == 204,
+        "deleting a missing key must succeed"
+    );
+    ensure!(client.get("k").await?.status == 404);
+    let recreated = client.put("k", "3").await?;
+    ensure!(
+        recreated.status == 201 && recreated.revision > second.revision,
+        "{recreated:?}"
     );
     cluster.assert_no_errors()
 }
 
-/// Together they are many times as much as a store lets wait for one router.
+/// Together the responses are many times larger than a store's send buffer for one router.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_value_is_read_by_many_at_once() -> anyhow::Result<()> {
+async fn large_value_is_read_concurrently() -> anyhow::Result<()> {
     const READERS: usize = 16;
-    let cluster = cluster(Options::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
     let value: Vec<u8> = (0..8 * 1024 * 1024_u32).map(|i| (i % 251) as u8).collect();
     ensure!(client.put("value", value.clone()).await?.status == 201);
@@ -116,8 +119,8 @@ async fn a_large_value_is_read_by_many_at_once() -> anyhow::Result<()> {
         ensure!(read.status == 200 && read.body == value, "{}", read.status);
     }
     let txn = serde_json::json!({"then": [{"get": {"key": "value"}}]});
-    let ask = || client.send(client.request(Method::POST, "/v1/txn").json(&txn));
-    for read in futures::future::try_join_all((0..READERS).map(|_| ask())).await? {
+    let send_txn = || client.send(client.request(Method::POST, "/v1/txn").json(&txn));
+    for read in futures::future::try_join_all((0..READERS).map(|_| send_txn())).await? {
         ensure!(read.status == 200, "{}: {:?}", read.status, read.code());
         ensure!(read.body.len() > value.len(), "{}", read.body.len());
     }

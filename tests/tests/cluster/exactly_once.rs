@@ -1,58 +1,67 @@
-//! Counters, while answers are lost and their ranges split, merge, move and change leaders: every increment counts once.
+//! Checks that every counter increment is applied exactly once while responses are lost and ranges
+//! split, merge, move and change leaders.
 //!
-//! `HOLDFAST_INCREMENTS` says how many, of all counters together (2,000 if not given).
+//! `HOLDFAST_INCREMENTS` sets the total number of increments over all counters (default 2,000).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Admin, Client, Options, check_tiling};
+use holdfast_tests::{Admin, Client, ClusterOptions, check_tiling};
 use serde_json::json;
 
-use crate::{cluster, from_environment};
+use crate::{env_or, start_cluster};
 
-/// Each has two clients, which get into each other's way. Many, since a client whose answer was lost waits for a while.
+/// Number of counters, each with two competing clients. There are many because a client stalls for
+/// a while after a lost response.
 const COUNTERS: usize = 64;
 
-/// Where the ranges are cut.
-const CUT: &str = "counter-32";
+/// Key at which the range is split.
+const SPLIT_KEY: &str = "counter-32";
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// What the clients of one counter were told.
+/// Responses received by the clients of one counter.
 #[derive(Default)]
-struct Tally {
+struct CounterStats {
     key: String,
     acknowledged: AtomicUsize,
-    /// Answered 504: such an increment may have been made or not.
+    /// Number of 504 responses. Such an increment may or may not have been applied.
     unknown: AtomicUsize,
 }
 
-/// A counter's value, and its revision. Answers to reads are lost, too: one that failed for that is made again.
-async fn read(client: &Client, key: &str) -> anyhow::Result<(usize, u64)> {
-    let begun = Instant::now();
+/// Returns a counter's value and revision. Retries, because responses to reads are lost too.
+async fn read_counter(client: &Client, key: &str) -> anyhow::Result<(usize, u64)> {
+    let started_at = Instant::now();
     loop {
-        let read = client.get(key).await?;
-        if matches!(read.status, 503 | 504) && begun.elapsed() < MINUTE {
+        let response = client.get(key).await?;
+        if matches!(response.status, 503 | 504) && started_at.elapsed() < MINUTE {
             continue;
         }
-        ensure!(read.status == 200, "{key}: {read:?}");
-        let value = str::from_utf8(&read.body)?.parse()?;
-        return Ok((value, read.revision.context("a revision")?));
+        ensure!(response.status == 200, "{key}: {response:?}");
+        let value = str::from_utf8(&response.body)?.parse()?;
+        return Ok((
+            value,
+            response.revision.context("response has no revision")?,
+        ));
     }
 }
 
-/// Increments until enough are acknowledged.
-async fn increment(client: Client, tally: Arc<Tally>, wanted: usize) -> anyhow::Result<()> {
-    while tally.acknowledged.load(Ordering::Relaxed) < wanted {
-        let (value, revision) = read(&client, &tally.key).await?;
+/// Increments the counter until `target_count` increments are acknowledged.
+async fn increment(
+    client: Client,
+    stats: Arc<CounterStats>,
+    target_count: usize,
+) -> anyhow::Result<()> {
+    while stats.acknowledged.load(Ordering::Relaxed) < target_count {
+        let (value, revision) = read_counter(&client, &stats.key).await?;
         let write = client
-            .compare_and_set(&tally.key, revision, (value + 1).to_string())
+            .compare_and_set(&stats.key, revision, (value + 1).to_string())
             .await?;
         match write.status {
-            200 | 204 => drop(tally.acknowledged.fetch_add(1, Ordering::Relaxed)),
-            504 => drop(tally.unknown.fetch_add(1, Ordering::Relaxed)),
+            200 | 204 => drop(stats.acknowledged.fetch_add(1, Ordering::Relaxed)),
+            504 => drop(stats.unknown.fetch_add(1, Ordering::Relaxed)),
             412 | 503 => {}
             _ => anyhow::bail!("{write:?}"),
         }
@@ -60,21 +69,22 @@ async fn increment(client: Client, tally: Arc<Tally>, wanted: usize) -> anyhow::
     Ok(())
 }
 
-/// Splits between the counters, moves a replica of the right part, hands it to another leader and merges it again, over and over.
-async fn disturb(admin: Admin, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
+/// Repeatedly splits between the counters, moves a replica of the right range, transfers its
+/// leadership and merges it back.
+async fn churn_ranges(admin: Admin, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
     let mut rounds = 0;
     while !stop.load(Ordering::Relaxed) {
         for path in ["split", "move", "transfer-leader", "merge"] {
-            let range = admin.range_of(CUT).await?;
+            let range = admin.range_of(SPLIT_KEY).await?;
             let voters = range.voters();
-            let Some(free) = (1..=4).find(|store| !voters.contains(store)) else {
+            let Some(spare_store) = (1..=4).find(|store| !voters.contains(store)) else {
                 continue;
             };
             let (path, body) = match path {
-                "split" => ("/v1/ranges/split".to_owned(), json!({"key": CUT})),
+                "split" => ("/v1/ranges/split".to_owned(), json!({"key": SPLIT_KEY})),
                 "move" => (
                     format!("/v1/ranges/{}/move", range.id),
-                    json!({"from_store": voters[rounds % voters.len()], "to_store": free}),
+                    json!({"from_store": voters[rounds % voters.len()], "to_store": spare_store}),
                 ),
                 "transfer-leader" => (
                     format!("/v1/ranges/{}/transfer-leader", range.id),
@@ -85,7 +95,7 @@ async fn disturb(admin: Admin, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
                     (format!("/v1/ranges/{}/merge", left.id), json!({}))
                 }
             };
-            // One that can't be made at this moment is made in a later round.
+            // An operation that is rejected now is retried in a later round.
             admin.post_json(&format!("{path}?wait=true"), &body).await?;
         }
         rounds += 1;
@@ -94,53 +104,61 @@ async fn disturb(admin: Admin, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_increment_counts_once_though_answers_are_lost() -> anyhow::Result<()> {
-    let wanted = usize::try_from(from_environment("HOLDFAST_INCREMENTS", 2_000)?)?;
-    let cluster = cluster(Options {
+async fn increments_apply_once_despite_lost_responses() -> anyhow::Result<()> {
+    let increments = usize::try_from(env_or("HOLDFAST_INCREMENTS", 2_000)?)?;
+    let cluster = start_cluster(ClusterOptions {
         stores: 4,
-        faults: "answer-lost=5%return",
-        ..Options::default()
+        failpoints: "answer-lost=5%return",
+        ..ClusterOptions::default()
     })
     .await?;
     let (admin, client) = (cluster.admin(), cluster.client());
-    admin.place_by_hand().await?;
-    let tally = |number| Tally {
+    admin.disable_schedulers().await?;
+    let stats = |number| CounterStats {
         key: format!("counter-{number:02}"),
-        ..Tally::default()
+        ..CounterStats::default()
     };
-    let tallies: Vec<_> = (0..COUNTERS).map(|number| Arc::new(tally(number))).collect();
-    for tally in &tallies {
-        ensure!(client.put(&tally.key, "0").await?.status < 300);
+    let counters: Vec<_> = (0..COUNTERS)
+        .map(|number| Arc::new(stats(number)))
+        .collect();
+    for stats in &counters {
+        ensure!(client.put(&stats.key, "0").await?.status < 300);
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let disturber = tokio::spawn(disturb(admin.clone(), stop.clone()));
-    let clients: Vec<_> = tallies
+    let churn = tokio::spawn(churn_ranges(admin.clone(), stop.clone()));
+    let clients: Vec<_> = counters
         .iter()
-        .chain(&tallies)
-        .map(|tally| tokio::spawn(increment(client.clone(), tally.clone(), wanted / COUNTERS)))
+        .chain(&counters)
+        .map(|stats| {
+            tokio::spawn(increment(
+                client.clone(),
+                stats.clone(),
+                increments / COUNTERS,
+            ))
+        })
         .collect();
     for client in clients {
         client.await??;
     }
     stop.store(true, Ordering::Relaxed);
-    let rounds = disturber.await??;
+    let rounds = churn.await??;
 
-    let mut all = (0, 0);
-    for tally in &tallies {
-        let key = &tally.key;
-        let (counted, _) = read(&client, key).await?;
-        let acknowledged = tally.acknowledged.load(Ordering::Relaxed);
-        let unknown = tally.unknown.load(Ordering::Relaxed);
+    let mut totals = (0, 0);
+    for stats in &counters {
+        let key = &stats.key;
+        let (value, _) = read_counter(&client, key).await?;
+        let acknowledged = stats.acknowledged.load(Ordering::Relaxed);
+        let unknown = stats.unknown.load(Ordering::Relaxed);
         ensure!(
-            (acknowledged..=acknowledged + unknown).contains(&counted),
-            "{key}: {counted} counted, {acknowledged} acknowledged, {unknown} unknown"
+            (acknowledged..=acknowledged + unknown).contains(&value),
+            "{key}: value is {value}, but {acknowledged} acknowledged and {unknown} unknown"
         );
-        all = (all.0 + acknowledged, all.1 + unknown);
+        totals = (totals.0 + acknowledged, totals.1 + unknown);
     }
     println!(
         "{} acknowledged, {} unknown, {rounds} rounds of changes",
-        all.0, all.1
+        totals.0, totals.1
     );
-    ensure!(rounds > 0, "nothing was disturbed");
-    check_tiling(&admin.settled(3, MINUTE).await?)
+    ensure!(rounds > 0, "no round of range changes completed");
+    check_tiling(&admin.wait_settled(3, MINUTE).await?)
 }

@@ -1,62 +1,65 @@
-//! Ranges that nobody asks anything of sleep; the loss of the store that leads most of them wakes them, and they take
-//! writes again.
+//! Tests that idle ranges hibernate, and that they wake and accept writes again after the store
+//! with the most leaders is killed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
-use crate::cluster;
+use crate::start_cluster;
 
-/// How many ranges there are besides the first.
+/// Number of ranges in addition to the first.
 const SPLITS: usize = 30;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// How long a write may be tried after a store was killed.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// Maximum time to retry a write after a store is killed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn keys() -> Vec<String> {
     (0..SPLITS).map(|number| format!("k{number:03}")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_ranges_sleep_and_take_writes_again_when_the_store_that_leads_most_is_killed()
--> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
-    cluster.admin().place_by_hand().await?;
-    let (status, answer) = cluster
+async fn hibernated_ranges_accept_writes_after_a_leader_crash() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    cluster.admin().disable_schedulers().await?;
+    let (status, response) = cluster
         .admin()
         .post_json("/v1/ranges/split", &json!({"keys": keys()}))
         .await?;
-    ensure!(status < 300, "{status}: {answer}");
+    ensure!(status < 300, "{status}: {response}");
     cluster
         .admin()
-        .until("the ranges are split", MINUTE, async || {
+        .wait_until("the ranges are split", MINUTE, async || {
             Ok(cluster.admin().ranges().await?.len() == SPLITS + 1)
         })
         .await?;
-    cluster.admin().settled(3, MINUTE).await?;
+    cluster.admin().wait_settled(3, MINUTE).await?;
     let mut written = BTreeMap::new();
     for key in keys() {
         write(&cluster, &mut written, &key, "before").await?;
     }
-    asleep(&cluster, 3 * (SPLITS + 1)).await?;
-    ensure!(woken(&cluster, "leader_lost").await? == 0, "nobody was lost");
+    wait_for_hibernated(&cluster, 3 * (SPLITS + 1)).await?;
+    ensure!(
+        wake_count(&cluster, "leader_lost").await? == 0,
+        "replicas woke although no leader was lost"
+    );
 
     let victim = cluster.store(cluster.admin().busiest_store().await?)?.name;
     cluster.kill(&victim)?;
     for key in keys() {
         write(&cluster, &mut written, &key, "after").await?;
     }
-    // Those that nobody wrote to have woken, elected and gone to sleep as well: two of each.
-    asleep(&cluster, 2 * (SPLITS + 1)).await?;
+    // Ranges that received no write have also woken, elected a leader and hibernated again, with
+    // two replicas each.
+    wait_for_hibernated(&cluster, 2 * (SPLITS + 1)).await?;
 
     cluster.start_member(&victim).await?;
-    cluster.admin().settled(3, MINUTE).await?;
-    asleep(&cluster, 3 * (SPLITS + 1)).await?;
+    cluster.admin().wait_settled(3, MINUTE).await?;
+    wait_for_hibernated(&cluster, 3 * (SPLITS + 1)).await?;
     for (key, value) in &written {
         let read = cluster.client().get(key).await?;
         ensure!(
@@ -68,62 +71,68 @@ async fn idle_ranges_sleep_and_take_writes_again_when_the_store_that_leads_most_
     cluster.assert_no_errors()
 }
 
-/// Writes until it is acknowledged.
+/// Retries a write until it is acknowledged.
 async fn write(
     cluster: &Cluster,
     written: &mut BTreeMap<String, String>,
     key: &str,
     value: &str,
 ) -> anyhow::Result<()> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let answer = cluster.client().put(key, value).await?;
-        if answer.status < 300 {
+        let response = cluster.client().put(key, value).await?;
+        if response.status < 300 {
             written.insert(key.to_owned(), value.to_owned());
             return Ok(());
         }
         ensure!(
-            begun.elapsed() < PATIENCE,
-            "{key} takes no write: {} {:?}",
-            answer.status,
-            answer.code()
+            started_at.elapsed() < WRITE_TIMEOUT,
+            "write to {key} keeps failing: {} {:?}",
+            response.status,
+            response.code()
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Waits until so many replicas sleep.
-async fn asleep(cluster: &Cluster, replicas: usize) -> anyhow::Result<()> {
-    let begun = Instant::now();
+/// Waits until exactly `replicas` replicas are hibernated.
+async fn wait_for_hibernated(cluster: &Cluster, replicas: usize) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     loop {
-        let present = sum(cluster, "holdfast_raft_hibernating", "role", "").await?;
-        if present == replicas as f64 {
+        let hibernated = sum_metric(cluster, "holdfast_raft_hibernating", "role", "").await?;
+        if hibernated == replicas as f64 {
             return Ok(());
         }
         ensure!(
-            begun.elapsed() < 2 * MINUTE,
-            "{present} of {replicas} replicas sleep"
+            started_at.elapsed() < 2 * MINUTE,
+            "only {hibernated} of {replicas} replicas are hibernated"
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-async fn woken(cluster: &Cluster, cause: &str) -> anyhow::Result<usize> {
-    Ok(sum(cluster, "holdfast_raft_wakes_total", "cause", cause).await? as usize)
+async fn wake_count(cluster: &Cluster, cause: &str) -> anyhow::Result<usize> {
+    Ok(sum_metric(cluster, "holdfast_raft_wakes_total", "cause", cause).await? as usize)
 }
 
-/// The sum over all stores that run of the series whose label is `value`, or of all of them when that is empty.
-async fn sum(cluster: &Cluster, metric: &str, label: &str, value: &str) -> anyhow::Result<f64> {
+/// Sums the series whose `label` is `value` over all running stores. An empty `value` matches every
+/// series.
+async fn sum_metric(
+    cluster: &Cluster,
+    metric: &str,
+    label: &str,
+    value: &str,
+) -> anyhow::Result<f64> {
     let mut total = 0.0;
     let stores = cluster.members()?.into_iter();
     for store in stores.filter(|member| member.role == "store" && member.pid.is_some()) {
-        // One that is just starting does not serve yet.
-        let Ok(answer) = reqwest::get(format!("{}/metrics", store.http)).await else {
+        // A store that is still starting does not serve metrics yet.
+        let Ok(response) = reqwest::get(format!("{}/metrics", store.http)).await else {
             continue;
         };
-        let text = answer.text().await?;
-        let wanted = format!("{metric}{{{label}=\"{value}");
-        let series = text.lines().filter(|line| line.starts_with(&wanted));
+        let text = response.text().await?;
+        let prefix = format!("{metric}{{{label}=\"{value}");
+        let series = text.lines().filter(|line| line.starts_with(&prefix));
         let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         total += values.sum::<f64>();
     }

@@ -1,4 +1,4 @@
-//! Load that is seen, divided and spread: by key, by range and by store.
+//! Tests hot spot detection, load-based splitting and load balancing across stores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,41 +6,41 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::{Client, Cluster, Options, check_tiling};
+use holdfast_tests::{Client, Cluster, ClusterOptions, check_tiling};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use crate::cluster;
+use crate::start_cluster;
 
 const READERS: usize = 8;
 
-/// Longest wait for something that takes a load of some seconds to be noticed.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for conditions that need a few seconds of load to be detected.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Readers at work, until dropped.
+/// Background readers.
 struct Readers {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<anyhow::Result<()>>>,
 }
 
 impl Readers {
-    /// Each reads the keys in turn, one of them `often`: so many times before each of the others.
-    fn start(client: &Client, keys: Vec<String>, often: Option<&str>) -> Self {
+    /// Starts readers that cycle through `keys`. If `hot_key` is set, it gets 19 of every 20 reads.
+    fn start(client: &Client, keys: Vec<String>, hot_key: Option<&str>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (0..READERS).map(|reader| {
             let (client, stop, keys) = (client.clone(), stop.clone(), keys.clone());
-            let often = often.map(str::to_owned);
+            let hot_key = hot_key.map(str::to_owned);
             tokio::spawn(async move {
-                for turn in reader * 7.. {
+                for round in reader * 7.. {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
-                    let key = match &often {
-                        Some(often) if turn % 20 != 0 => often,
-                        _ => &keys[turn / 3 % keys.len()],
+                    let key = match &hot_key {
+                        Some(hot_key) if round % 20 != 0 => hot_key,
+                        _ => &keys[round / 3 % keys.len()],
                     };
-                    let answer = client.get(key).await?;
-                    ensure!(matches!(answer.status, 200 | 404), "{key}: {answer:?}");
+                    let response = client.get(key).await?;
+                    ensure!(matches!(response.status, 200 | 404), "{key}: {response:?}");
                 }
                 Ok(())
             })
@@ -51,7 +51,7 @@ impl Readers {
         }
     }
 
-    /// No read may have failed.
+    /// Stops the readers. Fails if any read failed.
     async fn stop(self) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -61,10 +61,11 @@ impl Readers {
     }
 }
 
-/// A cluster that splits at what a test can ask of it, whose numbers are left as they are: only the load moves something.
-async fn sensitive() -> anyhow::Result<Cluster> {
-    let cluster = cluster(Options::default()).await?;
-    cluster.admin().place_by_hand().await?;
+/// Starts a cluster whose load-split threshold is low enough for a test. Count-based balancing is
+/// off, so only load causes moves.
+async fn load_sensitive_cluster() -> anyhow::Result<Cluster> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    cluster.admin().disable_schedulers().await?;
     cluster
         .admin()
         .configure(json!({
@@ -81,80 +82,92 @@ fn keys() -> Vec<String> {
     (0..100).map(|number| format!("key-{number:03}")).collect()
 }
 
-/// Decisions of a scheduler, the latest first.
+/// Returns the decisions of one scheduler, newest first.
 async fn decisions(cluster: &Cluster, scheduler: &str) -> anyhow::Result<Vec<Value>> {
     let page = cluster.admin().get("/v1/decisions?limit=500").await?;
     let all = page["items"].as_array().cloned().unwrap_or_default();
-    let of = |decision: &Value| decision["scheduler"] == scheduler;
-    Ok(all.into_iter().filter(of).collect())
+    let from_scheduler = |decision: &Value| decision["scheduler"] == scheduler;
+    Ok(all.into_iter().filter(from_scheduler).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_range_is_split_by_its_load_and_spread_over_the_stores() -> anyhow::Result<()> {
-    let cluster = sensitive().await?;
+async fn hot_range_is_split_and_spread_over_stores() -> anyhow::Result<()> {
+    let cluster = load_sensitive_cluster().await?;
     let (client, admin) = (cluster.client(), cluster.admin());
     for key in keys() {
         ensure!(client.put(&key, "value").await?.status < 300);
     }
     let readers = Readers::start(&client, keys(), None);
     admin
-        .until("every store leads a part of the load", PATIENCE, async || {
-            let ranges = admin.ranges().await?;
-            let leaders: BTreeSet<_> = ranges.iter().filter_map(|range| range.leader_store).collect();
-            Ok(leaders.len() == 3)
-        })
+        .wait_until(
+            "every store leads a part of the load",
+            TIMEOUT,
+            async || {
+                let ranges = admin.ranges().await?;
+                let leaders: BTreeSet<_> = ranges
+                    .iter()
+                    .filter_map(|range| range.leader_store)
+                    .collect();
+                Ok(leaders.len() == 3)
+            },
+        )
         .await?;
     readers.stop().await?;
 
-    let taken = |decisions: &[Value]| decisions.iter().any(|decision| decision["verdict"] == "taken");
+    let any_taken = |decisions: &[Value]| {
+        decisions
+            .iter()
+            .any(|decision| decision["verdict"] == "taken")
+    };
     let splits = decisions(&cluster, "split_by_load").await?;
-    ensure!(taken(&splits), "{splits:#?}");
+    ensure!(any_taken(&splits), "{splits:#?}");
     let moves = decisions(&cluster, "hot").await?;
-    // On a machine that is short of time an election may have spread them before it came to that.
-    ensure!(!moves.is_empty(), "nobody looked at the stores' shares");
-    let places: Vec<_> = splits
+    // On a busy machine, elections may have spread the leaders before the scheduler had to move
+    // any.
+    ensure!(!moves.is_empty(), "the hot scheduler recorded no decision");
+    let split_keys: Vec<_> = splits
         .iter()
         .filter_map(|split| split["change"]["key"].as_str())
         .collect();
     ensure!(
-        places.iter().all(|place| place.starts_with("key-")),
-        "at keys that are asked for: {places:?}"
+        split_keys.iter().all(|key| key.starts_with("key-")),
+        "split keys must be among the requested keys: {split_keys:?}"
     );
-    check_tiling(&admin.settled(3, PATIENCE).await?)?;
+    check_tiling(&admin.wait_settled(3, TIMEOUT).await?)?;
 
-    let picture = admin.get("/v1/heatmap?metric=reads").await?;
-    let total: f64 = picture["values"]
+    let heatmap = admin.get("/v1/heatmap?metric=reads").await?;
+    let total: f64 = heatmap["values"]
         .as_array()
         .into_iter()
         .flatten()
         .flat_map(|column| column.as_array().into_iter().flatten())
         .filter_map(Value::as_f64)
         .sum();
-    ensure!(total > 1.0, "the heat map shows it: {picture}");
+    ensure!(total > 1.0, "the heat map shows no load: {heatmap}");
     cluster.assert_no_errors()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_hot_key_is_named_and_nothing_is_split_for_it() -> anyhow::Result<()> {
-    let cluster = sensitive().await?;
+async fn single_hot_key_is_reported_and_not_split() -> anyhow::Result<()> {
+    let cluster = load_sensitive_cluster().await?;
     let (client, admin) = (cluster.client(), cluster.admin());
     let readers = Readers::start(&client, keys(), Some("key-042"));
     admin
-        .until("the range shows the key", PATIENCE, async || {
+        .wait_until("the range reports the hot key", TIMEOUT, async || {
             let range = admin.get("/v1/ranges?key=key-042").await?;
             Ok(range["items"][0]["hot_key"]["key"] == "key-042")
         })
         .await?;
     admin
-        .until("a decision names the key", PATIENCE, async || {
-            let found = decisions(&cluster, "split_by_load").await?;
-            Ok(found.iter().any(|decision| {
-                let why = decision["why"].as_str().unwrap_or_default();
-                decision["verdict"] == "rejected" && why.contains("\"key-042\"")
+        .wait_until("a decision mentions the hot key", TIMEOUT, async || {
+            let split_decisions = decisions(&cluster, "split_by_load").await?;
+            Ok(split_decisions.iter().any(|decision| {
+                let reason = decision["why"].as_str().unwrap_or_default();
+                decision["verdict"] == "rejected" && reason.contains("\"key-042\"")
             }))
         })
         .await?;
     readers.stop().await?;
-    ensure!(admin.ranges().await?.len() == 1, "nothing was split");
+    ensure!(admin.ranges().await?.len() == 1, "the range was split");
     cluster.assert_no_errors()
 }

@@ -1,9 +1,10 @@
-//! What `holdfast up` remembers from one start to the next: who has left stays away, and a name stands for the store that has it now.
+//! Tests the state that `holdfast up` keeps across restarts: removed stores stay removed, and a
+//! name refers to the store that currently has it.
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 
-use crate::cluster;
+use crate::start_cluster;
 
 fn stores(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let members = cluster.members()?.into_iter();
@@ -14,34 +15,40 @@ fn stores(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_starts_without_the_stores_that_were_removed() -> anyhow::Result<()> {
-    let options = Options {
+async fn cluster_restarts_without_removed_stores() -> anyhow::Result<()> {
+    let options = ClusterOptions {
         stores: 4,
-        ..Options::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = cluster(options).await?;
+    let mut cluster = start_cluster(options).await?;
     let admin = cluster.admin();
     ensure!(cluster.client().put("k", "kept").await?.status == 201);
-    let fourth = cluster.member("store-4")?.id.context("its id")?;
+    let fourth = cluster
+        .member("store-4")?
+        .id
+        .context("store ID is unknown")?;
     let path = format!("/v1/stores/{fourth}/decommission?wait=true");
     let (status, store) = admin.post(&path).await?;
     ensure!(status == 200 && store["state"] == "removed", "{store}");
 
-    // Its directory is still there, and so is its number among those asked for.
+    // The store's directory still exists, and the requested store count still includes it.
     cluster.down()?;
     cluster.up()?;
     ensure!(stores(&cluster)? == ["store-1", "store-2", "store-3"]);
 
     cluster.add_store("node5").await?;
-    let (status, gone) = admin.post("/api/control/delete/node5").await?;
-    ensure!(status == 200, "{gone}");
+    let (status, response) = admin.post("/api/control/delete/node5").await?;
+    ensure!(status == 200, "{response}");
     cluster.add_store("node5").await?;
-    let id = cluster.member("node5")?.id.context("its id")?;
-    let present = admin.get(&format!("/v1/stores/{id}")).await?;
-    ensure!(present["state"] != "removed", "that is the one before: {present}");
+    let id = cluster.member("node5")?.id.context("store ID is unknown")?;
+    let store = admin.get(&format!("/v1/stores/{id}")).await?;
+    ensure!(
+        store["state"] != "removed",
+        "the name still refers to the removed store: {store}"
+    );
 
-    let (status, gone) = admin.post("/api/control/delete/store-2").await?;
-    ensure!(status == 200, "{gone}");
+    let (status, response) = admin.post("/api/control/delete/store-2").await?;
+    ensure!(status == 200, "{response}");
     cluster.down()?;
     cluster.up()?;
     ensure!(stores(&cluster)? == ["node5", "store-1", "store-3"]);

@@ -1,16 +1,19 @@
-//! Tables are damaged under a process that has them open, has some of their blocks in memory, and merges them in the background.
+//! Corrupts SSTs while a running store has them open, has some of their blocks cached, and compacts
+//! them in the background.
 
 use std::io::ErrorKind;
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
-use holdfast_tests::{Client, Options};
+use holdfast_tests::{Client, ClusterOptions};
 
-use crate::cluster;
-use crate::corruption::{MINUTE, PAGE, ends_with_damage, files, flip, id_of, rebuilt};
+use crate::corruption::{
+    MINUTE, PAGE, files, flip_bit, store_id, wait_for_corruption_exit, wait_until_rebuilt,
+};
+use crate::start_cluster;
 
-/// The least that a store works with: its caches hold about a third of the rows.
-const LITTLE_MEMORY: &str = "134217728";
+/// The smallest memory budget that a store accepts. Its caches hold about a third of the rows.
+const MIN_MEMORY_BYTES: &str = "134217728";
 const ROWS: u64 = 20_000;
 const VALUE_BYTES: u64 = 4 << 10;
 const WRITERS: u64 = 16;
@@ -19,7 +22,7 @@ fn key(number: u64) -> String {
     format!("k{number:06}")
 }
 
-/// A value that can't be made smaller, and belongs to one key alone.
+/// Returns an incompressible value that is unique to the key.
 fn value(number: u64) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let words = (0..VALUE_BYTES / 8).flat_map(|_| {
@@ -41,72 +44,87 @@ async fn fill(client: &Client) -> anyhow::Result<()> {
     try_join_all(writers).await.map(drop)
 }
 
-/// Reads all rows; fails where one is not what was written, and where not all can be read.
-async fn read(client: &Client) -> anyhow::Result<bool> {
-    let Ok(rows) = client.scan_everything().await else {
+/// Scans all rows. Returns false if the scan fails, and an error if rows are missing or wrong.
+async fn scan_and_verify(client: &Client) -> anyhow::Result<bool> {
+    let Ok(rows) = client.scan_all().await else {
         return Ok(false);
     };
     ensure!(rows.len() as u64 == ROWS, "{} rows", rows.len());
     for (number, row) in (0..ROWS).zip(rows) {
-        let written = (key(number).into_bytes(), value(number));
-        ensure!(row == written, "{} is not what was written", key(number));
+        let expected = (key(number).into_bytes(), value(number));
+        ensure!(row == expected, "{} has the wrong value", key(number));
     }
     Ok(true)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_damaged_under_their_process_are_never_believed() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
-        environment: &[("HOLDFAST_STORE_MEMORY_BYTES", LITTLE_MEMORY)],
-        ..Options::default()
+async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        environment: &[("HOLDFAST_STORE_MEMORY_BYTES", MIN_MEMORY_BYTES)],
+        ..ClusterOptions::default()
     })
     .await?;
     let (admin, client) = (cluster.admin(), cluster.client());
     fill(&client).await?;
-    let dir = cluster.member("store-2")?.data_dir.context("a directory")?;
-    let tables = dir.join("data/keyspaces/1/tables");
-    let written = async || {
-        let sizes = files(&tables)?
+    let dir = cluster
+        .member("store-2")?
+        .data_dir
+        .context("member has no data directory")?;
+    let sst_dir = dir.join("data/keyspaces/1/tables");
+    let is_flushed = async || {
+        let sizes = files(&sst_dir)?
             .into_iter()
-            .filter_map(|table| Some(table.metadata().ok()?.len()));
+            .filter_map(|sst| Some(sst.metadata().ok()?.len()));
         Ok(sizes.sum::<u64>() > ROWS * VALUE_BYTES / 2)
     };
-    admin.until("rows are in tables", MINUTE, written).await?;
-    ensure!(read(&client).await?, "not everything can be read");
+    admin
+        .wait_until("rows are flushed to SSTs", MINUTE, is_flushed)
+        .await?;
+    ensure!(scan_and_verify(&client).await?, "full scan failed");
 
-    let id = id_of(&admin, "store-2").await?.context("its id")?;
-    admin.place_by_hand().await?;
+    let id = store_id(&admin, "store-2")
+        .await?
+        .context("store ID is unknown")?;
+    admin.disable_schedulers().await?;
     for range in admin.ranges().await? {
         let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
         admin
             .post_json(&path, &serde_json::json!({ "to_store": id }))
             .await?;
     }
-    for table in files(&tables)? {
-        let pages = (0..table.metadata().map_or(0, |table| table.len())).step_by(PAGE as usize);
-        for at in pages {
-            match flip(&table, at) {
-                // It was merged into another just now.
-                Err(error) if is_gone(&error) => break,
-                flipped => flipped?,
+    for sst in files(&sst_dir)? {
+        let pages = (0..sst.metadata().map_or(0, |sst| sst.len())).step_by(PAGE as usize);
+        for offset in pages {
+            match flip_bit(&sst, offset) {
+                // A compaction has just deleted this SST.
+                Err(error) if is_not_found(&error) => break,
+                result => result?,
             }
         }
     }
-    let ended = async || {
-        read(&client).await?;
+    let has_exited = async || {
+        scan_and_verify(&client).await?;
         Ok(cluster.member("store-2")?.pid.is_none())
     };
-    admin.until("it has met the damage", MINUTE, ended).await?;
-    ends_with_damage(&cluster, "store-2")?;
-    let whole = async || read(&client).await;
-    admin.until("the others have everything", MINUTE, whole).await?;
+    admin
+        .wait_until(
+            "the store detects the corruption and exits",
+            MINUTE,
+            has_exited,
+        )
+        .await?;
+    wait_for_corruption_exit(&cluster, "store-2")?;
+    let is_readable = async || scan_and_verify(&client).await;
+    admin
+        .wait_until("the other replicas serve all rows", MINUTE, is_readable)
+        .await?;
     cluster.start_member("store-2").await?;
-    rebuilt(&cluster, "store-2", id).await?;
-    ensure!(read(&client).await?, "not everything can be read");
+    wait_until_rebuilt(&cluster, "store-2", id).await?;
+    ensure!(scan_and_verify(&client).await?, "full scan failed");
     Ok(())
 }
 
-fn is_gone(error: &anyhow::Error) -> bool {
+fn is_not_found(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == ErrorKind::NotFound)

@@ -1,4 +1,5 @@
-//! Clusters of real processes, started by `holdfast up`, written to, killed and started again.
+//! Process-level tests. Each starts a real cluster with `holdfast up`, then writes to it, kills
+//! members and restarts them.
 
 mod authorization;
 mod bank;
@@ -34,26 +35,26 @@ mod unsafe_recovery;
 mod watch;
 
 use anyhow::Context;
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 
-/// The `holdfast` under test.
+/// Path to the `holdfast` binary under test.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-under-test");
 
-/// Starts a cluster and waits until its ranges have all their replicas.
-async fn cluster(options: Options) -> anyhow::Result<Cluster> {
+/// Starts a cluster and waits until its ranges are fully replicated.
+async fn start_cluster(options: ClusterOptions) -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(PROGRAM, options)?;
     let voters = usize::from(options.stores.min(3));
     cluster
         .admin()
-        .settled(voters, std::time::Duration::from_secs(60))
+        .wait_settled(voters, std::time::Duration::from_secs(60))
         .await?;
     Ok(cluster)
 }
 
-/// A number from the environment.
-fn from_environment(name: &str, otherwise: u64) -> anyhow::Result<u64> {
+/// Reads a number from the environment variable `name`, or returns `default` if it is not set.
+fn env_or(name: &str, default: u64) -> anyhow::Result<u64> {
     match std::env::var(name) {
         Ok(value) => value.parse().with_context(|| format!("{name}={value}")),
-        Err(_) => Ok(otherwise),
+        Err(_) => Ok(default),
     }
 }

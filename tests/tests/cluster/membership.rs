@@ -1,54 +1,73 @@
-//! Stores added, drained and removed; replicas moved by hand and by the driver.
+//! Tests adding, draining and decommissioning stores, and moving replicas manually and by the
+//! schedulers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::{Admin, Options, Writers, check_tiling};
+use holdfast_tests::{Admin, ClusterOptions, Writers, check_tiling};
 
-use crate::cluster;
+use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_moves_to_a_new_store_under_load() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
-    cluster.admin().place_by_hand().await?;
+async fn range_moves_to_a_new_store_under_load() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    cluster.admin().disable_schedulers().await?;
     cluster.admin().split("m").await?;
     let writers = Writers::start(&cluster.client(), &["a", "z"], 16, 4);
     cluster.add_store("node5").await?;
-    let newcomer = cluster.member("node5")?.id.expect("it has registered");
+    let new_store = cluster
+        .member("node5")?
+        .id
+        .expect("store has not registered");
 
-    cluster.admin().settled(3, Duration::from_secs(30)).await?;
-    let leader = cluster.admin().range_of("z").await?;
-    let from = leader.leader_store.expect("a leader");
-    cluster.admin().move_replica(leader.id, from, newcomer).await?;
-    cluster.admin().transfer_leader(leader.id, newcomer).await?;
+    cluster
+        .admin()
+        .wait_settled(3, Duration::from_secs(30))
+        .await?;
+    let source_range = cluster.admin().range_of("z").await?;
+    let from = source_range.leader_store.expect("no leader");
+    cluster
+        .admin()
+        .move_replica(source_range.id, from, new_store)
+        .await?;
+    cluster
+        .admin()
+        .transfer_leader(source_range.id, new_store)
+        .await?;
 
     let history = writers.stop().await?;
-    history.verify_unharmed(&cluster.client()).await?;
-    let ranges = cluster.admin().settled(3, Duration::from_secs(30)).await?;
+    history.verify_no_failures(&cluster.client()).await?;
+    let ranges = cluster
+        .admin()
+        .wait_settled(3, Duration::from_secs(30))
+        .await?;
     check_tiling(&ranges)?;
     let moved = ranges
         .iter()
-        .find(|range| range.id == leader.id)
-        .expect("it is still there");
+        .find(|range| range.id == source_range.id)
+        .expect("moved range still exists");
     ensure!(
-        moved.voters().contains(&newcomer) && !moved.voters().contains(&from),
+        moved.voters().contains(&new_store) && !moved.voters().contains(&from),
         "{moved:?}"
     );
     cluster.assert_no_errors()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_store_serves_alone_and_is_joined_by_others() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn single_store_cluster_grows_to_three() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     ensure!(cluster.client().put("k", "alone").await?.status == 201);
     cluster.add_store("second").await?;
     cluster.add_store("third").await?;
-    cluster.admin().settled(3, Duration::from_secs(30)).await?;
+    cluster
+        .admin()
+        .wait_settled(3, Duration::from_secs(30))
+        .await?;
     cluster.kill("store-1")?;
     let read = cluster.client().get("k").await?;
     ensure!(read.status == 200 && read.body == b"alone", "{read:?}");
@@ -56,45 +75,53 @@ async fn one_store_serves_alone_and_is_joined_by_others() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_come_and_go_under_load_and_nobody_thinks_about_ranges() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let admin = cluster.admin();
     for key in ["b", "d", "f", "h", "j", "l", "n", "p", "r", "t", "v"] {
         admin.split(key).await?;
     }
-    admin.settled(3, Duration::from_secs(30)).await?;
-    let (refused, why) = admin.post("/v1/stores/1/decommission").await?;
-    ensure!(refused == 409, "two stores can't hold three replicas: {why}");
+    admin.wait_settled(3, Duration::from_secs(30)).await?;
+    let (status, reason) = admin.post("/v1/stores/1/decommission").await?;
+    ensure!(
+        status == 409,
+        "decommission must be rejected, two stores cannot hold three replicas: {reason}"
+    );
 
     let writers = Writers::start(&cluster.client(), &["a", "g", "m", "s", "y"], 8, 4);
     cluster.add_store("node4").await?;
     cluster.add_store("node5").await?;
-    // 36 replicas and 12 leaderships on five stores.
+    // 36 replicas and 12 leaders over five stores.
     let minute = Duration::from_secs(60);
-    let even = async || {
-        let held = tally(&admin).await?;
-        Ok(held.len() == 5
-            && held
+    let is_balanced = async || {
+        let counts = count_per_store(&admin).await?;
+        Ok(counts.len() == 5
+            && counts
                 .values()
                 .all(|(replicas, leaders)| (6..=9).contains(replicas) && (1..=4).contains(leaders)))
     };
-    admin.until("spread over five stores", minute, even).await?;
+    admin
+        .wait_until("ranges are balanced over five stores", minute, is_balanced)
+        .await?;
 
-    let (drained, store) = admin.post("/v1/stores/2/drain?wait=true").await?;
-    ensure!(drained == 200 && store["drain"]["leaders_left"] == 0, "{store}");
+    let (status, store) = admin.post("/v1/stores/2/drain?wait=true").await?;
+    ensure!(
+        status == 200 && store["drain"]["leaders_left"] == 0,
+        "{store}"
+    );
     let (_, plan) = admin.post("/v1/stores/1/decommission?dry_run=true").await?;
     ensure!(
         plan["possible"] == true && plan["moves"] != serde_json::json!([]),
         "{plan}"
     );
-    let (emptied, store) = admin.post("/v1/stores/1/decommission?wait=true").await?;
-    ensure!(emptied == 200 && store["state"] == "removed", "{store}");
-    let (resumed, store) = admin.post("/v1/stores/2/resume").await?;
-    ensure!(resumed == 200 && store["state"] == "up", "{store}");
+    let (status, store) = admin.post("/v1/stores/1/decommission?wait=true").await?;
+    ensure!(status == 200 && store["state"] == "removed", "{store}");
+    let (status, store) = admin.post("/v1/stores/2/resume").await?;
+    ensure!(status == 200 && store["state"] == "up", "{store}");
 
     let history = writers.stop().await?;
-    history.verify_unharmed(&cluster.client()).await?;
-    let ranges = admin.settled(3, minute).await?;
+    history.verify_no_failures(&cluster.client()).await?;
+    let ranges = admin.wait_settled(3, minute).await?;
     ensure!(
         ranges.iter().all(|range| !range.voters().contains(&1)),
         "{ranges:#?}"
@@ -102,16 +129,16 @@ async fn stores_come_and_go_under_load_and_nobody_thinks_about_ranges() -> anyho
     Ok(())
 }
 
-/// Replicas and leaderships of each store.
-async fn tally(admin: &Admin) -> anyhow::Result<BTreeMap<u64, (usize, usize)>> {
-    let mut held: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
+/// Returns the replica and leader counts of each store.
+async fn count_per_store(admin: &Admin) -> anyhow::Result<BTreeMap<u64, (usize, usize)>> {
+    let mut counts: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
     for range in admin.ranges().await? {
         for replica in &range.replicas {
-            held.entry(replica.store_id).or_default().0 += 1;
+            counts.entry(replica.store_id).or_default().0 += 1;
         }
         if let Some(leader) = range.leader_store {
-            held.entry(leader).or_default().1 += 1;
+            counts.entry(leader).or_default().1 += 1;
         }
     }
-    Ok(held)
+    Ok(counts)
 }

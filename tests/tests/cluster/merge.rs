@@ -1,20 +1,22 @@
-//! Ranges that become one again: by command under load, with leaders that move and a store that is killed, and by themselves.
+//! Tests range merges: manual merges under load with leader transfers and a store crash, and
+//! automatic merges.
 
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::{Admin, Options, Writers, check_tiling};
+use holdfast_tests::{Admin, ClusterOptions, Writers, check_tiling};
 use serde_json::json;
 
-use crate::cluster;
+use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Merges the first range with its right neighbour until that is done: a store that is away takes a merge back.
+/// Merges the first range with its right neighbor. Retries, because a merge is rolled back if a
+/// store is down.
 pub(crate) async fn merge_first(admin: &Admin) -> anyhow::Result<()> {
     let before = admin.ranges().await?.len();
     admin
-        .until("one range less", MINUTE, async || {
+        .wait_until("the first two ranges are merged", MINUTE, async || {
             let ranges = admin.ranges().await?;
             if ranges.len() == before {
                 let _ = admin
@@ -27,17 +29,22 @@ pub(crate) async fn merge_first(admin: &Admin) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_merge_under_load_while_leaders_move_and_a_store_is_killed() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let admin = cluster.admin();
-    admin.place_by_hand().await?;
+    admin.disable_schedulers().await?;
     for key in ["b", "d", "f", "h", "j", "l"] {
         admin.split(key).await?;
     }
-    admin.settled(3, MINUTE).await?;
-    let writers = Writers::start(&cluster.client(), &["a", "c", "e", "g", "i", "k", "m"], 8, 4);
+    admin.wait_settled(3, MINUTE).await?;
+    let writers = Writers::start(
+        &cluster.client(),
+        &["a", "c", "e", "g", "i", "k", "m"],
+        8,
+        4,
+    );
 
-    // A leadership moves before each merge, so that the two ranges are led by any stores.
+    // Transfer a leader before each merge, to cover different placements of the two leaders.
     for store in 1..=3 {
         let right = &admin.ranges().await?[1];
         if right.leader_store != Some(store) {
@@ -45,9 +52,11 @@ async fn ranges_merge_under_load_while_leaders_move_and_a_store_is_killed() -> a
         }
         merge_first(&admin).await?;
     }
-    // In the middle of a merge the store that leads its source is killed.
+    // Kill the store that leads the source range in the middle of a merge.
     let ranges = admin.ranges().await?;
-    let victim = cluster.store(ranges[1].leader_store.expect("a leader"))?.name;
+    let victim = cluster
+        .store(ranges[1].leader_store.expect("no leader"))?
+        .name;
     let merging = tokio::spawn({
         let (admin, id) = (admin.clone(), ranges[0].id);
         async move { admin.post(&format!("/v1/ranges/{id}/merge")).await }
@@ -61,12 +70,12 @@ async fn ranges_merge_under_load_while_leaders_move_and_a_store_is_killed() -> a
 
     let history = writers.stop().await?;
     history.verify(&cluster.client()).await?;
-    let ranges = admin.settled(3, MINUTE).await?;
+    let ranges = admin.wait_settled(3, MINUTE).await?;
     check_tiling(&ranges)?;
     ensure!(ranges.len() == 1, "{ranges:#?}");
-    // Every store has forgotten the others.
+    // Every store has removed its replicas of the merged ranges.
     admin
-        .until("one replica on each store", MINUTE, async || {
+        .wait_until("one replica on each store", MINUTE, async || {
             let stores = admin.get("/v1/stores").await?;
             let stores = stores["items"].as_array().cloned().unwrap_or_default();
             Ok(stores.iter().all(|store| store["ranges"] == 1))
@@ -75,10 +84,10 @@ async fn ranges_merge_under_load_while_leaders_move_and_a_store_is_killed() -> a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_ranges_that_nobody_asks_merge_by_themselves_wherever_they_lie() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn small_idle_ranges_merge_automatically_across_stores() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 4,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     let admin = cluster.admin();
@@ -88,12 +97,12 @@ async fn small_ranges_that_nobody_asks_merge_by_themselves_wherever_they_lie() -
     ensure!(cluster.client().put("m", "kept").await?.status == 201);
     admin.configure(json!({"merge_after_ms": 0})).await?;
     admin
-        .until("a single range", MINUTE, async || {
+        .wait_until("a single range", MINUTE, async || {
             Ok(admin.ranges().await?.len() == 1)
         })
         .await?;
     let read = cluster.client().get("m").await?;
     ensure!(read.status == 200 && read.body == b"kept", "{read:?}");
-    check_tiling(&admin.settled(3, MINUTE).await?)?;
+    check_tiling(&admin.wait_settled(3, MINUTE).await?)?;
     cluster.assert_no_errors()
 }

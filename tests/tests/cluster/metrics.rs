@@ -1,22 +1,23 @@
-//! What processes expose is what is documented, from the start and after they had work to do.
+//! Checks that the metrics each process exposes match the documentation, both at startup and after
+//! some load.
 
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_cli::metrics::tables;
+use holdfast_cli::metrics::role_metrics;
 use holdfast_common::telemetry::exposition::Exposition;
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 
-use crate::cluster;
+use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_process_exposes_what_is_documented_and_nothing_else() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         placements: 3,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
-    check(&cluster).await?;
+    check_against_docs(&cluster).await?;
     let (client, admin) = (cluster.client(), cluster.admin());
     for key in 0..50 {
         ensure!(client.put(format!("k{key:02}"), "v").await?.status < 300);
@@ -31,24 +32,35 @@ async fn every_process_exposes_what_is_documented_and_nothing_else() -> anyhow::
             .status()
             == 405
     );
-    let counted = "holdfast_router_requests_total{op=\"put\",code=\"201\"} 50";
-    cluster.await_metric("router-1", counted).await?;
-    for stage in ["propose_wait", "log_append", "log_commit", "apply_wait", "apply"] {
+    let expected_line = "holdfast_router_requests_total{op=\"put\",code=\"201\"} 50";
+    cluster.await_metric("router-1", expected_line).await?;
+    for stage in [
+        "propose_wait",
+        "log_append",
+        "log_commit",
+        "apply_wait",
+        "apply",
+    ] {
         let count = format!("holdfast_raft_{stage}_seconds_count");
-        let is_counted = |line: &str| line.strip_prefix(&count).is_some_and(|count| count.trim() != "0");
-        // What a process told a moment ago it tells again.
-        let seen = async || {
-            let stores = scrape(&cluster, "store").await?;
-            Ok(stores.iter().flat_map(|text| text.lines()).any(is_counted))
+        let has_samples = |line: &str| {
+            line.strip_prefix(&count)
+                .is_some_and(|count| count.trim() != "0")
         };
-        let what = format!("a write was seen at the stage {stage}");
-        admin.until(&what, Duration::from_secs(30), seen).await?;
+        // Poll, because a process briefly caches its rendered metrics.
+        let is_observed = async || {
+            let stores = scrape(&cluster, "store").await?;
+            Ok(stores.iter().flat_map(|text| text.lines()).any(has_samples))
+        };
+        let description = format!("a write is recorded for stage {stage}");
+        admin
+            .wait_until(&description, Duration::from_secs(30), is_observed)
+            .await?;
     }
-    check(&cluster).await?;
+    check_against_docs(&cluster).await?;
     cluster.assert_no_errors()
 }
 
-/// The expositions of all processes of a role.
+/// Returns the `/metrics` output of every process with this role.
 async fn scrape(cluster: &Cluster, role: &str) -> anyhow::Result<Vec<String>> {
     let mut texts = Vec::new();
     for member in cluster
@@ -56,19 +68,19 @@ async fn scrape(cluster: &Cluster, role: &str) -> anyhow::Result<Vec<String>> {
         .into_iter()
         .filter(|member| member.role == role)
     {
-        let answer = reqwest::get(format!("{}/metrics", member.http)).await?;
-        texts.push(answer.error_for_status()?.text().await?);
+        let response = reqwest::get(format!("{}/metrics", member.http)).await?;
+        texts.push(response.error_for_status()?.text().await?);
     }
     Ok(texts)
 }
 
-async fn check(cluster: &Cluster) -> anyhow::Result<()> {
+async fn check_against_docs(cluster: &Cluster) -> anyhow::Result<()> {
     for role in ["router", "store", "placement"] {
         let texts = scrape(cluster, role).await?;
         ensure!(!texts.is_empty(), "no {role}");
         for text in texts {
             let exposition = Exposition::parse(&text);
-            let differences = exposition.differences(&tables(role));
+            let differences = exposition.differences(&role_metrics(role));
             ensure!(differences.is_empty(), "{role}: {differences:#?}");
             println!("{role}: {} series", exposition.samples());
         }

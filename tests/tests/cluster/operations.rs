@@ -1,27 +1,38 @@
-//! Idempotency keys, batches, transactions and removal by span, on a real cluster that splits, moves and restarts.
+//! Tests idempotency keys, batches, transactions and range deletes on a real cluster across splits,
+//! moves and restarts.
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Client, Options};
+use holdfast_tests::{Client, ClusterOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::cluster;
+use crate::start_cluster;
 
-async fn post(client: &Client, path: &str, name: Option<&str>, body: &Value) -> anyhow::Result<(u16, Value)> {
+async fn post(
+    client: &Client,
+    path: &str,
+    idempotency_key: Option<&str>,
+    body: &Value,
+) -> anyhow::Result<(u16, Value)> {
     let mut request = client.request(Method::POST, path).body(body.to_string());
-    if let Some(name) = name {
-        request = request.header("idempotency-key", name);
+    if let Some(idempotency_key) = idempotency_key {
+        request = request.header("idempotency-key", idempotency_key);
     }
     let response = request.send().await?;
     Ok((response.status().as_u16(), response.json().await?))
 }
 
-/// A put under a name: the status and the revision.
-async fn put(client: &Client, key: &str, value: &str, name: &str) -> anyhow::Result<(u16, Option<String>)> {
+/// Sends a PUT with an idempotency key and returns the status and revision.
+async fn put(
+    client: &Client,
+    key: &str,
+    value: &str,
+    idempotency_key: &str,
+) -> anyhow::Result<(u16, Option<String>)> {
     let request = client.request(Method::PUT, &format!("/v1/kv/{key}"));
     let response = request
         .body(value.to_owned())
-        .header("idempotency-key", name)
+        .header("idempotency-key", idempotency_key)
         .send()
         .await?;
     let revision = response
@@ -32,13 +43,13 @@ async fn put(client: &Client, key: &str, value: &str, name: &str) -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_named_write_is_remembered_through_a_split_a_move_and_a_restart() -> anyhow::Result<()> {
-    let options = Options {
+async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()> {
+    let options = ClusterOptions {
         stores: 4,
-        ..Options::default()
+        ..ClusterOptions::default()
     };
-    let mut cluster = cluster(options).await?;
-    cluster.admin().place_by_hand().await?;
+    let mut cluster = start_cluster(options).await?;
+    cluster.admin().disable_schedulers().await?;
     let client = cluster.client();
     let mut first = Vec::new();
     for key in ["a", "z"] {
@@ -60,19 +71,22 @@ async fn a_named_write_is_remembered_through_a_split_a_move_and_a_restart() -> a
 
     let range = cluster.admin().range_of("a").await?;
     let voters = range.voters();
-    let newcomer = (1..=4)
+    let new_store = (1..=4)
         .find(|store| !voters.contains(store))
-        .context("a store without it")?;
-    let leaver = voters
+        .context("no store without a replica of the range")?;
+    let old_store = voters
         .iter()
         .copied()
         .find(|store| Some(*store) != range.leader_store)
-        .context("a follower")?;
-    cluster.admin().move_replica(range.id, leaver, newcomer).await?;
-    cluster.admin().transfer_leader(range.id, newcomer).await?;
+        .context("range has no follower")?;
+    cluster
+        .admin()
+        .move_replica(range.id, old_store, new_store)
+        .await?;
+    cluster.admin().transfer_leader(range.id, new_store).await?;
     ensure!(
         put(&client, "a", "1", "name").await? == first[0],
-        "at a replica made of a snapshot"
+        "on a replica created from a snapshot"
     );
 
     let transfer = json!({
@@ -80,23 +94,35 @@ async fn a_named_write_is_remembered_through_a_split_a_move_and_a_restart() -> a
         "then": [{"put": {"key": "a", "value": "1"}}, {"put": {"key": "b", "value": "1"}}],
         "else": [{"get": {"key": "a"}}],
     });
-    let (status, done) = post(&client, "/v1/txn", Some("pay"), &transfer).await?;
-    ensure!(status == 200 && done["succeeded"] == true, "{done}");
-    let across = json!({
+    let (status, transfer_result) = post(&client, "/v1/txn", Some("pay"), &transfer).await?;
+    ensure!(
+        status == 200 && transfer_result["succeeded"] == true,
+        "{transfer_result}"
+    );
+    let cross_range = json!({
         "if": [{"key": "a", "value_equals": "1"}, {"key": "z", "value_equals": "2"}],
         "then": [{"put": {"key": "c", "value": "x"}}, {"put": {"key": "y", "value": "x"}}],
     });
-    let (status, both) = post(&client, "/v1/txn", Some("across"), &across).await?;
-    ensure!(status == 200 && both["succeeded"] == true, "{both}");
-    for (place, key) in ["c", "y"].into_iter().enumerate() {
-        let revision = client.get(key).await?.revision.context("it was written")?;
+    let (status, cross_range_result) =
+        post(&client, "/v1/txn", Some("across"), &cross_range).await?;
+    ensure!(
+        status == 200 && cross_range_result["succeeded"] == true,
+        "{cross_range_result}"
+    );
+    for (index, key) in ["c", "y"].into_iter().enumerate() {
+        let revision = client
+            .get(key)
+            .await?
+            .revision
+            .context("key was not written")?;
         ensure!(
-            both["results"][place]["revision"].as_str() == Some(&*revision.to_string()),
-            "{key}: {both}"
+            cross_range_result["results"][index]["revision"].as_str()
+                == Some(&*revision.to_string()),
+            "{key}: {cross_range_result}"
         );
     }
 
-    cluster.kill_everything()?;
+    cluster.kill_all()?;
     cluster.up()?;
     let client = cluster.client();
     for (key, expected) in ["a", "z"].iter().zip(&first) {
@@ -105,43 +131,51 @@ async fn a_named_write_is_remembered_through_a_split_a_move_and_a_restart() -> a
             "{key} after the restart"
         );
     }
-    let (status, again) = post(&client, "/v1/txn", Some("pay"), &transfer).await?;
-    ensure!(status == 200 && again == done, "{again}");
-    // Once, though its condition holds again; and no revision is told, since there are two.
-    let (status, again) = post(&client, "/v1/txn", Some("across"), &across).await?;
+    let (status, replayed) = post(&client, "/v1/txn", Some("pay"), &transfer).await?;
+    ensure!(status == 200 && replayed == transfer_result, "{replayed}");
+    // The transaction is not applied again, although its condition still holds. The response has no
+    // revision, because the two writes have different ones.
+    let (status, replayed) = post(&client, "/v1/txn", Some("across"), &cross_range).await?;
     ensure!(
-        status == 200 && again == json!({"succeeded": true, "results": [{"status": 200}, {"status": 200}]}),
-        "{again}"
+        status == 200
+            && replayed
+                == json!({"succeeded": true, "results": [{"status": 200}, {"status": 200}]}),
+        "{replayed}"
     );
-    let kept = client
+    let revision = client
         .get("y")
         .await?
         .revision
         .map(|revision| revision.to_string());
     ensure!(
-        kept.as_deref() == both["results"][1]["revision"].as_str(),
-        "{kept:?}: {both}"
+        revision.as_deref() == cross_range_result["results"][1]["revision"].as_str(),
+        "{revision:?}: {cross_range_result}"
     );
-    let (_, otherwise) = post(&client, "/v1/txn", None, &transfer).await?;
+    let (_, else_result) = post(&client, "/v1/txn", None, &transfer).await?;
     ensure!(
-        otherwise["succeeded"] == false && otherwise["results"][0]["value"] == "1",
-        "{otherwise}"
+        else_result["succeeded"] == false && else_result["results"][0]["value"] == "1",
+        "{else_result}"
     );
     cluster.assert_no_errors()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_crosses_ranges_and_a_span_is_counted_and_removed() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn batch_count_and_range_delete_span_ranges() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
     cluster.admin().split("key/0500").await?;
     let puts: Vec<Value> = (0..1_000)
         .map(|key| json!({"put": {"key": format!("key/{key:04}"), "value": "v"}}))
         .collect();
-    let (status, answer) = post(&client, "/v1/batch", None, &json!({"ops": puts})).await?;
-    let results = answer["results"].as_array().context("results")?;
+    let (status, response) = post(&client, "/v1/batch", None, &json!({"ops": puts})).await?;
+    let results = response["results"]
+        .as_array()
+        .context("response has no results")?;
     ensure!(status == 200 && results.len() == 1_000, "{status}");
-    ensure!(results.iter().all(|result| result["status"] == 201), "{answer}");
+    ensure!(
+        results.iter().all(|result| result["status"] == 201),
+        "{response}"
+    );
 
     let count = |span: &'static str| {
         let request = client.request(Method::GET, &format!("/v1/kv?count=true&{span}"));
@@ -161,7 +195,8 @@ async fn a_batch_crosses_ranges_and_a_span_is_counted_and_removed() -> anyhow::R
         ])
         .output()?;
     ensure!(
-        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("800 keys deleted"),
+        output.status.success()
+            && String::from_utf8_lossy(&output.stdout).contains("800 keys deleted"),
         "{output:?}"
     );
     ensure!(count("prefix=key/").await? == 200);
@@ -173,7 +208,8 @@ async fn a_batch_crosses_ranges_and_a_span_is_counted_and_removed() -> anyhow::R
         .json()
         .await?;
     ensure!(
-        explained["found"] == true && explained["range"]["replicas"].as_array().map(Vec::len) == Some(3),
+        explained["found"] == true
+            && explained["range"]["replicas"].as_array().map(Vec::len) == Some(3),
         "{explained}"
     );
     cluster.assert_no_errors()

@@ -1,23 +1,24 @@
-//! The placement driver as a cluster: led by another, a member replaced, all of them away.
+//! Tests the placement driver as a replicated service: leader transfer, member replacement, and the
+//! loss of all members.
 
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Admin, Cluster, Options, Writers};
+use holdfast_tests::{Admin, Cluster, ClusterOptions, Writers};
 use serde_json::{Value, json};
 
-use crate::cluster;
+use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn with(placements: u16) -> Options {
-    Options {
+fn with_placements(placements: u16) -> ClusterOptions {
+    ClusterOptions {
         placements,
-        ..Options::default()
+        ..ClusterOptions::default()
     }
 }
 
-/// The members' names and parts.
+/// Returns the name, role and ID of each member.
 async fn members(admin: &Admin) -> anyhow::Result<Vec<(String, String, u64)>> {
     let cluster = admin.cluster().await?;
     let members = cluster["members"].as_array().cloned().unwrap_or_default();
@@ -36,170 +37,189 @@ async fn members(admin: &Admin) -> anyhow::Result<Vec<(String, String, u64)>> {
 
 pub(crate) async fn leader(admin: &Admin) -> anyhow::Result<String> {
     let cluster = admin.cluster().await?;
-    Ok(cluster["leader"].as_str().context("a leader")?.to_owned())
+    Ok(cluster["leader"].as_str().context("no leader")?.to_owned())
 }
 
-/// Waits until every member votes, whoever leads.
-pub(crate) async fn all_vote(admin: &Admin, count: usize) -> anyhow::Result<()> {
+/// Waits until there are `count` voting members.
+pub(crate) async fn wait_for_voters(admin: &Admin, count: usize) -> anyhow::Result<()> {
     admin
-        .until("every member votes", MINUTE, async || {
+        .wait_until("every member is a voter", MINUTE, async || {
             let Ok(members) = members(admin).await else {
                 return Ok(false);
             };
-            let votes = |role: &str| role == "leader" || role == "follower";
-            Ok(members.iter().filter(|(_, role, _)| votes(role)).count() == count)
+            let is_voter = |role: &str| role == "leader" || role == "follower";
+            Ok(members.iter().filter(|(_, role, _)| is_voter(role)).count() == count)
         })
         .await
 }
 
-/// A member that is not this one.
-fn other(cluster: &Cluster, than: &str) -> anyhow::Result<(String, Admin)> {
+/// Returns a running member other than `excluded`, with an admin client for it.
+fn other_member(cluster: &Cluster, excluded: &str) -> anyhow::Result<(String, Admin)> {
     let members = cluster.members()?;
     let mut placements = members
         .iter()
         .filter(|member| member.role == "placement")
         .zip(1..);
     let (member, number) = placements
-        .find(|(member, _)| member.name != than && member.state == "running")
-        .context("another member")?;
+        .find(|(member, _)| member.name != excluded && member.state == "running")
+        .context("no other member is running")?;
     Ok((member.name.clone(), cluster.admin_of(number)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_members_are_led_by_whoever_is_asked_to() -> anyhow::Result<()> {
-    let cluster = cluster(with(5)).await?;
+async fn five_members_transfer_leadership_and_survive_two_crashes() -> anyhow::Result<()> {
+    let cluster = start_cluster(with_placements(5)).await?;
     let admin = cluster.admin();
-    all_vote(&admin, 5).await?;
+    wait_for_voters(&admin, 5).await?;
     for _ in 0..3 {
-        let (to, _) = other(&cluster, &leader(&admin).await?)?;
-        let (status, answer) = admin
+        let (to, _) = other_member(&cluster, &leader(&admin).await?)?;
+        let (status, response) = admin
             .post_json("/v1/placement/transfer-leader", &json!({"to": to}))
             .await?;
-        ensure!(status == 200, "{answer}");
+        ensure!(status == 200, "{response}");
         admin
-            .until("it leads", MINUTE, async || {
+            .wait_until("leadership is transferred", MINUTE, async || {
                 Ok(leader(&admin).await.is_ok_and(|leader| leader == to))
             })
             .await?;
     }
-    // Two of five may die, and changes go on.
+    // The placement driver keeps accepting changes with two of five members down.
     for _ in 0..2 {
-        let (_, survivor) = other(&cluster, &leader_of_any(&cluster).await?)?;
+        let (_, survivor) = other_member(&cluster, &current_leader(&cluster).await?)?;
         let name = leader(&survivor).await?;
         cluster.kill(&name)?;
         survivor
-            .until("another leads", MINUTE, async || {
+            .wait_until("another member becomes leader", MINUTE, async || {
                 Ok(leader(&survivor).await.is_ok_and(|now| now != name))
             })
             .await?;
-        survivor.settled(3, MINUTE).await?;
+        survivor.wait_settled(3, MINUTE).await?;
     }
-    let (_, survivor) = other(&cluster, "")?;
+    let (_, survivor) = other_member(&cluster, "")?;
     survivor.split("m").await?;
     Ok(())
 }
 
-async fn leader_of_any(cluster: &Cluster) -> anyhow::Result<String> {
-    let (_, any) = other(cluster, "")?;
+async fn current_leader(cluster: &Cluster) -> anyhow::Result<String> {
+    let (_, any) = other_member(cluster, "")?;
     leader(&any).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_is_replaced() -> anyhow::Result<()> {
-    let cluster = cluster(with(3)).await?;
-    all_vote(&cluster.admin(), 3).await?;
+async fn member_that_lost_its_directory_is_replaced() -> anyhow::Result<()> {
+    let cluster = start_cluster(with_placements(3)).await?;
+    wait_for_voters(&cluster.admin(), 3).await?;
     let first = leader(&cluster.admin()).await?;
-    let (victim, _) = other(&cluster, &first)?;
-    let (_, admin) = other(&cluster, &victim)?;
-    let before = number_of(&admin, &victim).await?;
+    let (victim, _) = other_member(&cluster, &first)?;
+    let (_, admin) = other_member(&cluster, &victim)?;
+    let before = member_id(&admin, &victim).await?;
     cluster.kill(&victim)?;
-    let dir = cluster.member(&victim)?.data_dir.context("a directory")?;
+    let dir = cluster
+        .member(&victim)?
+        .data_dir
+        .context("member has no data directory")?;
     std::fs::remove_dir_all(&dir)?;
-    let (status, answer) = admin
+    let (status, response) = admin
         .post_json("/v1/placement/remove", &json!({"name": victim}))
         .await?;
-    ensure!(status == 200, "{answer}");
+    ensure!(status == 200, "{response}");
     cluster.start_member(&victim).await?;
-    all_vote(&admin, 3).await?;
+    wait_for_voters(&admin, 3).await?;
     ensure!(
-        number_of(&admin, &victim).await? != before,
-        "it has no vote of the old one's"
+        member_id(&admin, &victim).await? != before,
+        "the replacement must not reuse the old member's ID"
     );
-    // The newcomer counts: with another gone, there is still a majority.
-    let (third, _) = other(&cluster, &victim)?;
+    // The new member counts toward the quorum, which survives the loss of another member.
+    let (third, _) = other_member(&cluster, &victim)?;
     cluster.kill(&third)?;
-    let (_, admin) = other(&cluster, &third)?;
+    let (_, admin) = other_member(&cluster, &third)?;
     admin
-        .until("there is a leader", MINUTE, async || {
+        .wait_until("a leader is elected", MINUTE, async || {
             Ok(leader(&admin).await.is_ok_and(|now| now != third))
         })
         .await?;
-    admin.settled(3, MINUTE).await?;
+    admin.wait_settled(3, MINUTE).await?;
     admin.split("m").await?;
     Ok(())
 }
 
-async fn number_of(admin: &Admin, name: &str) -> anyhow::Result<u64> {
+async fn member_id(admin: &Admin, name: &str) -> anyhow::Result<u64> {
     let members = members(admin).await?;
-    let found = members.into_iter().find(|(known, _, _)| known == name);
-    Ok(found.context("it is known")?.2)
+    let member = members
+        .into_iter()
+        .find(|(member_name, _, _)| member_name == name);
+    Ok(member.context("member not found")?.2)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leading_member_moves_nothing_before_it_has_heard_of_the_stores() -> anyhow::Result<()> {
-    // One store more than a range has replicas: there is somewhere to move what seems lost.
-    let cluster = cluster(Options { stores: 4, ..with(3) }).await?;
+async fn new_leader_moves_nothing_before_store_heartbeats() -> anyhow::Result<()> {
+    // One more store than the replication factor, so that seemingly lost replicas could be moved.
+    let cluster = start_cluster(ClusterOptions {
+        stores: 4,
+        ..with_placements(3)
+    })
+    .await?;
     let admin = cluster.admin();
     for key in ["d", "h", "l", "p", "t"] {
         admin.split(key).await?;
     }
-    // A store counts as lost so soon that a leader which took "not heard of yet" for "silent" would move everything at once.
-    let times = json!({
+    // With these short timeouts, a new leader that mistook "no heartbeat yet" for "down" would
+    // immediately move every replica.
+    let timeouts = json!({
         "heartbeat_interval_ms": 500,
         "store_suspect_after_ms": 1_000,
         "store_down_after_ms": 2_000,
         "store_replace_after_ms": 2_000,
     });
-    admin.configure(times).await?;
-    admin.settled(3, MINUTE).await?;
-    admin.place_by_hand().await?;
-    let before = newest_operator(&admin).await?;
-    let mut watched = admin.clone();
+    admin.configure(timeouts).await?;
+    admin.wait_settled(3, MINUTE).await?;
+    admin.disable_schedulers().await?;
+    let before = newest_operator_id(&admin).await?;
+    let mut current_admin = admin.clone();
     for _ in 0..3 {
-        let name = leader(&watched).await?;
-        let (_, survivor) = other(&cluster, &name)?;
+        let name = leader(&current_admin).await?;
+        let (_, survivor) = other_member(&cluster, &name)?;
         cluster.kill(&name)?;
         survivor
-            .until("a new leader has heard of everything", MINUTE, async || {
-                let Ok(now) = survivor.cluster().await else {
-                    return Ok(false);
-                };
-                Ok(now["settled"] == true && now["leader"] != name.as_str() && now["health"] == "ok")
-            })
+            .wait_until(
+                "the new leader has heartbeats from all stores",
+                MINUTE,
+                async || {
+                    let Ok(now) = survivor.cluster().await else {
+                        return Ok(false);
+                    };
+                    Ok(now["settled"] == true
+                        && now["leader"] != name.as_str()
+                        && now["health"] == "ok")
+                },
+            )
             .await?;
-        ensure!(newest_operator(&survivor).await? == before, "nothing was moved");
+        ensure!(
+            newest_operator_id(&survivor).await? == before,
+            "the new leader started an operator"
+        );
         cluster.start_member(&name).await?;
-        all_vote(&survivor, 3).await?;
-        watched = survivor;
+        wait_for_voters(&survivor, 3).await?;
+        current_admin = survivor;
     }
     Ok(())
 }
 
-async fn newest_operator(admin: &Admin) -> anyhow::Result<u64> {
+async fn newest_operator_id(admin: &Admin) -> anyhow::Result<u64> {
     let operators = admin.get("/v1/operators?limit=1").await?;
     Ok(operators["items"][0]["id"].as_u64().unwrap_or(0))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_all_placement_members_dead_no_read_and_no_write_fails() -> anyhow::Result<()> {
-    let cluster = cluster(with(3)).await?;
+async fn requests_succeed_with_all_placement_members_down() -> anyhow::Result<()> {
+    let cluster = start_cluster(with_placements(3)).await?;
     let (admin, client) = (cluster.admin(), cluster.client());
     for key in ["g", "n", "t"] {
         admin.split(key).await?;
     }
-    admin.settled(3, MINUTE).await?;
+    admin.wait_settled(3, MINUTE).await?;
     let writers = Writers::start(&client, &["a", "h", "p", "w"], 6, 4);
-    writers.progress(200, MINUTE).await?;
+    writers.wait_for_progress(200, MINUTE).await?;
     let members: Vec<String> = cluster
         .members()?
         .into_iter()
@@ -210,7 +230,7 @@ async fn with_all_placement_members_dead_no_read_and_no_write_fails() -> anyhow:
         cluster.kill(name)?;
     }
     for _ in 0..10 {
-        writers.progress(300, MINUTE).await?;
+        writers.wait_for_progress(300, MINUTE).await?;
         for key in ["a000-00", "h001-01", "p002-02", "w003-03"] {
             let read = client.get(key).await?;
             ensure!(read.status == 200, "{key}: {read:?}");
@@ -219,10 +239,10 @@ async fn with_all_placement_members_dead_no_read_and_no_write_fails() -> anyhow:
     for name in &members {
         cluster.start_member(name).await?;
     }
-    all_vote(&admin, 3).await?;
-    writers.progress(200, MINUTE).await?;
+    wait_for_voters(&admin, 3).await?;
+    writers.wait_for_progress(200, MINUTE).await?;
     let history = writers.stop().await?;
-    history.verify_unharmed(&client).await?;
+    history.verify_no_failures(&client).await?;
     admin.split("k").await?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Addresses that others can reach: refused in plain text, and loud where that is overridden.
+//! Tests that plaintext on a non-loopback address is rejected, and is logged prominently when
+//! overridden with `--insecure`.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -6,66 +7,72 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::Options;
+use holdfast_tests::ClusterOptions;
 
-use crate::startup_checks::refused;
-use crate::{PROGRAM, cluster};
+use crate::startup_checks::run_expecting_failure;
+use crate::{PROGRAM, start_cluster};
 
 #[test]
-fn every_process_refuses_plain_text_on_an_address_that_others_can_reach() -> anyhow::Result<()> {
+fn plaintext_on_a_public_address_is_rejected() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let nobody = "127.0.0.1:1";
-    for (role, rest) in [
-        ("router", ["--placement", nobody, "--http"].as_slice()),
+    let unreachable = "127.0.0.1:1";
+    for (role, args) in [
+        ("router", ["--placement", unreachable, "--http"].as_slice()),
         (
             "store",
-            ["--name", "s", "--placement", nobody, "--http"].as_slice(),
+            ["--name", "s", "--placement", unreachable, "--http"].as_slice(),
         ),
         (
             "store",
-            ["--name", "s", "--placement", nobody, "--rpc"].as_slice(),
+            ["--name", "s", "--placement", unreachable, "--rpc"].as_slice(),
         ),
         (
             "placement",
             &["--name", "p", "--members", "p=127.0.0.1:7450", "--http"],
         ),
-        ("placement", &["--name", "p", "--members", "p=0.0.0.0:0", "--rpc"]),
+        (
+            "placement",
+            &["--name", "p", "--members", "p=0.0.0.0:0", "--rpc"],
+        ),
     ] {
         let mut command = Command::new(PROGRAM);
-        command.arg(role).args(rest).arg("0.0.0.0:0");
+        command.arg(role).args(args).arg("0.0.0.0:0");
         if role == "placement" {
             command.arg("--bootstrap");
         }
-        let home = dir.path().join("home");
+        let data_dir = dir.path().join("home");
         if role != "router" {
-            command.arg("--data-dir").arg(&home);
+            command.arg("--data-dir").arg(&data_dir);
         }
-        let said = refused(&mut command)?;
+        let stderr = run_expecting_failure(&mut command)?;
         ensure!(
-            said.contains("can be reached from other machines") && said.contains("--insecure"),
-            "{command:?}: {said}"
+            stderr.contains("can be reached from other machines") && stderr.contains("--insecure"),
+            "{command:?}: {stderr}"
         );
-        ensure!(!home.exists(), "it made a directory before it refused");
+        ensure!(
+            !data_dir.exists(),
+            "data directory was created despite the rejection"
+        );
     }
     Ok(())
 }
 
-/// A process that is ended when the test is.
-pub(crate) struct Ended(pub(crate) Child);
+/// A child process that is killed on drop.
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // One that has ended already is what is wanted.
+        // Ignore errors: the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_insists_is_served_and_told_in_log_and_metrics() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn insecure_flag_is_reported_in_log_and_metrics() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     let dir = tempfile::tempdir()?;
@@ -74,10 +81,13 @@ async fn who_insists_is_served_and_told_in_log_and_metrics() -> anyhow::Result<(
     let mut command = Command::new(PROGRAM);
     command.args(["router", "--http", "0.0.0.0:0", "--insecure", "--placement"]);
     command.arg(cluster.placement_rpc()).stdin(Stdio::null());
-    let _router = Ended(command.stdout(file.try_clone()?).stderr(file).spawn()?);
-    let port = port_in(&log).await?;
-    let said = fs::read_to_string(&log)?;
-    ensure!(said.contains("INSECURE: started with --insecure"), "{said}");
+    let _router = KillOnDrop(command.stdout(file.try_clone()?).stderr(file).spawn()?);
+    let port = wait_for_http_port(&log).await?;
+    let log_text = fs::read_to_string(&log)?;
+    ensure!(
+        log_text.contains("INSECURE: started with --insecure"),
+        "{log_text}"
+    );
     let metrics = reqwest::Client::builder()
         .no_proxy()
         .build()?
@@ -87,17 +97,19 @@ async fn who_insists_is_served_and_told_in_log_and_metrics() -> anyhow::Result<(
     Ok(())
 }
 
-/// Waits until the router has logged where it takes HTTP.
-async fn port_in(log: &Path) -> anyhow::Result<u16> {
+/// Waits until the router logs its HTTP address and returns the port.
+async fn wait_for_http_port(log: &Path) -> anyhow::Result<u16> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let said = fs::read_to_string(log)?;
-        let line = said.lines().find(|line| line.contains("the router takes HTTP"));
+        let log_text = fs::read_to_string(log)?;
+        let line = log_text
+            .lines()
+            .find(|line| line.contains("router listening for HTTP"));
         if let Some((_, rest)) = line.and_then(|line| line.split_once("0.0.0.0:")) {
             let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
             return digits.parse().context(rest.to_owned());
         }
-        ensure!(Instant::now() < deadline, "{said}");
+        ensure!(Instant::now() < deadline, "{log_text}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,16 +1,17 @@
-//! What must never be joined again: wiped and foreign directories, a second cluster.
+//! Tests that members refuse to start with a wiped or foreign data directory or a second bootstrap,
+//! and tests offline verification.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 
-use crate::cluster;
+use crate::start_cluster;
 
-/// Runs a member that ought to refuse to start, and returns what it says.
-pub(crate) fn refused(command: &mut Command) -> anyhow::Result<String> {
+/// Runs a member that must fail to start and returns its stderr.
+pub(crate) fn run_expecting_failure(command: &mut Command) -> anyhow::Result<String> {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -20,12 +21,15 @@ pub(crate) fn refused(command: &mut Command) -> anyhow::Result<String> {
     while child.try_wait()?.is_none() {
         if Instant::now() > deadline {
             child.kill()?;
-            anyhow::bail!("it was not refused: {command:?}");
+            anyhow::bail!("process did not exit: {command:?}");
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     let output = child.wait_with_output()?;
-    ensure!(!output.status.success(), "it ended as if all were well");
+    ensure!(
+        !output.status.success(),
+        "process exited successfully, expected a failure"
+    );
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -47,33 +51,36 @@ fn store_command(cluster: &Cluster, name: &str, dir: &Path) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_store_is_not_taken_for_the_old_one() -> anyhow::Result<()> {
-    let cluster = cluster(Options::default()).await?;
+async fn wiped_store_cannot_reuse_its_name() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     cluster.stop_member("store-3").await?;
     let dir = cluster
         .member("store-3")?
         .data_dir
-        .context("a store has a directory")?;
+        .context("store has no data directory")?;
     std::fs::remove_dir_all(&dir)?;
-    let said = refused(&mut store_command(&cluster, "store-3", &dir))?;
+    let stderr = run_expecting_failure(&mut store_command(&cluster, "store-3", &dir))?;
     ensure!(
-        said.contains("store-3") && said.contains("another name"),
-        "it does not say what to do: {said}"
+        stderr.contains("store-3") && stderr.contains("another name"),
+        "error does not say what to do: {stderr}"
     );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_is_looked_into_when_it_does_not_run() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     for row in 0..20 {
         ensure!(cluster.client().put(&format!("k{row}"), "v").await?.status == 201);
     }
-    let dir = cluster.member("store-1")?.data_dir.context("a directory")?;
+    let dir = cluster
+        .member("store-1")?
+        .data_dir
+        .context("member has no data directory")?;
     let verify = || {
         let mut command = Command::new(cluster.program());
         command
@@ -82,70 +89,80 @@ async fn a_store_is_looked_into_when_it_does_not_run() -> anyhow::Result<()> {
             .output()
     };
     let running = verify()?;
-    ensure!(running.status.code() == Some(5), "it runs: {running:?}");
-    cluster.stop_member("store-1").await?;
-    let sound = verify()?;
-    let report: serde_json::Value = serde_json::from_slice(&sound.stdout)?;
     ensure!(
-        sound.status.success() && report["records"] == 20 && report["damaged"] == 0,
-        "{sound:?}"
+        running.status.code() == Some(5),
+        "verify must reject a running store: {running:?}"
+    );
+    cluster.stop_member("store-1").await?;
+    let healthy = verify()?;
+    let report: serde_json::Value = serde_json::from_slice(&healthy.stdout)?;
+    ensure!(
+        healthy.status.success() && report["records"] == 20 && report["corrupt"] == 0,
+        "{healthy:?}"
     );
     let marker = dir.join("raft").join("version");
     std::fs::rename(&marker, dir.join("version"))?;
-    let damaged = verify()?;
-    let report: serde_json::Value = serde_json::from_slice(&damaged.stdout)?;
+    let corrupt = verify()?;
+    let report: serde_json::Value = serde_json::from_slice(&corrupt.stdout)?;
     ensure!(
-        damaged.status.code() == Some(7) && report["damaged"] == 1 && report["records"] == 20,
-        "{damaged:?}"
+        corrupt.status.code() == Some(7) && report["corrupt"] == 1 && report["records"] == 20,
+        "{corrupt:?}"
     );
-    let said = String::from_utf8_lossy(&damaged.stderr);
-    ensure!(said.contains("version marker"), "it does not say what: {said}");
+    let stderr = String::from_utf8_lossy(&corrupt.stderr);
+    ensure!(
+        stderr.contains("version marker"),
+        "error does not name the corrupt file: {stderr}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_of_another_cluster_is_refused() -> anyhow::Result<()> {
+async fn store_of_another_cluster_is_rejected() -> anyhow::Result<()> {
     let foreign = tempfile::tempdir()?;
     {
-        let mut other = cluster(Options {
+        let mut other = start_cluster(ClusterOptions {
             stores: 1,
-            ..Options::default()
+            ..ClusterOptions::default()
         })
         .await?;
         let dir = other
             .member("store-1")?
             .data_dir
-            .context("a store has a directory")?;
+            .context("store has no data directory")?;
         other.down()?;
-        // Moved, not copied: a copy is refused for being one.
+        // Move the directory instead of copying it, because a copy would be rejected for being a
+        // copy.
         std::fs::rename(dir, foreign.path().join("store"))?;
     }
-    let cluster = cluster(Options {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
-    let said = refused(&mut store_command(
+    let stderr = run_expecting_failure(&mut store_command(
         &cluster,
         "store-1",
         &foreign.path().join("store"),
     ))?;
-    ensure!(said.contains("belongs to cluster"), "it does not say why: {said}");
+    ensure!(
+        stderr.contains("belongs to cluster"),
+        "error does not give the reason: {stderr}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_bootstrap_is_refused() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn second_bootstrap_is_rejected() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     cluster.stop_member("placement-1").await?;
     let dir = cluster
         .member("placement-1")?
         .data_dir
-        .context("it has a directory")?;
+        .context("member has no data directory")?;
     let rpc = cluster.placement_rpc();
     let mut command = Command::new(cluster.program());
     command.args([
@@ -163,14 +180,18 @@ async fn a_second_bootstrap_is_refused() -> anyhow::Result<()> {
         .arg(format!("placement-1={rpc}"))
         .arg("--data-dir")
         .arg(&dir);
-    let said = refused(&mut command)?;
-    ensure!(said.contains("bootstrap"), "it does not say why: {said}");
+    let stderr = run_expecting_failure(&mut command)?;
+    ensure!(
+        stderr.contains("bootstrap"),
+        "error does not give the reason: {stderr}"
+    );
 
-    // And a new cluster at the old address is not joined by the old store, nor does it make the store's data its own.
+    // The rejected bootstrap must not have replaced the cluster: after a normal restart, the old
+    // store still serves.
     cluster.start_member("placement-1").await?;
     ensure!(
         cluster.client().put("k", "v").await?.status == 201,
-        "the old cluster goes on"
+        "the original cluster must keep serving"
     );
     Ok(())
 }

@@ -1,81 +1,92 @@
-//! What whoever looks after a cluster is told.
+//! Tests the status output and hints that the CLI shows to operators.
 
 use std::fs::File;
 use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Cluster, Options};
+use holdfast_tests::{Cluster, ClusterOptions};
 
-use crate::cluster;
+use crate::start_cluster;
 
-/// An admin command, with what it said.
-fn admin(cluster: &Cluster, words: &[&str], token: &str) -> anyhow::Result<Output> {
+/// Runs an admin command and returns its output.
+fn run_admin(cluster: &Cluster, args: &[&str], token: &str) -> anyhow::Result<Output> {
     let placement = cluster.member("placement-1")?.http;
     let mut command = Command::new(cluster.program());
-    command.args(words).args(["--placement", &placement]);
+    command.args(args).args(["--placement", &placement]);
     Ok(command.env("HOLDFAST_TOKEN", token).output()?)
 }
 
-fn text(said: &[u8]) -> String {
-    String::from_utf8_lossy(said).into_owned()
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_refuses_writes_is_critical_and_says_where() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
         environment: &[("HOLDFAST_STORE_DISK_SOFT_LIMIT_BYTES", "4294967296")],
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
-    let alone = admin(&cluster, &["status"], "")?;
-    let said = text(&alone.stdout);
+    let degraded = run_admin(&cluster, &["status"], "")?;
+    let stdout = text(&degraded.stdout);
     ensure!(
-        alone.status.success() && said.contains(": degraded") && said.contains("there are stores for 1"),
-        "{alone:?}"
+        degraded.status.success()
+            && stdout.contains(": degraded")
+            && stdout.contains("only 1 can be placed"),
+        "{degraded:?}"
     );
 
     let store = cluster.member("store-1")?;
-    let ballast = store.data_dir.context("a directory")?.join("ballast");
-    // Its length counts; on the disk there is nothing of it.
+    let ballast = store
+        .data_dir
+        .context("member has no data directory")?
+        .join("ballast");
+    // A sparse file counts toward the limit by its length but uses no disk space.
     File::create(ballast)?.set_len(5 << 30)?;
     let is_critical = async || Ok(cluster.admin().cluster().await?["health"] == "critical");
     cluster
         .admin()
-        .until("the driver has heard of it", Duration::from_secs(30), is_critical)
+        .wait_until(
+            "the placement driver reports critical health",
+            Duration::from_secs(30),
+            is_critical,
+        )
         .await?;
     ensure!(cluster.client().put("k", "v").await?.status == 507);
-    let full = admin(&cluster, &["status"], "")?;
+    let full = run_admin(&cluster, &["status"], "")?;
     ensure!(
         full.status.code() == Some(8) && full.stderr.is_empty(),
         "{full:?}"
     );
     ensure!(
-        text(&full.stdout).contains("refused for want of room by store 1 (store-1)"),
+        text(&full.stdout).contains("rejected because the disk is full on store 1 (store-1)"),
         "{full:?}"
     );
-    // Alerts go by this.
-    let no_room = "holdfast_store_capacity_bytes{kind=\"available\"} 0";
-    cluster.await_metric("store-1", no_room).await
+    // Alerts rely on this metric.
+    let no_free_space = "holdfast_store_capacity_bytes{kind=\"available\"} 0";
+    cluster.await_metric("store-1", no_free_space).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_makes_the_first_token_is_told_that_it_closes_the_cluster() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn first_token_warns_that_authentication_is_now_required() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     let create = |name, token: &str| {
-        let words = ["token", "create", "--role", "admin", "--name", name];
-        admin(&cluster, &words, token)
+        let args = ["token", "create", "--role", "admin", "--name", name];
+        run_admin(&cluster, &args, token)
     };
     let hint = "holdfast token require off";
     let first = create("root", "")?;
     let token = text(&first.stdout);
     ensure!(
-        token.starts_with("hf_") && token.lines().count() == 1 && text(&first.stderr).contains(hint),
+        token.starts_with("hf_")
+            && token.lines().count() == 1
+            && text(&first.stderr).contains(hint),
         "{first:?}"
     );
     let second = create("other", token.trim())?;

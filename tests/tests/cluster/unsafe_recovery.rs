@@ -1,69 +1,78 @@
-//! A majority of some ranges is lost for good, and they are brought back from what is left.
+//! Tests unsafe recovery: some ranges permanently lose their quorum and are recovered from the
+//! surviving replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::{Admin, Cluster, Options};
+use holdfast_tests::{Admin, Cluster, ClusterOptions};
 use serde_json::{Value, json};
 
-use crate::cluster;
+use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Stores are given up sooner than anyone would in earnest.
-async fn impatient(admin: &Admin) -> anyhow::Result<()> {
-    let times = json!({
+/// Declares stores down much sooner than a production cluster would.
+async fn shorten_store_timeouts(admin: &Admin) -> anyhow::Result<()> {
+    let timeouts = json!({
         "heartbeat_interval_ms": 200,
         "store_suspect_after_ms": 1_000,
         "store_down_after_ms": 3_000,
         "store_replace_after_ms": 4_000,
     });
-    admin.configure(times).await
+    admin.configure(timeouts).await
 }
 
-async fn state_of(admin: &Admin, store: u64) -> anyhow::Result<String> {
+async fn store_state(admin: &Admin, store: u64) -> anyhow::Result<String> {
     let store = admin.get(&format!("/v1/stores/{store}")).await?;
     Ok(store["state"].as_str().unwrap_or_default().to_owned())
 }
 
-async fn until_state(admin: &Admin, store: u64, state: &str) -> anyhow::Result<()> {
-    let what = format!("store {store} is {state}");
+async fn wait_for_state(admin: &Admin, store: u64, state: &str) -> anyhow::Result<()> {
+    let description = format!("store {store} is {state}");
     admin
-        .until(&what, MINUTE, async || Ok(state_of(admin, store).await? == state))
+        .wait_until(&description, MINUTE, async || {
+            Ok(store_state(admin, store).await? == state)
+        })
         .await
 }
 
-/// Two of a range's three stores, the leader's first, and the third.
+/// Picks a range and returns two of its stores to kill (the leader's first), the surviving store,
+/// and the range ID.
 async fn choose_victims(cluster: &Cluster) -> anyhow::Result<([u64; 2], u64, u64)> {
     let admin = cluster.admin();
-    let is_led = async || Ok(admin.range_of("a").await?.leader_store.is_some());
-    admin.until("a leader that is known", MINUTE, is_led).await?;
+    let has_leader = async || Ok(admin.range_of("a").await?.leader_store.is_some());
+    admin
+        .wait_until("the range has a known leader", MINUTE, has_leader)
+        .await?;
     let range = admin.range_of("a").await?;
     let leader = range.leader_store.unwrap_or_default();
     let voters = range.voters();
-    let others: Vec<u64> = voters.into_iter().filter(|store| *store != leader).collect();
+    let others: Vec<u64> = voters
+        .into_iter()
+        .filter(|store| *store != leader)
+        .collect();
     ensure!(others.len() == 2, "{range:?}");
     Ok(([leader, others[0]], others[1], range.id))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_that_lost_two_of_three_comes_back_from_the_third() -> anyhow::Result<()> {
-    let cluster = cluster(Options {
+async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
         stores: 5,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
     let (admin, client) = (cluster.admin(), cluster.client());
     for key in ["d", "h", "l", "p", "t"] {
         admin.split(key).await?;
     }
-    // Whoever is chosen below stays where it is.
+    // Keep the replicas chosen below from being moved.
     admin
         .configure(json!({"schedulers": {"balance": false, "hot": false}}))
         .await?;
-    admin.settled(3, MINUTE).await?;
-    impatient(&admin).await?;
+    admin.wait_settled(3, MINUTE).await?;
+    shorten_store_timeouts(&admin).await?;
     let keys: Vec<String> = ["a", "e", "i", "m", "q", "u"]
         .iter()
         .flat_map(|prefix| (0..20).map(move |n| format!("{prefix}{n:02}")))
@@ -78,64 +87,78 @@ async fn a_range_that_lost_two_of_three_comes_back_from_the_third() -> anyhow::R
     let body = json!({"lost_stores": lost});
     let recover = format!("/v1/ranges/{range}/recover");
 
-    let (status, why) = admin.post_json(&recover, &body).await?;
-    ensure!(status == 409, "they are up: {why}");
-    // What the survivor has not heard of when they die would be lost.
+    let (status, reason) = admin.post_json(&recover, &body).await?;
+    ensure!(
+        status == 409,
+        "recovery must be rejected while the stores are up: {reason}"
+    );
+    // Writes that the survivor has not received when the others die would be lost.
     admin
-        .until("every follower has everything", MINUTE, async || {
+        .wait_until("every follower has caught up", MINUTE, async || {
             caught_up(&cluster).await
         })
         .await?;
     for store in lost {
         cluster.kill(&cluster.store(store)?.name)?;
     }
-    until_state(&admin, lost[0], "suspect").await?;
-    let (status, why) = admin.post_json(&recover, &body).await?;
-    ensure!(status == 409, "they may be back: {why}");
+    wait_for_state(&admin, lost[0], "suspect").await?;
+    let (status, reason) = admin.post_json(&recover, &body).await?;
+    ensure!(
+        status == 409,
+        "recovery must be rejected while the stores are only suspect: {reason}"
+    );
     for store in lost {
-        until_state(&admin, store, "down").await?;
+        wait_for_state(&admin, store, "down").await?;
     }
-    let (status, why) = admin
+    let (status, reason) = admin
         .post_json(&recover, &json!({"lost_stores": [lost[0]]}))
         .await?;
-    ensure!(status == 409, "the other was not named: {why}");
-
-    let known = format!("/v1/ranges/{range}");
-    let before = admin.get(&known).await?;
-    let (status, plan) = admin.post_json("/v1/recover?dry_run=true", &body).await?;
-    ensure!(status == 200, "{plan}");
-    let chosen = |plan: &Value| -> BTreeSet<u64> {
-        let items = plan["items"].as_array().cloned().unwrap_or_default();
-        let recovered = items.iter().filter(|item| item["verdict"] == "recover");
-        recovered.filter_map(|item| item["range_id"].as_u64()).collect()
-    };
-    let hit = chosen(&plan);
-    ensure!(hit.contains(&range), "{plan}");
-    let after = admin.get(&known).await?;
     ensure!(
-        after["epoch"] == before["epoch"],
-        "a dry run changes nothing: {before}, {after}"
+        status == 409,
+        "recovery must be rejected unless both stores are listed: {reason}"
     );
 
-    let (status, done) = admin.post_json("/v1/recover?wait=true", &body).await?;
-    ensure!(status == 200 && chosen(&done) == hit, "{status}: {done}");
+    let range_path = format!("/v1/ranges/{range}");
+    let before = admin.get(&range_path).await?;
+    let (status, plan) = admin.post_json("/v1/recover?dry_run=true", &body).await?;
+    ensure!(status == 200, "{plan}");
+    let recovered_ranges = |plan: &Value| -> BTreeSet<u64> {
+        let items = plan["items"].as_array().cloned().unwrap_or_default();
+        let recovered = items.iter().filter(|item| item["verdict"] == "recover");
+        recovered
+            .filter_map(|item| item["range_id"].as_u64())
+            .collect()
+    };
+    let affected = recovered_ranges(&plan);
+    ensure!(affected.contains(&range), "{plan}");
+    let after = admin.get(&range_path).await?;
     ensure!(
-        done["operators"]
+        after["epoch"] == before["epoch"],
+        "a dry run must change nothing: {before}, {after}"
+    );
+
+    let (status, result) = admin.post_json("/v1/recover?wait=true", &body).await?;
+    ensure!(
+        status == 200 && recovered_ranges(&result) == affected,
+        "{status}: {result}"
+    );
+    ensure!(
+        result["operators"]
             .as_array()
             .is_some_and(|all| all.iter().all(|operator| operator["state"] == "done")),
-        "{done}"
+        "{result}"
     );
     let decisions = admin.get("/v1/decisions?limit=1000").await?;
     ensure!(
         decisions["items"].as_array().is_some_and(|items| items
             .iter()
             .any(|item| item["scheduler"] == "recovery" && item["range_id"] == range)),
-        "it is written down: {decisions}"
+        "the recovery is missing from the decision log: {decisions}"
     );
-    let ranges = admin.settled(3, MINUTE).await?;
-    let back = ranges.iter().find(|known| known.id == range);
+    let ranges = admin.wait_settled(3, MINUTE).await?;
+    let recovered = ranges.iter().find(|range_path| range_path.id == range);
     ensure!(
-        back.is_some_and(|back| back.voters().contains(&survivor)),
+        recovered.is_some_and(|recovered| recovered.voters().contains(&survivor)),
         "{ranges:#?}"
     );
     for key in &keys {
@@ -146,22 +169,29 @@ async fn a_range_that_lost_two_of_three_comes_back_from_the_third() -> anyhow::R
         );
     }
 
-    // Those that were given up come back, two of three as they were. Their old replicas end; new ones may come.
+    // The lost stores return with two of the three old replicas intact. Those replicas must be
+    // destroyed; the stores may get new ones.
     for store in lost {
         cluster.start_member(&cluster.store(store)?.name).await?;
-        until_state(&admin, store, "up").await?;
+        wait_for_state(&admin, store, "up").await?;
     }
-    admin.settled(3, MINUTE).await?;
+    admin.wait_settled(3, MINUTE).await?;
     for store in lost {
-        let none_of_old = async || {
-            let old = |item: &Value| {
-                item["range"].as_u64().is_some_and(|id| hit.contains(&id))
+        let old_replicas_removed = async || {
+            let is_old = |item: &Value| {
+                item["range"]
+                    .as_u64()
+                    .is_some_and(|id| affected.contains(&id))
                     && item["epoch"]["membership"].as_u64().unwrap_or(u64::MAX) < 1 << 40
             };
-            Ok(!replicas(&cluster, store).await?.iter().any(old))
+            Ok(!replicas(&cluster, store).await?.iter().any(is_old))
         };
         admin
-            .until("the replicas of the lost groups are gone", MINUTE, none_of_old)
+            .wait_until(
+                "the replicas of the old Raft groups are destroyed",
+                MINUTE,
+                old_replicas_removed,
+            )
             .await?;
     }
     for key in &keys {
@@ -177,12 +207,12 @@ async fn a_range_that_lost_two_of_three_comes_back_from_the_third() -> anyhow::R
     cluster.assert_no_errors()
 }
 
-/// The replicas on a store, as it shows them.
+/// Returns the replicas listed by a store's debug endpoint.
 async fn replicas(cluster: &Cluster, store: u64) -> anyhow::Result<Vec<Value>> {
     let address = cluster.store(store)?.http;
     let url = format!("http://{}/debug/ranges", without_scheme(&address));
-    let held: Value = reqwest::get(&url).await?.json().await?;
-    Ok(held["items"].as_array().cloned().unwrap_or_default())
+    let listing: Value = reqwest::get(&url).await?.json().await?;
+    Ok(listing["items"].as_array().cloned().unwrap_or_default())
 }
 
 async fn caught_up(cluster: &Cluster) -> anyhow::Result<bool> {

@@ -1,4 +1,4 @@
-//! Large writes at full load on hundreds of ranges, while a store is away and while it catches up.
+//! Large writes at full load on hundreds of ranges, while a store is down and while it catches up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,57 +6,64 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::probe::during;
-use crate::steady::start_on;
-use crate::{MINUTE, cluster, cut};
+use crate::probe::measure_throughput;
+use crate::steady::start_writers_on;
+use crate::{MINUTE, presplit, start_cluster};
 
 const RANGES: usize = 600;
 const VALUE_BYTES: usize = 4 << 10;
-const BEFORE: Duration = Duration::from_secs(15);
-/// The others take its leaderships over meanwhile: that is for `failover` to judge.
+const BASELINE: Duration = Duration::from_secs(15);
+/// Time for the other stores to take over leadership. Not measured here; the `failover` test covers
+/// it.
 const FAILOVER: Duration = Duration::from_secs(3);
-const AWAY: Duration = Duration::from_secs(45);
-const BACK: Duration = Duration::from_secs(30);
+const DOWNTIME: Duration = Duration::from_secs(45);
+const CATCH_UP: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_lacks_much_of_many_ranges_holds_nobody_up() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn lagging_store_does_not_stall_writes() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
-    cut(&admin, RANGES).await?;
-    admin.settled(3, MINUTE).await?;
-    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let tasks = start_on(RANGES, VALUE_BYTES, &cluster.client(), &stop, &done);
-    let before = during(BEFORE, &done).await;
+    presplit(&admin, RANGES).await?;
+    admin.wait_settled(3, MINUTE).await?;
+    let (stop, done) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let tasks = start_writers_on(RANGES, VALUE_BYTES, &cluster.client(), &stop, &done);
+    let baseline = measure_throughput(BASELINE, &done).await;
     cluster.kill("store-3")?;
     tokio::time::sleep(FAILOVER).await;
-    let away = during(AWAY, &done).await;
+    let while_down = measure_throughput(DOWNTIME, &done).await;
     cluster.start_member("store-3").await?;
-    let back = during(BACK, &done).await;
-    println!("writes before: {before}\nwhile it is away: {away}\nwhen it is back: {back}");
+    let catching_up = measure_throughput(CATCH_UP, &done).await;
+    println!(
+        "baseline writes: {baseline}\nstore down: {while_down}\nstore catching up: {catching_up}"
+    );
 
-    // With the writes going on: the other two are a majority only if it has caught up.
+    // Kill another store under load. The remaining two form a quorum only if the restarted store
+    // has caught up.
     cluster.kill("store-2")?;
-    let needed = during(BEFORE, &done).await;
-    println!("when it is needed: {needed}");
+    let in_quorum = measure_throughput(BASELINE, &done).await;
+    println!("store required for quorum: {in_quorum}");
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await??;
     }
-    for (when, writes) in [("away", &away), ("needed", &needed)] {
+    for (phase, writes) in [("down", &while_down), ("required for quorum", &in_quorum)] {
         ensure!(
-            2 * writes.middle() >= before.middle(),
-            "less than half of the writes go on while it is {when}"
+            2 * writes.median() >= baseline.median(),
+            "throughput fell below 50% of the baseline while the store was {phase}"
         );
     }
-    // The stores share one machine, which the writes alone keep busy. What this one has missed is a third of the work of 48 s: to make up for it
-    // takes more than half of the 30 s that it has.
+    // The stores share one machine, which the writes alone saturate. This store missed a third of
+    // 48 s of work, so catching up takes more than half of its 30 s.
     ensure!(
-        4 * back.middle() >= before.middle(),
-        "less than a quarter of the writes go on while it catches up"
+        4 * catching_up.median() >= baseline.median(),
+        "throughput fell below 25% of the baseline while the store caught up"
     );
     ensure!(
-        10 * away.least().min(back.least()) >= before.middle(),
-        "a second with less than a tenth of the writes"
+        10 * while_down.min().min(catching_up.min()) >= baseline.median(),
+        "throughput fell below 10% of the baseline for one second"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Somebody who reads everything over and over, and many who want the same key, beside a few who work elsewhere.
+//! Checks that repeated full scans and a hot key do not starve a few clients that use other keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,23 +12,24 @@ use reqwest::{Method, header};
 use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
-use crate::memory::Memories;
+use crate::memory::ClusterMemoryMonitor;
 use crate::preload::fill;
-use crate::probe::{Foreground, Latencies};
-use crate::{cluster, length};
+use crate::probe::{ForegroundLoad, Latencies};
+use crate::{start_cluster, test_duration};
 
 const ROWS: usize = 100_000;
 const CLIENTS: usize = 4;
-/// Clients of the hot key; every other one writes it.
-const CROWD: usize = 16;
-const LENGTH: Duration = Duration::from_secs(20);
-/// For whoever holds nothing but requests.
+/// Number of hot key clients. Half of them write.
+const HOT_KEY_CLIENTS: usize = 16;
+const DURATION: Duration = Duration::from_secs(20);
+/// Memory growth allowed for a process that holds only requests.
 const MAX_EXTRA_MIB: u64 = 64;
-/// For a store: what it keeps of rows written lately, its memtable and one that is being written out, and the log's fill up, each to 64 MiB.
+/// Memory growth allowed for a store. Its cache of recently written rows, its active and flushing
+/// memtables, and the Raft log's memtable each grow to 64 MiB.
 const MAX_STORE_EXTRA_MIB: u64 = 4 * 64 + MAX_EXTRA_MIB;
 
-/// Tasks that tell how often they did what they do.
-type Others = Vec<JoinHandle<anyhow::Result<usize>>>;
+/// Background tasks, each returning its number of completed operations.
+type BackgroundTasks = Vec<JoinHandle<anyhow::Result<usize>>>;
 
 fn max_extra_mib(member: &str) -> u64 {
     match member.starts_with("store") {
@@ -37,7 +38,7 @@ fn max_extra_mib(member: &str) -> u64 {
     }
 }
 
-/// Reads every row as a stream, and counts them.
+/// Streams all rows and returns their number.
 async fn read_everything(client: &Client) -> anyhow::Result<usize> {
     let request = client
         .request(Method::GET, "/v1/kv?prefix=row/")
@@ -47,107 +48,135 @@ async fn read_everything(client: &Client) -> anyhow::Result<usize> {
     while let Some(chunk) = body.next().await {
         lines += chunk?.iter().filter(|byte| **byte == b'\n').count();
     }
-    lines.checked_sub(1).context("a stream without a last line")
+    lines.checked_sub(1).context("stream has no final line")
 }
 
-/// Reads everything until told to stop, and tells how often that was.
-fn scanning(client: &Client, stop: &Arc<AtomicBool>) -> Others {
+/// Spawns a task that scans all rows until stopped and returns the number of scans.
+fn start_scanner(client: &Client, stop: &Arc<AtomicBool>) -> BackgroundTasks {
     let (client, stop) = (client.clone(), stop.clone());
     vec![tokio::spawn(async move {
-        let mut times = 0;
+        let mut count = 0;
         while !stop.load(Ordering::Relaxed) {
             let rows = read_everything(&client).await?;
             ensure!(rows == ROWS, "{rows} of {ROWS} rows");
-            times += 1;
+            count += 1;
         }
-        Ok(times)
+        Ok(count)
     })]
 }
 
-/// Clients that write or read the hot key until told to stop; each tells how often.
-fn wanting(client: &Client, stop: &Arc<AtomicBool>) -> Others {
-    let want = |number: usize| {
+/// Spawns clients that write or read the hot key until stopped. Each returns its number of
+/// requests.
+fn start_hot_key_clients(client: &Client, stop: &Arc<AtomicBool>) -> BackgroundTasks {
+    let spawn_client = |number: usize| {
         let (client, stop) = (client.clone(), stop.clone());
         tokio::spawn(async move {
-            let mut times = 0;
+            let mut count = 0;
             while !stop.load(Ordering::Relaxed) {
-                let answer = match number % 2 {
-                    0 => client.put("hot", "what everybody wants").await?,
+                let response = match number % 2 {
+                    0 => client.put("hot", "a hot value").await?,
                     _ => client.get("hot").await?,
                 };
-                ensure!(matches!(answer.status, 200..300 | 404), "{answer:?}");
-                times += 1;
+                ensure!(matches!(response.status, 200..300 | 404), "{response:?}");
+                count += 1;
             }
-            Ok(times)
+            Ok(count)
         })
     };
-    (0..CROWD).map(want).collect()
+    (0..HOT_KEY_CLIENTS).map(spawn_client).collect()
 }
 
-/// What some felt, and how often others did what they did beside them.
+/// Foreground latencies, and the number of background operations that ran concurrently.
 #[derive(Default)]
-struct Beside {
-    felt: Latencies,
+struct Scenario {
+    latencies: Latencies,
     done: usize,
 }
 
-impl Beside {
-    /// Adds a turn. The others have a thread and connections of their own, as strangers would.
-    async fn turn(
+impl Scenario {
+    /// Measures one more round. The background load has its own thread and connections, like an
+    /// unrelated client.
+    async fn run_round(
         &mut self,
         client: &Client,
-        others: fn(&Client, &Arc<AtomicBool>) -> Others,
+        background: fn(&Client, &Arc<AtomicBool>) -> BackgroundTasks,
     ) -> anyhow::Result<()> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (theirs, stopped) = (Client::new(client.url().to_owned()), stop.clone());
-        let others = tokio::task::spawn_blocking(move || {
+        let (background_client, background_stop) =
+            (Client::new(client.url().to_owned()), stop.clone());
+        let background = tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            let done = runtime.block_on(async { try_join_all(others(&theirs, &stopped)).await })?;
+            let done = runtime.block_on(async {
+                try_join_all(background(&background_client, &background_stop)).await
+            })?;
             done.into_iter().sum::<anyhow::Result<usize>>()
         });
-        let work = Foreground::start(client, "work/", CLIENTS);
+        let foreground = ForegroundLoad::start(client, "work/", CLIENTS);
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let felt = work.stop().await;
+        let latencies = foreground.stop().await;
         stop.store(true, Ordering::Relaxed);
-        self.done += others.await.context("somebody else")??;
-        self.felt.add(felt?);
+        self.done += background.await.context("background task panicked")??;
+        self.latencies.merge(latencies?);
         Ok(())
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_of_everything_and_a_hot_key_leave_room_for_others() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let (admin, client) = (cluster.admin(), cluster.client());
-    for key in ["hot", "row/", "row/025000", "row/050000", "row/075000", "work"] {
+    for key in [
+        "hot",
+        "row/",
+        "row/025000",
+        "row/050000",
+        "row/075000",
+        "work",
+    ] {
         admin.split(key).await?;
     }
     fill(&client, ROWS, 64, |row| {
         (format!("row/{row:06}"), vec![b'x'; 100])
     })
     .await?;
-    // What fills the caches of blocks once is not counted.
+    // Warm the block caches first, so that filling them does not count as memory growth.
     read_everything(&client).await?;
-    let watched = Memories::watch(&cluster)?;
+    let monitor = ClusterMemoryMonitor::start(&cluster)?;
 
-    // In turns of a second, so that all three have their share of a machine's bad moments.
-    let [mut alone, mut scanned, mut crowded] = <[Beside; 3]>::default();
-    for _ in 0..length(LENGTH)?.as_secs() {
-        alone.turn(&client, |_, _| Vec::new()).await?;
-        scanned.turn(&client, scanning).await?;
-        crowded.turn(&client, wanting).await?;
+    // Alternate in one-second rounds, so that machine noise affects all three scenarios equally.
+    let [mut alone, mut with_scan, mut with_hot_key] = <[Scenario; 3]>::default();
+    for _ in 0..test_duration(DURATION)?.as_secs() {
+        alone.run_round(&client, |_, _| Vec::new()).await?;
+        with_scan.run_round(&client, start_scanner).await?;
+        with_hot_key
+            .run_round(&client, start_hot_key_clients)
+            .await?;
     }
 
-    println!("alone: {}", alone.felt);
-    println!("beside {} scans of {ROWS} rows: {}", scanned.done, scanned.felt);
-    println!("beside {} requests for a hot key: {}", crowded.done, crowded.felt);
-    let extras = watched.extra_mib();
+    println!("alone: {}", alone.latencies);
+    println!(
+        "during {} scans of {ROWS} rows: {}",
+        with_scan.done, with_scan.latencies
+    );
+    println!(
+        "during {} hot key requests: {}",
+        with_hot_key.done, with_hot_key.latencies
+    );
+    let extras = monitor.extra_mib();
     println!("extra memory, MiB: {extras:?}");
-    let bound = 3 * alone.felt.per_mille(990);
-    ensure!(scanned.felt.per_mille(990) <= bound, "the scan is felt");
-    ensure!(crowded.felt.per_mille(990) <= bound, "the hot key is felt");
+    let bound = 3 * alone.latencies.per_mille(990);
     ensure!(
-        extras.iter().all(|(name, extra)| *extra < max_extra_mib(name)),
+        with_scan.latencies.per_mille(990) <= bound,
+        "the scan more than tripled foreground p99"
+    );
+    ensure!(
+        with_hot_key.latencies.per_mille(990) <= bound,
+        "the hot key more than tripled foreground p99"
+    );
+    ensure!(
+        extras
+            .iter()
+            .all(|(name, extra)| *extra < max_extra_mib(name)),
         "{extras:?} MiB"
     );
     cluster.assert_no_errors()

@@ -1,4 +1,4 @@
-//! Minutes of new records, as fast as they are taken: faster than tables are merged.
+//! Inserts new records at the maximum rate for minutes, faster than compaction can keep up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,43 +9,46 @@ use holdfast_tests::Client;
 use reqwest::Method;
 use tokio::task::JoinSet;
 
-use crate::probe::EachSecond;
-use crate::{MINUTE, cluster, cut, length};
+use crate::probe::ThroughputMonitor;
+use crate::{MINUTE, presplit, start_cluster, test_duration};
 
 const CLIENTS: u64 = 256;
 const RANGES: usize = 8;
 const VALUE_BYTES: u64 = 4 << 10;
-const LENGTH: Duration = Duration::from_secs(180);
+const DURATION: Duration = Duration::from_secs(180);
 
-/// What became of writes.
+/// Write counters shared by all clients.
 #[derive(Default)]
-struct Counts {
+struct WriteCounts {
     done: Arc<AtomicUsize>,
-    refused: AtomicUsize,
+    rejected: AtomicUsize,
     stop: AtomicBool,
 }
 
-/// Another number for each, and none near its neighbours'.
+/// Maps each number to a distinct value far from those of its neighbors.
 fn scrambled(number: u64) -> u64 {
     let spread = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (spread ^ (spread >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-/// Writes keys of its own, all over the key space, with a value that does not compress.
-async fn write(client: Client, number: u64, counts: Arc<Counts>) -> anyhow::Result<()> {
+/// Writes unique keys across the whole key space, with an incompressible value.
+async fn write(client: Client, number: u64, counts: Arc<WriteCounts>) -> anyhow::Result<()> {
     let words = (0..VALUE_BYTES / 8).map(scrambled);
     let value: Vec<_> = words.flat_map(u64::to_le_bytes).collect();
-    let mut at = number;
+    let mut sequence = number;
     while !counts.stop.load(Ordering::Relaxed) {
-        at += CLIENTS;
-        let key = scrambled(at);
+        sequence += CLIENTS;
+        let key = scrambled(sequence);
         let path = format!("/v1/kv/{:03}-{key:016x}", key % RANGES as u64);
-        let answer = client
+        let response = client
             .send(client.request(Method::PUT, &path).body(value.clone()))
             .await?;
-        ensure!(matches!(answer.status, 200..300 | 429), "{path}: {answer:?}");
-        let count = if answer.status == 429 {
-            &counts.refused
+        ensure!(
+            matches!(response.status, 200..300 | 429),
+            "{path}: {response:?}"
+        );
+        let count = if response.status == 429 {
+            &counts.rejected
         } else {
             &*counts.done
         };
@@ -55,32 +58,33 @@ async fn write(client: Client, number: u64, counts: Arc<Counts>) -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_than_is_merged_is_slowed_and_not_turned_away() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
-    cut(&cluster.admin(), RANGES).await?;
-    cluster.admin().settled(3, MINUTE).await?;
-    let counts = Arc::<Counts>::default();
+async fn ingest_beyond_compaction_is_throttled_not_rejected() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
+    presplit(&cluster.admin(), RANGES).await?;
+    cluster.admin().wait_settled(3, MINUTE).await?;
+    let counts = Arc::<WriteCounts>::default();
     let mut tasks = JoinSet::new();
     for number in 0..CLIENTS {
         tasks.spawn(write(cluster.client(), number, counts.clone()));
     }
-    let watched = EachSecond::watch(counts.done.clone());
-    tokio::time::sleep(length(LENGTH)?).await;
-    let seconds = watched.seconds();
+    let monitor = ThroughputMonitor::start(counts.done.clone());
+    tokio::time::sleep(test_duration(DURATION)?).await;
+    let throughput = monitor.throughput();
     counts.stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
-    let [done, refused] = [&*counts.done, &counts.refused].map(|count| count.load(Ordering::Relaxed));
-    println!("{done} writes, and {refused} turned away: {seconds}");
+    let [done, rejected] =
+        [&*counts.done, &counts.rejected].map(|count| count.load(Ordering::Relaxed));
+    println!("{done} writes, {rejected} rejected: {throughput}");
     ensure!(
-        refused <= done / 1_000,
-        "more than one of a thousand was turned away"
+        rejected <= done / 1_000,
+        "more than 0.1% of the writes were rejected"
     );
-    // The more there is, the more each write takes to merge: the last seconds are slower than those in the middle.
+    // Write amplification grows with the data size, so the last seconds are slower than the median.
     ensure!(
-        4 * seconds.least() >= seconds.middle(),
-        "a second with less than a quarter of the writes of others"
+        4 * throughput.min() >= throughput.median(),
+        "throughput fell below 25% of the median for one second"
     );
     cluster.assert_no_errors()
 }

@@ -1,7 +1,9 @@
-//! Minutes of load and change on clusters of real processes, with figures: `just endurance`.
+//! Endurance tests: minutes of load and faults on clusters of real processes. Run them with
+//! `just endurance`.
 //!
-//! Each test fails when a promise is broken, and prints what it measured. They take too long for every change. The loiterers, the overload, the outage,
-//! the ingest and fairness last `HOLDFAST_SECONDS` if that is given.
+//! Each test prints its measurements and fails if a guarantee is violated. They are too slow to run
+//! on every change. `HOLDFAST_SECONDS` overrides the duration of the slowloris, overload, outage,
+//! ingest and fairness tests.
 
 mod catch_up;
 mod decommission;
@@ -28,75 +30,76 @@ mod steady;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Admin, Cluster, Options};
+use holdfast_tests::{Admin, Cluster, ClusterOptions};
 use serde_json::json;
 
-/// The `holdfast` under test: the one that `HOLDFAST` names, a release for figures, else this workspace's.
+/// Returns the `holdfast` binary under test: `$HOLDFAST` if set (use a release build for
+/// measurements), otherwise this workspace's.
 fn program() -> String {
-    let built = env!("CARGO_BIN_EXE_holdfast-under-test");
-    std::env::var("HOLDFAST").unwrap_or_else(|_| built.to_owned())
+    let default = env!("CARGO_BIN_EXE_holdfast-under-test");
+    std::env::var("HOLDFAST").unwrap_or_else(|_| default.to_owned())
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Most keys in one request to split.
-const CUTS: usize = 1_000;
+/// Maximum number of keys per split request.
+const SPLIT_BATCH_SIZE: usize = 1_000;
 
-/// How long something is kept up: as `HOLDFAST_SECONDS` says, or else `otherwise`.
-fn length(otherwise: Duration) -> anyhow::Result<Duration> {
-    let Ok(given) = std::env::var("HOLDFAST_SECONDS") else {
-        return Ok(otherwise);
+/// Returns `HOLDFAST_SECONDS` as a duration, or `default` if it is not set.
+fn test_duration(default: Duration) -> anyhow::Result<Duration> {
+    let Ok(value) = std::env::var("HOLDFAST_SECONDS") else {
+        return Ok(default);
     };
-    let seconds = given
+    let seconds = value
         .parse()
-        .with_context(|| format!("HOLDFAST_SECONDS={given}"))?;
+        .with_context(|| format!("HOLDFAST_SECONDS={value}"))?;
     Ok(Duration::from_secs(seconds))
 }
 
-/// Starts a cluster and waits until its ranges have all their replicas.
-async fn cluster(stores: u16) -> anyhow::Result<Cluster> {
-    started(Options {
+/// Starts a cluster and waits until its ranges are fully replicated.
+async fn start_cluster(stores: u16) -> anyhow::Result<Cluster> {
+    start_cluster_with(ClusterOptions {
         stores,
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await
 }
 
-/// As [`cluster`], with all options.
-async fn started(options: Options) -> anyhow::Result<Cluster> {
+/// Like [`start_cluster`], with custom options.
+async fn start_cluster_with(options: ClusterOptions) -> anyhow::Result<Cluster> {
     let stores = options.stores;
     let cluster = Cluster::start(&program(), options)?;
     cluster
         .admin()
-        .settled(usize::from(stores.min(3)), MINUTE)
+        .wait_settled(usize::from(stores.min(3)), MINUTE)
         .await?;
     Ok(cluster)
 }
 
-/// Starts a store and waits until it says that it serves.
-async fn start(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
+/// Starts a store and returns the time until it reports ready.
+async fn start_store(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
+    let started_at = Instant::now();
     let starting = cluster.start_member(name);
     let http = cluster.member(name)?.http;
     let ready = async {
         let url = format!("{http}/ready");
         while !reqwest::get(&url)
             .await
-            .is_ok_and(|answer| answer.status().is_success())
+            .is_ok_and(|response| response.status().is_success())
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        begun.elapsed()
+        started_at.elapsed()
     };
     let (started, ready) = tokio::join!(starting, tokio::time::timeout(MINUTE, ready));
     started?;
-    ready.context("it is not ready after a minute")
+    ready.context("store is not ready after one minute")
 }
 
-/// Cuts the empty key space at `{000..}` into so many ranges.
-async fn cut(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
+/// Splits the empty key space into `ranges` ranges, at the keys `001`, `002` and so on.
+async fn presplit(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
     let keys: Vec<String> = (1..ranges).map(|number| format!("{number:03}")).collect();
-    for keys in keys.chunks(CUTS) {
+    for keys in keys.chunks(SPLIT_BATCH_SIZE) {
         let body = json!({ "keys": keys });
         let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
         ensure!(status == 200 && job["state"] == "done", "{status}: {job}");
@@ -104,7 +107,7 @@ async fn cut(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prefixes that lie in every so manieth of the ranges that [`cut`] made.
+/// Returns a key prefix in every `step`-th range created by [`presplit`].
 fn prefixes(ranges: usize, step: usize) -> Vec<String> {
     (0..ranges)
         .step_by(step)

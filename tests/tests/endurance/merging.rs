@@ -1,4 +1,5 @@
-//! Two hundred ranges that were emptied become a handful, under load, while leaders move and a store restarts.
+//! Checks that 200 emptied ranges merge into a few under load, while leaders move and a store
+//! restarts.
 
 use std::time::Instant;
 
@@ -7,70 +8,72 @@ use holdfast_tests::{Writers, check_tiling};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::{MINUTE, cluster, cut, prefixes};
+use crate::{MINUTE, prefixes, presplit, start_cluster};
 
 const RANGES: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_emptied_ranges_become_a_handful() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn two_hundred_emptied_ranges_merge_into_a_few() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let (admin, client) = (cluster.admin(), cluster.client());
-    cut(&admin, RANGES).await?;
-    admin.settled(3, 2 * MINUTE).await?;
+    presplit(&admin, RANGES).await?;
+    admin.wait_settled(3, 2 * MINUTE).await?;
     for prefix in prefixes(RANGES, 1) {
         for number in 0..5 {
-            let answer = client.put(format!("{prefix}{number}"), "to be removed").await?;
-            ensure!(answer.status == 201, "{answer:?}");
+            let response = client
+                .put(format!("{prefix}{number}"), "to be removed")
+                .await?;
+            ensure!(response.status == 201, "{response:?}");
         }
     }
     let request = client.request(Method::DELETE, "/v1/kv?prefix=");
-    let answer = client.send(request).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = client.send(request).await?;
+    ensure!(response.status == 200, "{response:?}");
     ensure!(
-        client.scan_everything().await?.is_empty(),
-        "everything was removed"
+        client.scan_all().await?.is_empty(),
+        "range delete left keys behind"
     );
 
     let writers = Writers::start(&client, &["077-"], 6, 10);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     admin.configure(json!({"merge_after_ms": 0})).await?;
-    let mut looks = 0;
+    let mut polls = 0;
     admin
-        .until("a handful of ranges", 10 * MINUTE, async || {
+        .wait_until("at most five ranges remain", 10 * MINUTE, async || {
             let ranges = admin.ranges().await?;
             let number = ranges.len();
-            looks += 1;
-            if looks % 20 == 0 {
-                println!("{:>5.0?}: {number} ranges", begun.elapsed());
+            polls += 1;
+            if polls % 20 == 0 {
+                println!("{:>5.0?}: {number} ranges", started_at.elapsed());
             }
-            // Leaderships move all the while; what is being merged refuses.
-            let range = &ranges[(looks * 7) % number];
+            // Keep transferring leaders. Ranges that are being merged reject the transfer.
+            let range = &ranges[(polls * 7) % number];
             let voters = range.voters();
-            let to = voters[looks % voters.len()];
+            let to = voters[polls % voters.len()];
             let _ = admin
                 .post_json(
                     &format!("/v1/ranges/{}/transfer-leader", range.id),
                     &json!({"to_store": to}),
                 )
                 .await?;
-            if looks == 40 {
+            if polls == 40 {
                 let victim = cluster.store(2)?.name;
                 cluster.kill(&victim)?;
                 cluster.start_member(&victim).await?;
                 println!(
-                    "{:>5.0?}: store 2 was killed and has started again, {number} ranges",
-                    begun.elapsed()
+                    "{:>5.0?}: killed and restarted store 2, {number} ranges",
+                    started_at.elapsed()
                 );
             }
-            Ok(number <= 5 && looks > 40)
+            Ok(number <= 5 && polls > 40)
         })
         .await?;
     println!(
         "{} ranges after {:.1?}",
         admin.ranges().await?.len(),
-        begun.elapsed()
+        started_at.elapsed()
     );
-    writers.progress(100, MINUTE).await?;
+    writers.wait_for_progress(100, MINUTE).await?;
     let history = writers.stop().await?;
     println!(
         "{} writes acknowledged; failed: {:?}",
@@ -78,6 +81,6 @@ async fn two_hundred_emptied_ranges_become_a_handful() -> anyhow::Result<()> {
         history.failures
     );
     history.verify(&client).await?;
-    check_tiling(&admin.settled(3, MINUTE).await?)?;
+    check_tiling(&admin.wait_settled(3, MINUTE).await?)?;
     Ok(())
 }

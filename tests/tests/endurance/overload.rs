@@ -1,4 +1,4 @@
-//! Far more writes than the cluster does, with 512 MiB for each of its processes.
+//! Offers far more writes than the cluster can handle, with each process limited to 512 MiB.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,43 +8,47 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Client, Cluster, Options};
+use holdfast_tests::{Client, Cluster, ClusterOptions};
 use reqwest::Method;
 use tokio::task::JoinSet;
 
-use crate::memory::{Memory, resident};
-use crate::probe::{EachSecond, Seconds};
-use crate::{MINUTE, cut, length, started};
+use crate::memory::{MemoryMonitor, anonymous_rss};
+use crate::probe::{Throughput, ThroughputMonitor};
+use crate::{MINUTE, presplit, start_cluster_with, test_duration};
 
-const LIMIT: u64 = 512 << 20;
-/// What the stores are told: half of it.
+const MEMORY_LIMIT: u64 = 512 << 20;
+/// The stores' configured memory budget: half of the limit.
 const MEMORY_BYTES: &str = "268435456";
 const RANGES: usize = 8;
 const VALUE_BYTES: usize = 4 << 10;
-/// Clients that keep the cluster busy, and five times as many.
-const ENOUGH: usize = 256;
-const TOO_MANY: usize = 5 * ENOUGH;
-const LENGTH: Duration = Duration::from_secs(30);
+/// Number of clients that saturates the cluster, and five times as many.
+const SATURATING_CLIENTS: usize = 256;
+const OVERLOAD_CLIENTS: usize = 5 * SATURATING_CLIENTS;
+const DURATION: Duration = Duration::from_secs(30);
 
-/// A bound on the memory of a process, which the kernel kills beyond it. Undone when dropped.
-struct Bound(PathBuf);
+/// A cgroup memory limit on a process. The kernel kills the process if it exceeds the limit.
+/// Removed on drop.
+struct CgroupLimit(PathBuf);
 
-impl Bound {
-    fn on(name: &str, pid: u32) -> anyhow::Result<Self> {
-        let (root, limit) = match Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists() {
+impl CgroupLimit {
+    fn apply(name: &str, pid: u32) -> anyhow::Result<Self> {
+        let (root, limit) = match Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists()
+        {
             true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             false => ("/sys/fs/cgroup", "memory.max"),
         };
         let group = Path::new(root).join(format!("holdfast-{name}-{pid}"));
-        fs::create_dir(&group).with_context(|| format!("{}: root is needed", group.display()))?;
-        let bound = Self(group);
-        fs::write(bound.0.join(limit), LIMIT.to_string())?;
-        fs::write(bound.0.join("cgroup.procs"), pid.to_string())?;
-        Ok(bound)
+        fs::create_dir(&group).with_context(|| {
+            format!("cannot create {}: this test requires root", group.display())
+        })?;
+        let cgroup = Self(group);
+        fs::write(cgroup.0.join(limit), MEMORY_LIMIT.to_string())?;
+        fs::write(cgroup.0.join("cgroup.procs"), pid.to_string())?;
+        Ok(cgroup)
     }
 }
 
-impl Drop for Bound {
+impl Drop for CgroupLimit {
     fn drop(&mut self) {
         let root = self.0.parent().map(|root| root.join("cgroup.procs"));
         let members = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
@@ -55,119 +59,133 @@ impl Drop for Bound {
     }
 }
 
-/// How often each status was answered; 0 stands for no answer.
-type Statuses = BTreeMap<u16, usize>;
+/// Number of responses by status code. Status 0 means no response.
+type StatusCounts = BTreeMap<u16, usize>;
 
-/// What became of writes.
-struct Writes {
-    statuses: Statuses,
-    seconds: Seconds,
-    /// The longest that one of them took.
-    longest: Duration,
-    length: Duration,
+/// Results of one load phase.
+struct WriteStats {
+    statuses: StatusCounts,
+    throughput: Throughput,
+    /// Latency of the slowest write.
+    max_latency: Duration,
+    duration: Duration,
 }
 
-impl Writes {
-    /// Writes done in a second.
-    fn pace(&self) -> f64 {
+impl WriteStats {
+    /// Returns the number of successful writes per second.
+    fn rate(&self) -> f64 {
         let done = self
             .statuses
             .iter()
             .filter(|(status, _)| (200..300).contains(*status));
-        done.map(|(_, count)| *count as f64).sum::<f64>() / self.length.as_secs_f64()
+        done.map(|(_, count)| *count as f64).sum::<f64>() / self.duration.as_secs_f64()
     }
 }
 
-impl fmt::Display for Writes {
+impl fmt::Display for WriteStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             statuses,
-            seconds,
-            longest,
-            length,
+            throughput,
+            max_latency,
+            duration,
         } = self;
         write!(
             formatter,
-            "{statuses:?} in {length:?}, {longest:.2?} at most; done: {seconds}"
+            "{statuses:?} in {duration:?}, max latency {max_latency:.2?}; successful: {throughput}"
         )
     }
 }
 
-/// Writes with so many clients for so long. Each has a connection of its own.
-async fn write(cluster: &Cluster, clients: usize, length: Duration) -> anyhow::Result<Writes> {
-    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::<AtomicUsize>::default());
+/// Writes with `clients` clients for `duration`. Each client has its own connection.
+async fn write(
+    cluster: &Cluster,
+    clients: usize,
+    duration: Duration,
+) -> anyhow::Result<WriteStats> {
+    let (stop, done) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::<AtomicUsize>::default(),
+    );
     let mut tasks = JoinSet::new();
     for number in 0..clients {
         let client = Client::new(cluster.client().url().to_owned());
         let (stop, done) = (stop.clone(), done.clone());
         tasks.spawn(async move {
-            let (mut at, mut statuses, mut longest) = (number, Statuses::new(), Duration::ZERO);
+            let (mut key_index, mut statuses, mut max_latency) =
+                (number, StatusCounts::new(), Duration::ZERO);
             while !stop.load(Ordering::Relaxed) {
-                at = (at + 7_919) % 50_000;
-                let path = format!("/v1/kv/{:03}-{at:05}", at % RANGES);
+                key_index = (key_index + 7_919) % 50_000;
+                let path = format!("/v1/kv/{:03}-{key_index:05}", key_index % RANGES);
                 let request = client
                     .request(Method::PUT, &path)
                     .body(vec![b'x'; VALUE_BYTES])
                     .timeout(Duration::from_secs(10));
-                let begun = Instant::now();
-                let status = client.send(request).await.map_or(0, |answer| answer.status);
-                longest = longest.max(begun.elapsed());
+                let started_at = Instant::now();
+                let status = client
+                    .send(request)
+                    .await
+                    .map_or(0, |response| response.status);
+                max_latency = max_latency.max(started_at.elapsed());
                 *statuses.entry(status).or_default() += 1;
                 done.fetch_add(usize::from((200..300).contains(&status)), Ordering::Relaxed);
                 if status >= 400 || status == 0 {
-                    // As clients do that are asked to come back later, but in more of a hurry.
+                    // Back off like a real client, but for a shorter time.
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }
-            (statuses, longest)
+            (statuses, max_latency)
         });
     }
-    let watched = EachSecond::watch(done);
-    tokio::time::sleep(length).await;
-    let seconds = watched.seconds();
+    let monitor = ThroughputMonitor::start(done);
+    tokio::time::sleep(duration).await;
+    let throughput = monitor.throughput();
     stop.store(true, Ordering::Relaxed);
-    let (mut all, mut longest) = (Statuses::new(), Duration::ZERO);
-    while let Some(ended) = tasks.join_next().await {
-        let (statuses, took) = ended?;
-        longest = longest.max(took);
+    let (mut all, mut max_latency) = (StatusCounts::new(), Duration::ZERO);
+    while let Some(result) = tasks.join_next().await {
+        let (statuses, latency) = result?;
+        max_latency = max_latency.max(latency);
         for (status, count) in statuses {
             *all.entry(status).or_default() += count;
         }
     }
-    Ok(Writes {
+    Ok(WriteStats {
         statuses: all,
-        seconds,
-        longest,
-        length,
+        throughput,
+        max_latency,
+        duration,
     })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn too_much_load_is_turned_away_and_the_rest_is_done() -> anyhow::Result<()> {
-    let cluster = started(Options {
+async fn overload_is_shed_and_goodput_holds() -> anyhow::Result<()> {
+    let cluster = start_cluster_with(ClusterOptions {
         environment: &[("HOLDFAST_STORE_MEMORY_BYTES", MEMORY_BYTES)],
-        ..Options::default()
+        ..ClusterOptions::default()
     })
     .await?;
-    cut(&cluster.admin(), RANGES).await?;
-    cluster.admin().settled(3, MINUTE).await?;
+    presplit(&cluster.admin(), RANGES).await?;
+    cluster.admin().wait_settled(3, MINUTE).await?;
     let members = cluster.members()?;
-    let mut bounds = Vec::new();
-    let mut watched = Vec::new();
+    let mut cgroups = Vec::new();
+    let mut monitors = Vec::new();
     for member in &members {
-        bounds.push(Bound::on(&member.name, member.pid.context("it runs")?)?);
-        watched.push((member.name.clone(), Memory::watch(member.pid)?));
+        cgroups.push(CgroupLimit::apply(
+            &member.name,
+            member.pid.context("process is not running")?,
+        )?);
+        monitors.push((member.name.clone(), MemoryMonitor::start(member.pid)?));
     }
-    let long = length(LENGTH)?;
-    write(&cluster, ENOUGH, LENGTH).await?;
-    let most = write(&cluster, ENOUGH, LENGTH).await?;
-    let under = write(&cluster, TOO_MANY, long).await?;
-    println!("{ENOUGH} clients: {most}");
-    println!("{TOO_MANY} clients: {under}");
-    let memory: Vec<_> = watched
+    let overload_duration = test_duration(DURATION)?;
+    write(&cluster, SATURATING_CLIENTS, DURATION).await?;
+    let saturated = write(&cluster, SATURATING_CLIENTS, DURATION).await?;
+    let overloaded = write(&cluster, OVERLOAD_CLIENTS, overload_duration).await?;
+    println!("{SATURATING_CLIENTS} clients: {saturated}");
+    println!("{OVERLOAD_CLIENTS} clients: {overloaded}");
+    let memory: Vec<_> = monitors
         .iter()
         .map(|(name, memory)| {
-            let now = resident(memory.pid());
+            let now = anonymous_rss(memory.pid());
             Ok((
                 name.as_str(),
                 now.with_context(|| format!("{name} was killed"))? >> 20,
@@ -175,27 +193,31 @@ async fn too_much_load_is_turned_away_and_the_rest_is_done() -> anyhow::Result<(
         })
         .collect::<anyhow::Result<_>>()?;
     println!("anonymous memory, MiB: {memory:?}");
-    let pids =
-        |members: &[holdfast_tests::Member]| members.iter().map(|member| member.pid).collect::<Vec<_>>();
+    let pids = |members: &[holdfast_tests::MemberInfo]| {
+        members.iter().map(|member| member.pid).collect::<Vec<_>>()
+    };
     ensure!(
         pids(&members) == pids(&cluster.members()?),
         "a process was killed"
     );
-    let odd: Vec<_> = under
+    let unexpected: Vec<_> = overloaded
         .statuses
         .keys()
         .filter(|status| !matches!(status, 200..300 | 429 | 503))
         .collect();
-    ensure!(odd.is_empty(), "answers other than done and not now: {odd:?}");
     ensure!(
-        4 * under.seconds.least() >= under.seconds.middle(),
-        "a second with less than a quarter of the writes of others"
+        unexpected.is_empty(),
+        "statuses other than 2xx, 429 and 503: {unexpected:?}"
     );
-    let (most, under) = (most.pace(), under.pace());
     ensure!(
-        under >= 0.7 * most,
-        "{under:.0} writes a second under too much load, {most:.0} under enough"
+        4 * overloaded.throughput.min() >= overloaded.throughput.median(),
+        "throughput fell below 25% of the median for one second"
     );
-    drop(bounds);
+    let (saturated, overloaded) = (saturated.rate(), overloaded.rate());
+    ensure!(
+        overloaded >= 0.7 * saturated,
+        "goodput collapsed: {overloaded:.0} writes/s under overload, {saturated:.0} at saturation"
+    );
+    drop(cgroups);
     cluster.assert_no_errors()
 }

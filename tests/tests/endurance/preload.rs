@@ -1,30 +1,30 @@
-//! Fills a cluster before anything is measured.
+//! Loads data into a cluster before a measurement.
 
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_tests::Client;
 
-/// Writes so many rows, so many at a time, and waits when a store asks for a pause.
+/// Writes `rows` rows, `concurrency` at a time, and backs off when a store applies backpressure.
 pub(crate) async fn fill(
     client: &Client,
     rows: usize,
-    at_a_time: usize,
+    concurrency: usize,
     row: impl Fn(usize) -> (String, Vec<u8>) + Copy,
 ) -> anyhow::Result<()> {
     stream::iter(0..rows)
         .map(|number| async move {
             let (key, value) = row(number);
             loop {
-                let answer = client.put(&key, value.clone()).await?;
-                match answer.status {
+                let response = client.put(&key, value.clone()).await?;
+                match response.status {
                     200..=204 => return anyhow::Ok(()),
                     429 | 503 => tokio::time::sleep(Duration::from_millis(200)).await,
-                    _ => anyhow::bail!("{answer:?}"),
+                    _ => anyhow::bail!("{response:?}"),
                 }
             }
         })
-        .buffer_unordered(at_a_time)
+        .buffer_unordered(concurrency)
         .try_collect()
         .await
 }

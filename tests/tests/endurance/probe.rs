@@ -1,4 +1,4 @@
-//! What clients feel, and how much is done in each second.
+//! Probes for client latency and per-second throughput.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,21 +9,21 @@ use anyhow::ensure;
 use holdfast_tests::Client;
 use tokio::task::JoinHandle;
 
-/// Clients that each write and read a key of their own in turn, and time it.
-pub(crate) struct Foreground {
+/// Foreground clients. Each alternately writes and reads its own key and records the latencies.
+pub(crate) struct ForegroundLoad {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<anyhow::Result<Vec<Duration>>>>,
 }
 
-impl Foreground {
-    /// Starts so many clients on keys that begin with `prefix`.
+impl ForegroundLoad {
+    /// Starts `clients` clients on keys that start with `prefix`.
     pub(crate) fn start(client: &Client, prefix: &str, clients: usize) -> Self {
         let prefix = prefix.to_owned();
-        Self::roaming(client, clients, move |number| format!("{prefix}{number}"))
+        Self::with_key_fn(client, clients, move |number| format!("{prefix}{number}"))
     }
 
-    /// Starts so many clients, each of which has `next_key` say for its number where it goes next.
-    pub(crate) fn roaming(
+    /// Starts `clients` clients. Each calls `next_key` with its number to choose its next key.
+    pub(crate) fn with_key_fn(
         client: &Client,
         clients: usize,
         next_key: impl Fn(usize) -> String + Clone + Send + 'static,
@@ -32,18 +32,18 @@ impl Foreground {
         let tasks = (0..clients).map(|number| {
             let (client, stop, next_key) = (client.clone(), stop.clone(), next_key.clone());
             tokio::spawn(async move {
-                let mut took = Vec::new();
+                let mut latencies = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let (key, begun) = (next_key(number), Instant::now());
-                    let answer = client.put(&key, "a small value").await?;
-                    ensure!(answer.status < 300, "{key}: {answer:?}");
-                    took.push(begun.elapsed());
-                    let begun = Instant::now();
-                    let answer = client.get(&key).await?;
-                    ensure!(answer.status == 200, "{key}: {answer:?}");
-                    took.push(begun.elapsed());
+                    let (key, started_at) = (next_key(number), Instant::now());
+                    let response = client.put(&key, "a small value").await?;
+                    ensure!(response.status < 300, "{key}: {response:?}");
+                    latencies.push(started_at.elapsed());
+                    let started_at = Instant::now();
+                    let response = client.get(&key).await?;
+                    ensure!(response.status == 200, "{key}: {response:?}");
+                    latencies.push(started_at.elapsed());
                 }
-                Ok(took)
+                Ok(latencies)
             })
         });
         Self {
@@ -52,7 +52,7 @@ impl Foreground {
         }
     }
 
-    /// Stops them; none of their requests may have failed.
+    /// Stops the clients and returns their latencies. Fails if any request failed.
     pub(crate) async fn stop(self) -> anyhow::Result<Latencies> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Vec::new();
@@ -64,26 +64,26 @@ impl Foreground {
     }
 }
 
-/// How long requests took, the shortest first.
+/// Request latencies in ascending order.
 #[derive(Default)]
 pub(crate) struct Latencies(Vec<Duration>);
 
 impl Latencies {
-    /// Takes those of another while in.
-    pub(crate) fn add(&mut self, more: Self) {
-        self.0.extend(more.0);
+    /// Adds the latencies of another measurement.
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.0.extend(other.0);
         self.0.sort();
     }
 
-    /// How many there were.
+    /// Returns the number of requests.
     pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// What so many of a thousand requests did not exceed.
+    /// Returns the quantile `part` / 1000. For example, 990 is p99.
     pub(crate) fn per_mille(&self, part: usize) -> Duration {
-        let place = (self.0.len() * part / 1_000).min(self.0.len().saturating_sub(1));
-        self.0.get(place).copied().unwrap_or_default()
+        let index = (self.0.len() * part / 1_000).min(self.0.len().saturating_sub(1));
+        self.0.get(index).copied().unwrap_or_default()
     }
 }
 
@@ -100,108 +100,120 @@ impl fmt::Display for Latencies {
     }
 }
 
-/// What is `done` in each second of `length`, from now.
-pub(crate) async fn during(length: Duration, done: &Arc<AtomicUsize>) -> Seconds {
-    let watched = EachSecond::watch(done.clone());
-    tokio::time::sleep(length).await;
-    watched.seconds()
+/// Samples the counter `done` every second for `duration`.
+pub(crate) async fn measure_throughput(duration: Duration, done: &Arc<AtomicUsize>) -> Throughput {
+    let monitor = ThroughputMonitor::start(done.clone());
+    tokio::time::sleep(duration).await;
+    monitor.throughput()
 }
 
-/// Counts what is done in each second.
-pub(crate) struct EachSecond(JoinHandle<()>, Arc<parking_lot::Mutex<Vec<Second>>>);
+/// Samples a counter of completed operations every second.
+pub(crate) struct ThroughputMonitor(
+    JoinHandle<()>,
+    Arc<parking_lot::Mutex<Vec<ThroughputSample>>>,
+);
 
-impl EachSecond {
-    /// Looks at the counter `done` from now until dropped.
-    pub(crate) fn watch(done: Arc<AtomicUsize>) -> Self {
-        let seconds = Arc::<parking_lot::Mutex<Vec<Second>>>::default();
+impl ThroughputMonitor {
+    /// Starts sampling `done` until dropped.
+    pub(crate) fn start(done: Arc<AtomicUsize>) -> Self {
+        let samples = Arc::<parking_lot::Mutex<Vec<ThroughputSample>>>::default();
         let task = tokio::spawn({
-            let seconds = seconds.clone();
+            let samples = samples.clone();
             async move {
-                let (mut before, mut processors) = (done.load(Ordering::Relaxed), Processors::now());
+                let (mut before, mut cpu_ticks) = (done.load(Ordering::Relaxed), CpuTicks::now());
                 let mut ticks = tokio::time::interval(Duration::from_secs(1));
                 ticks.tick().await;
                 loop {
                     ticks.tick().await;
-                    let (now, then) = (done.load(Ordering::Relaxed), processors);
-                    processors = Processors::now();
-                    seconds.lock().push(Second {
+                    let (now, earlier) = (done.load(Ordering::Relaxed), cpu_ticks);
+                    cpu_ticks = CpuTicks::now();
+                    samples.lock().push(ThroughputSample {
                         done: now - before,
-                        stolen_percent: processors.stolen_percent_since(then),
+                        steal_percent: cpu_ticks.steal_percent_since(earlier),
                     });
                     before = now;
                 }
             }
         });
-        Self(task, seconds)
+        Self(task, samples)
     }
 
-    /// What was done in each second that is over.
-    pub(crate) fn seconds(&self) -> Seconds {
-        Seconds(self.1.lock().clone())
+    /// Returns the samples of all completed seconds.
+    pub(crate) fn throughput(&self) -> Throughput {
+        Throughput(self.1.lock().clone())
     }
 }
 
-impl Drop for EachSecond {
+impl Drop for ThroughputMonitor {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// What was done in one second, and how much of the processors' time the machine's host gave to others meanwhile.
+/// Operations completed in one second, and the CPU steal time during that second.
 #[derive(Clone, Copy, Debug)]
-struct Second {
+struct ThroughputSample {
     done: usize,
-    stolen_percent: u64,
+    steal_percent: u64,
 }
 
-/// What was done in each second.
-pub(crate) struct Seconds(Vec<Second>);
+/// Completed operations per second over a period.
+pub(crate) struct Throughput(Vec<ThroughputSample>);
 
-impl Seconds {
-    /// As much as in the second in the middle, in order of how much was done.
-    pub(crate) fn middle(&self) -> usize {
-        let mut sorted: Vec<_> = self.0.iter().map(|second| second.done).collect();
+impl Throughput {
+    /// Returns the median number of operations per second.
+    pub(crate) fn median(&self) -> usize {
+        let mut sorted: Vec<_> = self.0.iter().map(|sample| sample.done).collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 
-    /// In the worst of them.
-    pub(crate) fn least(&self) -> usize {
-        self.0.iter().map(|second| second.done).min().unwrap_or_default()
+    /// Returns the number of operations in the slowest second.
+    pub(crate) fn min(&self) -> usize {
+        self.0
+            .iter()
+            .map(|sample| sample.done)
+            .min()
+            .unwrap_or_default()
     }
 }
 
-impl fmt::Display for Seconds {
+impl fmt::Display for Throughput {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (middle, least, count) = (self.middle(), self.least(), self.0.len());
-        let stolen: u64 = self.0.iter().map(|second| second.stolen_percent).sum();
-        let stolen = stolen / self.0.len().max(1) as u64;
+        let (median, min, count) = (self.median(), self.min(), self.0.len());
+        let steal: u64 = self.0.iter().map(|sample| sample.steal_percent).sum();
+        let steal = steal / self.0.len().max(1) as u64;
         write!(
             formatter,
-            "{middle} a second in the middle of {count}, {least} at least; the host kept {stolen} % of the processors' time; under half of it:"
+            "median {median}/s over {count} s, min {min}/s; CPU steal {steal} %; seconds below \
+             half the median:"
         )?;
         let slow = self.0.iter().enumerate();
-        for (at, second) in slow.filter(|(_, second)| 2 * second.done < middle) {
-            let Second { done, stolen_percent } = second;
-            write!(formatter, " {done} in second {at} ({stolen_percent} %)")?;
+        for (at, sample) in slow.filter(|(_, sample)| 2 * sample.done < median) {
+            let ThroughputSample {
+                done,
+                steal_percent,
+            } = sample;
+            write!(formatter, " {done} in second {at} ({steal_percent} %)")?;
         }
         Ok(())
     }
 }
 
-/// The processors' time since the machine began, in the kernel's ticks.
+/// CPU time since boot, in kernel ticks.
 #[derive(Clone, Copy, Debug, Default)]
-struct Processors {
-    all: u64,
-    stolen: u64,
+struct CpuTicks {
+    total: u64,
+    steal: u64,
 }
 
-impl Processors {
-    /// As the kernel tells it; nothing if it doesn't.
+impl CpuTicks {
+    /// Reads `/proc/stat`. Returns zeroes if it is unavailable.
     fn now() -> Self {
         let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         let line = text.lines().next().unwrap_or_default();
-        // user, nice, system, idle, iowait, irq, softirq, steal; what guests take is in user and nice.
+        // user, nice, system, idle, iowait, irq, softirq, steal. Guest time is included in user and
+        // nice.
         let ticks: Vec<u64> = line
             .split_whitespace()
             .skip(1)
@@ -209,13 +221,13 @@ impl Processors {
             .flat_map(str::parse)
             .collect();
         Self {
-            all: ticks.iter().sum(),
-            stolen: ticks.get(7).copied().unwrap_or_default(),
+            total: ticks.iter().sum(),
+            steal: ticks.get(7).copied().unwrap_or_default(),
         }
     }
 
-    fn stolen_percent_since(self, then: Self) -> u64 {
-        let all = self.all.saturating_sub(then.all).max(1);
-        100 * self.stolen.saturating_sub(then.stolen) / all
+    fn steal_percent_since(self, earlier: Self) -> u64 {
+        let total = self.total.saturating_sub(earlier.total).max(1);
+        100 * self.steal.saturating_sub(earlier.steal) / total
     }
 }

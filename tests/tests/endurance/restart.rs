@@ -1,64 +1,74 @@
-//! A store with a thousand ranges and a gibibyte of data starts again; and so do all stores of a cluster with thousands.
+//! Measures restarts: one store with 1,000 ranges and 1 GiB of data, and all stores of a cluster
+//! with thousands of ranges.
 
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
 use crate::preload::fill;
-use crate::probe::Foreground;
-use crate::{MINUTE, cluster, cut, start};
+use crate::probe::ForegroundLoad;
+use crate::{MINUTE, presplit, start_cluster, start_store};
 
 const RANGES: usize = 1_000;
 const MANY_RANGES: usize = 8_000;
 const VALUE_BYTES: usize = 16 << 10;
 const VALUES: usize = (1 << 30) / VALUE_BYTES;
-const BOUND: Duration = Duration::from_secs(5);
+const MAX_STARTUP: Duration = Duration::from_secs(5);
 
-/// A row in one of the ranges, each getting its share.
+/// Returns a row. Rows are distributed evenly over the ranges.
 fn row(number: usize) -> (String, Vec<u8>) {
-    let value = (0..VALUE_BYTES).map(|at| (at * 31 + number * 7 + at / 251) as u8);
-    (format!("{:03}-{number:06}", number % RANGES), value.collect())
+    let value = (0..VALUE_BYTES).map(|offset| (offset * 31 + number * 7 + offset / 251) as u8);
+    (
+        format!("{:03}-{number:06}", number % RANGES),
+        value.collect(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_with_a_thousand_ranges_and_a_gibibyte_serves_within_seconds() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn store_with_1000_ranges_and_1_gib_starts_in_seconds() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
-    admin.place_by_hand().await?;
-    cut(&admin, RANGES).await?;
+    admin.disable_schedulers().await?;
+    presplit(&admin, RANGES).await?;
     fill(&cluster.client(), VALUES, 16, row).await?;
-    admin.settled(3, 5 * MINUTE).await?;
+    admin.wait_settled(3, 5 * MINUTE).await?;
     cluster.stop_member("store-2").await?;
-    let stopped = start(&cluster, "store-2").await?;
-    println!("after an ordered stop it serves after {stopped:.2?}");
-    admin.settled(3, 5 * MINUTE).await?;
+    let stopped = start_store(&cluster, "store-2").await?;
+    println!("ready {stopped:.2?} after a restart from a graceful shutdown");
+    admin.wait_settled(3, 5 * MINUTE).await?;
     cluster.kill("store-3")?;
-    let killed = start(&cluster, "store-3").await?;
-    println!("after kill -9 it serves after {killed:.2?}");
-    admin.settled(3, 5 * MINUTE).await?;
-    ensure!(stopped.max(killed) <= BOUND, "{stopped:?}, {killed:?}");
+    let killed = start_store(&cluster, "store-3").await?;
+    println!("ready {killed:.2?} after a restart from kill -9");
+    admin.wait_settled(3, 5 * MINUTE).await?;
+    ensure!(
+        stopped.max(killed) <= MAX_STARTUP,
+        "{stopped:?}, {killed:?}"
+    );
     Ok(())
 }
 
-/// As after a power cut, no range has a leader. To elect them all takes longer than a client waits. On two cores this needs a release.
+/// As after a power failure, no range has a leader, and electing all of them takes longer than a
+/// client's timeout. Requires a release build on two cores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn once_all_stores_are_started_no_request_fails_for_thousands_of_elections() -> anyhow::Result<()> {
+async fn no_request_fails_during_elections_after_a_full_restart() -> anyhow::Result<()> {
     let stores = ["store-1", "store-2", "store-3"];
-    let cluster = cluster(3).await?;
+    let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
-    cut(&admin, MANY_RANGES).await?;
-    let anywhere = |client| format!("{:03}-{client}", rand::random_range(0..MANY_RANGES));
+    presplit(&admin, MANY_RANGES).await?;
+    let random_key = |client| format!("{:03}-{client}", rand::random_range(0..MANY_RANGES));
     for trial in 1..=3 {
-        admin.settled(3, 5 * MINUTE).await?;
+        admin.wait_settled(3, 5 * MINUTE).await?;
         stores.iter().try_for_each(|name| cluster.kill(name))?;
-        let begun = Instant::now();
-        futures::future::try_join_all(stores.map(|name| start(&cluster, name))).await?;
-        let ready = begun.elapsed();
-        let clients = Foreground::roaming(&cluster.client(), 32, anywhere);
-        tokio::time::sleep(2 * BOUND).await;
-        let took = clients.stop().await?;
-        let longest = took.per_mille(1_000);
-        println!("trial {trial}: all serve after {ready:.2?}; then {took}, {longest:.2?} at most");
+        let started_at = Instant::now();
+        futures::future::try_join_all(stores.map(|name| start_store(&cluster, name))).await?;
+        let ready = started_at.elapsed();
+        let clients = ForegroundLoad::with_key_fn(&cluster.client(), 32, random_key);
+        tokio::time::sleep(2 * MAX_STARTUP).await;
+        let latencies = clients.stop().await?;
+        let longest = latencies.per_mille(1_000);
+        println!(
+            "trial {trial}: all stores ready after {ready:.2?}; then {latencies}, max {longest:.2?}"
+        );
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Stores with thousands of ranges go and come back, under writes at full load.
+//! Rolling restart of stores with thousands of ranges, under full write load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,57 +6,60 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use crate::probe::{Seconds, during};
-use crate::steady::start_on;
-use crate::{MINUTE, cluster, cut};
+use crate::probe::{Throughput, measure_throughput};
+use crate::steady::start_writers_on;
+use crate::{MINUTE, presplit, start_cluster};
 
 const RANGES: usize = 3_000;
 
-/// From the beginning of each event.
-const WATCHED: Duration = Duration::from_secs(30);
+/// Measurement duration from the start of each event.
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
 
-async fn around(
+async fn measure_during(
     event: impl Future<Output = anyhow::Result<()>>,
     done: &Arc<AtomicUsize>,
-) -> anyhow::Result<Seconds> {
-    let (writes, happened) = tokio::join!(during(WATCHED, done), event);
-    happened.map(|()| writes)
+) -> anyhow::Result<Throughput> {
+    let (writes, result) = tokio::join!(measure_throughput(MEASUREMENT_WINDOW, done), event);
+    result.map(|()| writes)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_of_ranges_serve_while_their_stores_are_restarted() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn thousands_of_ranges_serve_during_a_rolling_restart() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
-    cut(&admin, RANGES).await?;
-    admin.settled(3, 5 * MINUTE).await?;
-    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let tasks = start_on(RANGES, 128, &cluster.client(), &stop, &done);
-    let before = during(WATCHED, &done).await;
-    println!("writes before: {before}");
+    presplit(&admin, RANGES).await?;
+    admin.wait_settled(3, 5 * MINUTE).await?;
+    let (stop, done) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let tasks = start_writers_on(RANGES, 128, &cluster.client(), &stop, &done);
+    let baseline = measure_throughput(MEASUREMENT_WINDOW, &done).await;
+    println!("baseline writes: {baseline}");
 
     let busiest = cluster.store(admin.busiest_store().await?)?.name;
-    let stopped = around(cluster.stop_member(&busiest), &done).await?;
-    let back = around(cluster.start_member(&busiest), &done).await?;
+    let stopped = measure_during(cluster.stop_member(&busiest), &done).await?;
+    let restarted = measure_during(cluster.start_member(&busiest), &done).await?;
     let busiest = cluster.store(admin.busiest_store().await?)?.name;
-    let killed = around(async { cluster.kill(&busiest) }, &done).await?;
-    let back_again = around(cluster.start_member(&busiest), &done).await?;
+    let killed = measure_during(async { cluster.kill(&busiest) }, &done).await?;
+    let restarted_after_kill = measure_during(cluster.start_member(&busiest), &done).await?;
     let events = [
         ("a store is stopped", &stopped),
-        ("it is back", &back),
+        ("the stopped store restarts", &restarted),
         ("a store is killed", &killed),
-        ("that is back", &back_again),
+        ("the killed store restarts", &restarted_after_kill),
     ];
-    for (when, writes) in events {
-        println!("when {when}: {writes}");
+    for (event, writes) in events {
+        println!("when {event}: {writes}");
     }
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await??;
     }
-    for (when, writes) in events {
+    for (event, writes) in events {
         ensure!(
-            2 * writes.middle() >= before.middle(),
-            "less than half of the writes go on when {when}"
+            2 * writes.median() >= baseline.median(),
+            "throughput fell below 50% of the baseline when {event}"
         );
     }
     Ok(())

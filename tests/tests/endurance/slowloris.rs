@@ -1,4 +1,5 @@
-//! Thousands of clients that do nothing, send by the byte or do not read, beside a few that work.
+//! Slowloris test: thousands of clients that stay idle, send one byte at a time or never read, next
+//! to a few normal clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,62 +11,62 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::memory::Memory;
-use crate::probe::Foreground;
-use crate::{cluster, length};
+use crate::memory::MemoryMonitor;
+use crate::probe::ForegroundLoad;
+use crate::{start_cluster, test_duration};
 
 const IDLE: usize = 5_000;
 const SLOW: usize = 200;
 const STALLED: usize = 50;
 const CLIENTS: usize = 4;
-const LENGTH: Duration = Duration::from_secs(30);
-/// Measured: at most 285, while all of them come at once; about 170 from then on.
+const DURATION: Duration = Duration::from_secs(30);
+/// Measured: at most 285 MiB while all clients connect at the same time, then about 170 MiB.
 const MAX_EXTRA_MIB: u64 = 320;
 
-/// Clients that are of no use to anybody. Each comes again when the router has had enough of it.
-struct Loiterers {
+/// Misbehaving clients. Each reconnects after the router drops it.
+struct SlowClients {
     stop: Arc<AtomicBool>,
-    turned_away: Arc<AtomicUsize>,
+    disconnects: Arc<AtomicUsize>,
     tasks: JoinSet<()>,
 }
 
-impl Loiterers {
-    fn gather(address: &str) -> Self {
-        let mut loiterers = Self {
+impl SlowClients {
+    fn start(address: &str) -> Self {
+        let mut slow_clients = Self {
             stop: Arc::default(),
-            turned_away: Arc::default(),
+            disconnects: Arc::default(),
             tasks: JoinSet::new(),
         };
         for number in 0..IDLE + SLOW + STALLED {
-            let (stop, away, address) = (
-                loiterers.stop.clone(),
-                loiterers.turned_away.clone(),
+            let (stop, disconnects, address) = (
+                slow_clients.stop.clone(),
+                slow_clients.disconnects.clone(),
                 address.to_owned(),
             );
-            loiterers.tasks.spawn(async move {
+            slow_clients.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    // However it ends: closed in an orderly way, reset, or not taken at all.
+                    // Any ending counts: a clean close, a reset or a refused connection.
                     let _ = match number {
                         number if number < IDLE => idle(&address).await,
                         number if number < IDLE + SLOW => slow(&address).await,
                         _ => stalled(&address).await,
                     };
-                    away.fetch_add(1, Ordering::Relaxed);
+                    disconnects.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(500)).await;
                 }
             });
         }
-        loiterers
+        slow_clients
     }
 
-    fn leave(mut self) -> usize {
+    fn stop(mut self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         self.tasks.abort_all();
-        self.turned_away.load(Ordering::Relaxed)
+        self.disconnects.load(Ordering::Relaxed)
     }
 }
 
-/// Asks once, and stays.
+/// Sends one request and keeps the connection open.
 async fn idle(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
     socket
@@ -74,10 +75,10 @@ async fn idle(address: &str) -> std::io::Result<()> {
     drain(&mut socket).await
 }
 
-/// Sends a body a byte at a time.
+/// Sends a request one byte at a time.
 async fn slow(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"PUT /v1/kv/loiterer-slow HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n";
+    let head = b"PUT /v1/kv/slowloris-put HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n";
     for byte in head.iter().chain(std::iter::repeat_n(&b'x', 100_000)) {
         socket.write_all(&[*byte]).await?;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -85,10 +86,10 @@ async fn slow(address: &str) -> std::io::Result<()> {
     drain(&mut socket).await
 }
 
-/// Asks for everything, as a stream, and does not read it.
+/// Requests a streaming scan and never reads the response.
 async fn stalled(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"GET /v1/kv?prefix=loiterer-row HTTP/1.1\r\nhost: x\r\naccept: application/x-ndjson\r\n\r\n";
+    let head = b"GET /v1/kv?prefix=slowloris-row HTTP/1.1\r\nhost: x\r\naccept: application/x-ndjson\r\n\r\n";
     socket.write_all(head).await?;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     Ok(())
@@ -100,45 +101,53 @@ async fn drain(socket: &mut TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Rows enough that no socket holds them all.
+/// Writes more data than the socket buffers can hold.
 async fn fill(client: &Client) -> anyhow::Result<()> {
     for row in 0..400 {
-        let answer = client
-            .put(&format!("loiterer-row/{row:04}"), vec![b'x'; 64 << 10])
+        let response = client
+            .put(&format!("slowloris-row/{row:04}"), vec![b'x'; 64 << 10])
             .await?;
-        ensure!(answer.status < 300, "{answer:?}");
+        ensure!(response.status < 300, "{response:?}");
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loiterers_do_not_keep_others_from_working() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
+async fn slow_clients_do_not_starve_other_clients() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
     let client = cluster.client();
     fill(&client).await?;
-    let work = async |prefix: &str, long: Duration| {
-        let work = Foreground::start(&client, prefix, CLIENTS);
-        tokio::time::sleep(long).await;
+    let work = async |prefix: &str, duration: Duration| {
+        let work = ForegroundLoad::start(&client, prefix, CLIENTS);
+        tokio::time::sleep(duration).await;
         work.stop().await
     };
-    let alone = work("alone", LENGTH).await?;
-    let router = Memory::watch(cluster.member("router-1")?.pid)?;
-    let address = client.url().strip_prefix("http://").context("an address")?;
-    let loiterers = Loiterers::gather(address);
+    let alone = work("alone", DURATION).await?;
+    let router_memory = MemoryMonitor::start(cluster.member("router-1")?.pid)?;
+    let address = client
+        .url()
+        .strip_prefix("http://")
+        .context("router URL is not http")?;
+    let slow_clients = SlowClients::start(address);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let beside = work("beside", length(LENGTH)?).await?;
-    let away = loiterers.leave();
-    let again = work("again", LENGTH).await?;
-    for (when, latencies) in [("alone", &alone), ("beside them", &beside), ("again", &again)] {
-        println!("{when}: {latencies}");
+    let under_attack = work("beside", test_duration(DURATION)?).await?;
+    let disconnects = slow_clients.stop();
+    let after = work("again", DURATION).await?;
+    for (phase, latencies) in [
+        ("alone", &alone),
+        ("with slow clients", &under_attack),
+        ("afterwards", &after),
+    ] {
+        println!("{phase}: {latencies}");
     }
-    let extra = router.extra() >> 20;
+    let extra = router_memory.extra() >> 20;
     println!(
-        "{IDLE} idle, {SLOW} slow, {STALLED} stalled; {away} were turned away; the router had {extra} MiB more"
+        "{IDLE} idle, {SLOW} slow, {STALLED} stalled; {disconnects} disconnects; router memory \
+         grew by {extra} MiB"
     );
     ensure!(
-        beside.per_mille(990) <= 2 * alone.per_mille(990).max(again.per_mille(990)),
-        "the loiterers are felt"
+        under_attack.per_mille(990) <= 2 * alone.per_mille(990).max(after.per_mille(990)),
+        "slow clients more than doubled foreground p99"
     );
     ensure!(extra < MAX_EXTRA_MIB, "{extra} MiB");
     cluster.assert_no_errors()

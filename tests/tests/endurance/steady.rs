@@ -8,30 +8,31 @@ use anyhow::ensure;
 use holdfast_tests::Client;
 use tokio::task::JoinHandle;
 
-use crate::memory::Memories;
-use crate::probe::EachSecond;
-use crate::{MINUTE, cluster, cut};
+use crate::memory::ClusterMemoryMonitor;
+use crate::probe::ThroughputMonitor;
+use crate::{MINUTE, presplit, start_cluster};
 
 const CLIENTS: usize = 64;
 const KEYS: usize = 50_000;
 pub(crate) const RANGES: usize = 8;
-const LENGTH: Duration = Duration::from_secs(300);
-/// Caches and memtables have filled by then.
+const DURATION: Duration = Duration::from_secs(300);
+/// Time for the caches and memtables to fill.
 const WARM_UP: Duration = Duration::from_secs(60);
-/// What a process may have more, on average, in the last third of the time after the warm-up than in the first.
+/// Maximum growth of a process's average memory from the first to the last third of the
+/// measurement.
 pub(crate) const MAX_GROWTH_MIB: u64 = 64;
 
-/// Starts clients that write to [`RANGES`] ranges until `stop`; none of their writes may fail.
-pub(crate) fn start(
+/// Starts clients that write to [`RANGES`] ranges until `stop` is set. No write may fail.
+pub(crate) fn start_writers(
     client: &Client,
     stop: &Arc<AtomicBool>,
     done: &Arc<AtomicUsize>,
 ) -> Vec<JoinHandle<anyhow::Result<()>>> {
-    start_on(RANGES, 128, client, stop, done)
+    start_writers_on(RANGES, 128, client, stop, done)
 }
 
-/// The same for so many ranges, and values of so many bytes.
-pub(crate) fn start_on(
+/// Like [`start_writers`], with a custom number of ranges and value size.
+pub(crate) fn start_writers_on(
     ranges: usize,
     value_bytes: usize,
     client: &Client,
@@ -41,15 +42,16 @@ pub(crate) fn start_on(
     let tasks = (0..CLIENTS).map(|number| {
         let (client, stop, done) = (client.clone(), stop.clone(), done.clone());
         tokio::spawn(async move {
-            // Tables are compressed: what repeats would hardly be written.
+            // Use random values. SSTs are compressed, so repetitive ones would cause little disk
+            // I/O.
             let value: Vec<u8> = (0..value_bytes).map(|_| rand::random()).collect();
-            let mut at = number;
+            let mut key_index = number;
             while !stop.load(Ordering::Relaxed) {
-                // A step that shares no factor with the number of keys goes through all of them.
-                at = (at + 7_919) % KEYS;
-                let key = format!("{:03}-{at:05}", at % ranges);
-                let answer = client.put(&key, value.clone()).await?;
-                ensure!(answer.status < 300, "{key}: {answer:?}");
+                // A step coprime with the number of keys visits all of them.
+                key_index = (key_index + 7_919) % KEYS;
+                let key = format!("{:03}-{key_index:05}", key_index % ranges);
+                let response = client.put(&key, value.clone()).await?;
+                ensure!(response.status < 300, "{key}: {response:?}");
                 done.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
@@ -59,27 +61,30 @@ pub(crate) fn start_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_minutes_of_writes_without_a_slump() -> anyhow::Result<()> {
-    let cluster = cluster(3).await?;
-    cut(&cluster.admin(), RANGES).await?;
-    cluster.admin().settled(3, MINUTE).await?;
-    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let tasks = start(&cluster.client(), &stop, &done);
+async fn throughput_and_memory_are_stable_for_five_minutes() -> anyhow::Result<()> {
+    let cluster = start_cluster(3).await?;
+    presplit(&cluster.admin(), RANGES).await?;
+    cluster.admin().wait_settled(3, MINUTE).await?;
+    let (stop, done) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let tasks = start_writers(&cluster.client(), &stop, &done);
     tokio::time::sleep(WARM_UP).await;
-    let watched = Memories::watch(&cluster)?;
-    let writes = EachSecond::watch(done);
-    tokio::time::sleep(LENGTH).await;
-    let writes = writes.seconds();
+    let monitor = ClusterMemoryMonitor::start(&cluster)?;
+    let writes = ThroughputMonitor::start(done);
+    tokio::time::sleep(DURATION).await;
+    let writes = writes.throughput();
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await??;
     }
     println!("writes: {writes}");
-    let growth = watched.growth_mib();
-    println!("memory in the last third beyond the first, on average, MiB: {growth:?}");
+    let growth = monitor.growth_mib();
+    println!("average memory growth from the first to the last third, MiB: {growth:?}");
     ensure!(
-        2 * writes.least() >= writes.middle(),
-        "a second with less than half the writes of others"
+        2 * writes.min() >= writes.median(),
+        "throughput fell below 50% of the median for one second"
     );
     ensure!(
         growth.iter().all(|(_, growth)| *growth < MAX_GROWTH_MIB),

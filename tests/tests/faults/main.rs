@@ -1,6 +1,6 @@
-//! Clusters that are broken on purpose, by a schedule that a seed decides, while clients record what they are told and checkers hold
-//! that to the promises: `just faults`. Prints what it did and what it found; ends with 1 when it found something, and keeps the
-//! histories, the logs and the data.
+//! Jepsen-style fault tests on real processes: `just faults`. A seeded schedule injects faults
+//! while clients record a history, which the checkers then verify. Prints the faults and the
+//! results. On a failure, exits with status 1 and keeps the histories, logs and data.
 
 mod planted;
 mod round;
@@ -11,49 +11,50 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
-use holdfast_tests::nemesis::{Cut, Fault, Planned, Victim, schedule};
-use holdfast_tests::netns_cluster::{Plan, Site, network};
-use holdfast_tests::workload::Clocks;
-use round::{Report, Round};
+use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim, schedule};
+use holdfast_tests::netns_cluster::{NetnsCluster, NetnsOptions, network};
+use holdfast_tests::workload::ClockMode;
+use round::{FaultReport, Round};
 
-/// The `holdfast` under test.
+/// The `holdfast` binary under test.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-under-test");
 
-/// How long faults follow each other before everything has to heal.
-const ROUND: Duration = Duration::from_secs(75);
+/// Duration of the faults in one round, after which the cluster must recover.
+const ROUND_DURATION: Duration = Duration::from_secs(75);
 
-/// Breaks a cluster on purpose and checks what its clients were told.
+/// Injects faults into a cluster and checks the history that its clients observe.
 #[derive(Parser)]
 struct Args {
-    /// How long
+    /// Duration of the run, in minutes
     #[arg(long, default_value_t = 10)]
     minutes: u64,
-    /// What decides everything that is chosen [default: a random one, which is printed]
+    /// Seed for all random choices [default: a random seed, which is printed]
     #[arg(long)]
     seed: Option<u64>,
-    /// So many faults at a time
+    /// Number of faults that may be active at the same time
     #[arg(long, default_value_t = 1)]
-    harshness: u8,
-    /// So many of a hundred answers of stores to routers are lost, all along
+    concurrent_faults: u8,
+    /// Percentage of store responses to routers that are dropped throughout the run
     #[arg(long, default_value_t = 0.0)]
-    lost_answers: f32,
-    /// Another version's program: members change between the two whenever they are started again
+    lost_responses: f32,
+    /// Binary of another version; members switch between the two versions at every restart
     #[arg(long, value_name = "PROGRAM")]
-    beside: Option<PathBuf>,
-    /// The short run of every change instead: a fixed list of faults, and bugs planted on purpose that have to be found
+    mixed_version: Option<PathBuf>,
+    /// Run the short CI test instead: a fixed list of faults, then planted bugs that must be
+    /// detected
     #[arg(long)]
-    brief: bool,
-    /// Plant this bug, and succeed when it is found
+    smoke: bool,
+    /// Enable this planted bug, and succeed only if it is detected
     #[arg(long, value_enum)]
-    planted: Option<planted::Bug>,
-    /// Keep the data even when nothing was found
+    planted: Option<planted::PlantedBug>,
+    /// Keep the data even if the run passes
     #[arg(long)]
     keep: bool,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let result = network::enclose().and_then(|()| {
+    let result = network::enter_namespaces().and_then(|()| {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -70,85 +71,95 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether all is well.
+/// Returns true if the run passed.
 async fn run(args: &Args) -> anyhow::Result<bool> {
-    let seed = args.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
+    let seed = args
+        .seed
+        .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
     if let Some(bug) = args.planted {
-        return planted::is_found(bug, seed).await;
+        return planted::detect(bug, seed).await;
     }
-    if args.brief {
-        return Ok(brief(args, seed).await? && planted::all_are_found(seed).await?);
+    if args.smoke {
+        return Ok(run_smoke_test(args, seed).await? && planted::detect_all(seed).await?);
     }
-    let dir = directory(&format!("{seed}"))?;
-    let plan = Plan {
-        faults: format!("answer-lost={}%return", args.lost_answers),
-        beside: args.beside.clone(),
-        ..Plan::default()
+    let dir = create_run_dir(&format!("{seed}"))?;
+    let options = NetnsOptions {
+        failpoints: format!("answer-lost={}%return", args.lost_responses),
+        other_version: args.mixed_version.clone(),
+        ..NetnsOptions::default()
     };
-    let mut site = Site::start(Path::new(PROGRAM), &dir, plan).await?;
-    let (begun, mut total, mut number) = (Instant::now(), Report::default(), 0);
-    while begun.elapsed() < Duration::from_secs(60 * args.minutes) {
+    let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
+    let (started, mut total, mut number) = (Instant::now(), FaultReport::default(), 0);
+    while started.elapsed() < Duration::from_secs(60 * args.minutes) {
         number += 1;
-        let faults = schedule(seed + number, ROUND.as_millis() as u64, args.harshness);
+        let faults = schedule(
+            seed + number,
+            ROUND_DURATION.as_millis() as u64,
+            args.concurrent_faults,
+        );
         let round = Round {
             number,
             seed: seed + number,
             faults: &faults,
-            changes: true,
-            clocks: Clocks::AreSet,
-            watched: true,
-            must_make: false,
+            admin_ops: true,
+            clocks: ClockMode::Skewed,
+            with_watchers: true,
+            require_all_faults: false,
         };
-        total.add(round.play(&mut site).await);
-        if !total.findings.is_empty() {
+        total.merge(round.run(&mut cluster).await);
+        if !total.failures.is_empty() {
             break;
         }
     }
-    conclude(site, &total, args.keep, begun.elapsed())
+    finish_run(cluster, &total, args.keep, started.elapsed())
 }
 
-/// The faults of the short run, one after the other.
-async fn brief(args: &Args, seed: u64) -> anyhow::Result<bool> {
+/// Runs one round with a fixed sequence of faults.
+async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
     let kinds = [
-        (Fault::Cut(Cut::LeaderAlone(0)), 4_000),
-        (Fault::Cut(Cut::FromLeader(1)), 4_000),
-        (Fault::Cut(Cut::ToLeader(2)), 4_000),
+        (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
+        (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
+        (Fault::Partition(Partition::DropToLeader(2)), 4_000),
         (Fault::Kill(Victim::Leader(3)), 2_000),
         (Fault::Stop(Victim::Leader(0)), 3_000),
         (Fault::Stop(Victim::Router(1)), 1_000),
         (Fault::Pause(Victim::Leader(4)), 2_000),
-        (Fault::Cut(Cut::PlacementAway), 4_000),
-        (Fault::Cut(Cut::LeaderWithRouter(0)), 4_000),
+        (Fault::Partition(Partition::IsolatePlacement), 4_000),
+        (
+            Fault::Partition(Partition::IsolateLeaderWithRouter(0)),
+            4_000,
+        ),
     ];
     let mut at_ms = 2_000;
-    let faults = kinds.map(|(fault, lasts_ms)| {
-        let planned = Planned {
+    let faults = kinds.map(|(fault, duration_ms)| {
+        let scheduled = ScheduledFault {
             at_ms,
-            lasts_ms,
+            duration_ms,
             fault,
         };
-        at_ms += lasts_ms + 2_000;
-        planned
+        at_ms += duration_ms + 2_000;
+        scheduled
     });
-    let dir = directory(&format!("{seed}-brief"))?;
-    let mut site = Site::start(Path::new(PROGRAM), &dir, Plan::default()).await?;
-    let begun = Instant::now();
+    let dir = create_run_dir(&format!("{seed}-smoke"))?;
+    let mut cluster =
+        NetnsCluster::start(Path::new(PROGRAM), &dir, NetnsOptions::default()).await?;
+    let started = Instant::now();
     let round = Round {
         number: 1,
         seed,
         faults: &faults,
-        changes: true,
-        clocks: Clocks::Agree,
-        watched: true,
-        must_make: true,
+        admin_ops: true,
+        clocks: ClockMode::Synchronized,
+        with_watchers: true,
+        require_all_faults: true,
     };
-    let report = round.play(&mut site).await;
-    conclude(site, &report, args.keep, begun.elapsed())
+    let report = round.run(&mut cluster).await;
+    finish_run(cluster, &report, args.keep, started.elapsed())
 }
 
-/// An empty directory for a run.
-fn directory(name: &str) -> anyhow::Result<PathBuf> {
+/// Creates an empty directory for a run.
+fn create_run_dir(name: &str) -> anyhow::Result<PathBuf> {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{name}"));
     if dir.exists() {
         std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
@@ -157,17 +168,23 @@ fn directory(name: &str) -> anyhow::Result<PathBuf> {
     Ok(dir)
 }
 
-/// Prints what was done and found, and keeps what is needed to look into it.
-fn conclude(site: Site, report: &Report, keep: bool, took: Duration) -> anyhow::Result<bool> {
-    let dir = site.dir().to_owned();
-    println!("{:.1} minutes: {report}", took.as_secs_f64() / 60.0);
-    let is_well = report.findings.is_empty();
-    if is_well && !keep {
-        drop(site);
+/// Prints the report and keeps the artifacts if the run failed or `keep` is set. Returns true if
+/// the run passed.
+fn finish_run(
+    cluster: NetnsCluster,
+    report: &FaultReport,
+    keep: bool,
+    elapsed: Duration,
+) -> anyhow::Result<bool> {
+    let dir = cluster.dir().to_owned();
+    println!("{:.1} minutes: {report}", elapsed.as_secs_f64() / 60.0);
+    let passed = report.failures.is_empty();
+    if passed && !keep {
+        drop(cluster);
         std::fs::remove_dir_all(&dir)?;
     } else {
-        site.keep_data(&dir.join("kept"))?;
-        println!("kept in {}", dir.display());
+        cluster.save_data(&dir.join("kept"))?;
+        println!("artifacts kept in {}", dir.display());
     }
-    Ok(is_well)
+    Ok(passed)
 }

@@ -1,31 +1,32 @@
-//! The checkers checked: bugs planted on purpose, by fail points that releases do not have. Each has to be found.
+//! Mutation tests for the checkers. Each planted bug is enabled by a failpoint that release builds
+//! do not contain, and must be detected.
 
 use std::path::Path;
 
 use clap::ValueEnum;
-use holdfast_tests::nemesis::{Cut, Fault, Planned, Victim};
-use holdfast_tests::netns_cluster::{Plan, Site};
-use holdfast_tests::workload::Clocks;
+use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim};
+use holdfast_tests::netns_cluster::{NetnsCluster, NetnsOptions};
+use holdfast_tests::workload::ClockMode;
 
 use crate::round::Round;
-use crate::{PROGRAM, directory};
+use crate::{PROGRAM, create_run_dir};
 
-/// Rounds after which a bug counts as not found.
-const ROUNDS: u64 = 8;
+/// Number of rounds after which a bug counts as undetected.
+const MAX_ROUNDS: u64 = 8;
 
-/// A bug that stores have when told to.
+/// A store bug that a failpoint enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Bug {
-    /// A leader that was deposed goes on answering reads: neither lease nor ReadIndex is asked.
+pub(crate) enum PlantedBug {
+    /// A deposed leader keeps serving reads, without checking its lease or using ReadIndex.
     ReadWithoutLease,
-    /// A repeated write is applied again.
+    /// A retried write is applied again.
     ForgottenOutcomes,
-    /// A range serves keys that a split has taken from it.
+    /// A range serves keys that it lost in a split.
     UncheckedBounds,
 }
 
-impl Bug {
-    fn faults(self) -> &'static str {
+impl PlantedBug {
+    fn failpoints(self) -> &'static str {
         match self {
             Self::ReadWithoutLease => "read-without-lease=return",
             Self::ForgottenOutcomes => "outcomes-forgotten=return;answer-lost=5%return",
@@ -33,58 +34,61 @@ impl Bug {
         }
     }
 
-    /// What brings it out.
-    fn brought_out_by(self) -> Fault {
+    /// Returns the fault that exposes the bug.
+    fn trigger(self) -> Fault {
         match self {
-            Self::ReadWithoutLease => Fault::Cut(Cut::LeaderWithRouter(0)),
+            Self::ReadWithoutLease => Fault::Partition(Partition::IsolateLeaderWithRouter(0)),
             Self::ForgottenOutcomes => Fault::Pause(Victim::Leader(0)),
-            Self::UncheckedBounds => Fault::Cut(Cut::PlacementFromRouters),
+            Self::UncheckedBounds => Fault::Partition(Partition::PlacementFromRouters),
         }
     }
 }
 
-/// Whether every one of them is found.
-pub(crate) async fn all_are_found(seed: u64) -> anyhow::Result<bool> {
-    let mut all = true;
-    for bug in Bug::value_variants() {
-        all &= is_found(*bug, seed).await?;
+/// Returns true if every planted bug is detected.
+pub(crate) async fn detect_all(seed: u64) -> anyhow::Result<bool> {
+    let mut all_detected = true;
+    for bug in PlantedBug::value_variants() {
+        all_detected &= detect(*bug, seed).await?;
     }
-    Ok(all)
+    Ok(all_detected)
 }
 
-/// Whether a bug is found, with the fault that brings it out.
-pub(crate) async fn is_found(bug: Bug, seed: u64) -> anyhow::Result<bool> {
-    println!("planted: {bug:?}");
-    let plan = Plan {
-        faults: bug.faults().to_owned(),
-        ..Plan::default()
+/// Enables `bug` and injects the fault that exposes it. Returns true if the checkers detect it.
+pub(crate) async fn detect(bug: PlantedBug, seed: u64) -> anyhow::Result<bool> {
+    println!("planted bug: {bug:?}");
+    let options = NetnsOptions {
+        failpoints: bug.failpoints().to_owned(),
+        ..NetnsOptions::default()
     };
-    let dir = directory(&format!("{seed}-{bug:?}"))?;
-    let mut site = Site::start(Path::new(PROGRAM), &dir, plan).await?;
-    let faults = [1_000, 8_000].map(|at_ms| Planned {
+    let dir = create_run_dir(&format!("{seed}-{bug:?}"))?;
+    let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
+    let faults = [1_000, 8_000].map(|at_ms| ScheduledFault {
         at_ms,
-        lasts_ms: 5_000,
-        fault: bug.brought_out_by(),
+        duration_ms: 5_000,
+        fault: bug.trigger(),
     });
-    let mut is_found = false;
-    // The faults only give the bug its chances: on a machine that is slow just then, one round may have too few.
-    for number in 1..=ROUNDS {
+    let mut detected = false;
+    // A fault only gives the bug a chance to show. On a slow host, one round may not be enough.
+    for number in 1..=MAX_ROUNDS {
         let round = Round {
             number,
             seed: seed + number,
             faults: &faults,
-            changes: bug == Bug::UncheckedBounds,
-            clocks: Clocks::Agree,
-            watched: false,
-            must_make: true,
+            admin_ops: bug == PlantedBug::UncheckedBounds,
+            clocks: ClockMode::Synchronized,
+            with_watchers: false,
+            require_all_faults: true,
         };
-        is_found = round.play(&mut site).await.has_violations();
-        if is_found {
+        detected = round.run(&mut cluster).await.has_violations();
+        if detected {
             break;
         }
     }
-    drop(site);
+    drop(cluster);
     std::fs::remove_dir_all(&dir)?;
-    println!("{bug:?} was {}", if is_found { "found" } else { "NOT found" });
-    Ok(is_found)
+    println!(
+        "{bug:?} was {}",
+        if detected { "detected" } else { "NOT detected" }
+    );
+    Ok(detected)
 }

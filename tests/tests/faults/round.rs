@@ -1,4 +1,5 @@
-//! One round: load, faults and changes; then everything heals, has to recover, and is checked.
+//! One round of a fault test: runs the workload, faults and admin operations, then waits for
+//! recovery and checks the history.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,231 +8,256 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::history::watches::{self, Watch};
-use holdfast_tests::history::{self, Act, History, Outcome};
-use holdfast_tests::nemesis::admin_ops::Made;
-use holdfast_tests::nemesis::{Nemesis, Planned, Summary, admin_ops};
-use holdfast_tests::netns_cluster::Site;
-use holdfast_tests::workload::{Clocks, Load, Recorded};
+use holdfast_tests::history::watches::{self, WatchHistory};
+use holdfast_tests::history::{self, History, KeyOp, WriteOutcome};
+use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
+use holdfast_tests::nemesis::{Nemesis, NemesisSummary, ScheduledFault, admin_ops};
+use holdfast_tests::netns_cluster::NetnsCluster;
+use holdfast_tests::workload::{ClockMode, Recording, Workload};
 use holdfast_tests::{liveness, replica_check};
 
-/// Clients: two groups that share keys.
+/// Number of clients. They form two groups, each of which shares keys.
 const CLIENTS: usize = 16;
 
-/// What is to be done.
+/// The configuration of a round.
 pub(crate) struct Round<'a> {
     pub(crate) number: u64,
     pub(crate) seed: u64,
-    pub(crate) faults: &'a [Planned],
-    pub(crate) changes: bool,
-    /// Whether clocks are set, in this round or in one before it.
-    pub(crate) clocks: Clocks,
-    /// Whether others watch what the clients write.
-    pub(crate) watched: bool,
-    /// Whether a fault that can't be made is a finding.
-    pub(crate) must_make: bool,
+    pub(crate) faults: &'a [ScheduledFault],
+    pub(crate) admin_ops: bool,
+    /// Must be `Skewed` if this round or an earlier one skews any clock.
+    pub(crate) clocks: ClockMode,
+    /// If true, watchers observe the clients' writes.
+    pub(crate) with_watchers: bool,
+    /// If true, a fault that cannot be injected fails the round.
+    pub(crate) require_all_faults: bool,
 }
 
-/// What was done and found.
+/// Statistics and failures of one or more rounds.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct FaultReport {
     rounds: usize,
     faults: usize,
-    missed: usize,
+    skipped: usize,
     operations: usize,
     unknown: usize,
     pages: usize,
-    /// Changes that watchers were told, and in how many watches.
-    told: usize,
+    /// Number of events that watchers received.
+    watch_events: usize,
     watches: usize,
     keys: usize,
     searched: usize,
     statuses: BTreeMap<u16, usize>,
-    changes: Made,
+    admin_ops: AdminOpCounts,
     writable_after: Duration,
     replicated_after: Duration,
-    /// What the checkers found.
+    /// Number of violations that the history checkers found.
     violations: usize,
-    /// All that is wrong.
-    pub(crate) findings: Vec<String>,
+    /// All failures, including those violations.
+    pub(crate) failures: Vec<String>,
 }
 
 impl Round<'_> {
-    /// Plays it on a site. What goes wrong on the way is a finding.
-    pub(crate) async fn play(&self, site: &mut Site) -> Report {
-        let mut report = Report {
+    /// Runs the round on `cluster`. Any error is reported as a failure.
+    pub(crate) async fn run(&self, cluster: &mut NetnsCluster) -> FaultReport {
+        let mut report = FaultReport {
             rounds: 1,
-            ..Report::default()
+            ..FaultReport::default()
         };
-        if let Err(error) = self.play_into(site, &mut report).await {
-            report.findings.push(format!("{error:#}"));
+        if let Err(error) = self.try_run(cluster, &mut report).await {
+            report.failures.push(format!("{error:#}"));
         }
-        report.findings.extend(site.complaints());
+        report.failures.extend(cluster.log_errors());
         println!("round {}: {report}", self.number);
         report
     }
 
-    async fn play_into(&self, site: &mut Site, report: &mut Report) -> anyhow::Result<()> {
-        let mut load = Load::start(site.routers(), CLIENTS, self.seed, self.number, self.clocks);
-        if self.watched {
-            load.watch(self.seed);
+    async fn try_run(
+        &self,
+        cluster: &mut NetnsCluster,
+        report: &mut FaultReport,
+    ) -> anyhow::Result<()> {
+        let mut workload = Workload::start(
+            cluster.router_urls(),
+            CLIENTS,
+            self.seed,
+            self.number,
+            self.clocks,
+        );
+        if self.with_watchers {
+            workload.start_watchers(self.seed);
         }
-        load.progress(100, Duration::from_secs(30)).await?;
-        let stop = Arc::new(AtomicBool::new(!self.changes));
-        let changing = tokio::spawn(admin_ops::make(site.admins(), self.seed, stop.clone()));
-        let performed = Nemesis::new(site)
-            .run(self.faults, |what| println!("{what}"))
+        workload
+            .wait_for_progress(100, Duration::from_secs(30))
+            .await?;
+        let stop = Arc::new(AtomicBool::new(!self.admin_ops));
+        let admin_ops_task =
+            tokio::spawn(admin_ops::run(cluster.admins(), self.seed, stop.clone()));
+        let summary = Nemesis::new(cluster)
+            .run(self.faults, |description| println!("{description}"))
             .await;
         stop.store(true, Ordering::Relaxed);
-        let recovered = liveness::writable(&site.routers()).await;
-        report.changes = changing.await?;
-        let replicated = liveness::replicated(&site.admin()).await;
-        let mut stopped = load.stop().await?;
-        let compared = replica_check::read_each(&site.admin(), &mut stopped).await;
-        stopped.hear_out().await;
-        // What was recorded is checked whatever else went wrong.
-        self.check(site, stopped.recorded(), report)?;
-        let mut lasted = |healed: anyhow::Result<Duration>| {
-            let finding = healed.as_ref().err().map(|error| format!("{error:#}"));
-            report.findings.extend(finding);
-            healed.unwrap_or_default()
+        let writable = liveness::wait_writable(&cluster.router_urls()).await;
+        report.admin_ops = admin_ops_task.await?;
+        let replicated = liveness::wait_replicated(&cluster.admin()).await;
+        let mut stopped = workload.stop().await?;
+        let compared = replica_check::verify_each_replica(&cluster.admin(), &mut stopped).await;
+        stopped.drain_watchers().await;
+        // Check the history even if something else failed.
+        self.check(cluster, stopped.into_recording(), report)?;
+        let mut recovery_time = |result: anyhow::Result<Duration>| {
+            let failure = result.as_ref().err().map(|error| format!("{error:#}"));
+            report.failures.extend(failure);
+            result.unwrap_or_default()
         };
-        (report.writable_after, report.replicated_after) = (lasted(recovered), lasted(replicated));
+        (report.writable_after, report.replicated_after) =
+            (recovery_time(writable), recovery_time(replicated));
         if let Err(error) = compared {
-            report.findings.push(format!("{error:#}"));
+            report.failures.push(format!("{error:#}"));
         }
-        let Summary {
+        let NemesisSummary {
             faults,
-            missed,
+            skipped,
             survived_failed_syncs,
-        } = performed?;
-        (report.faults, report.missed) = (faults, missed);
+        } = summary?;
+        (report.faults, report.skipped) = (faults, skipped);
         ensure!(
-            missed == 0 || !self.must_make,
-            "{missed} faults could not be made"
+            skipped == 0 || !self.require_all_faults,
+            "{skipped} faults could not be injected"
         );
         ensure!(
             survived_failed_syncs == 0,
-            "a store whose fsync failed went on {survived_failed_syncs} times"
+            "a store kept running after a failed fsync ({survived_failed_syncs} times)"
         );
         Ok(())
     }
 
-    fn check(&self, site: &Site, recorded: Recorded, report: &mut Report) -> anyhow::Result<()> {
-        let Recorded {
+    fn check(
+        &self,
+        cluster: &NetnsCluster,
+        recording: Recording,
+        report: &mut FaultReport,
+    ) -> anyhow::Result<()> {
+        let Recording {
             history,
             statuses,
             unexpected,
-        } = recorded;
-        let verdict = history::check(&history);
+        } = recording;
+        let result = history::check(&history);
         report.operations = history.events.len();
         report.unknown = history
             .events
             .iter()
-            .filter(|event| is_unknown(&event.act))
+            .filter(|event| is_unknown(&event.op))
             .count();
         report.pages = history.pages.len();
-        (report.keys, report.searched) = (verdict.keys, verdict.searched);
+        (report.keys, report.searched) = (result.keys, result.searched);
         report.statuses = statuses;
-        report.violations = verdict.violations.len();
-        let violations = verdict.violations.iter().map(ToString::to_string);
-        report.findings.extend(violations.chain(unexpected));
-        let unheard = watches::check(&history);
-        report.findings.extend(unheard.iter().map(ToString::to_string));
-        report.told = history.watches.iter().map(Watch::changes).sum();
+        report.violations = result.violations.len();
+        let violations = result.violations.iter().map(ToString::to_string);
+        report.failures.extend(violations.chain(unexpected));
+        let watch_violations = watches::check(&history);
+        report
+            .failures
+            .extend(watch_violations.iter().map(ToString::to_string));
+        report.watch_events = history.watches.iter().map(WatchHistory::event_count).sum();
         report.watches = history.watches.len();
-        if !report.findings.is_empty() {
-            keep(&history, site, self.number)?;
+        if !report.failures.is_empty() {
+            save_history(&history, cluster, self.number)?;
         }
         Ok(())
     }
 }
 
-fn is_unknown(act: &Act) -> bool {
+fn is_unknown(op: &KeyOp) -> bool {
     matches!(
-        act,
-        Act::Write {
-            outcome: Outcome::Maybe,
+        op,
+        KeyOp::Write {
+            outcome: WriteOutcome::Unknown,
             ..
-        } | Act::Delete {
-            outcome: Outcome::Maybe,
+        } | KeyOp::Delete {
+            outcome: WriteOutcome::Unknown,
             ..
         }
     )
 }
 
-fn keep(history: &History, site: &Site, round: u64) -> anyhow::Result<()> {
-    let path = site.dir().join(format!("history-{round}.json"));
-    Ok(serde_json::to_writer(std::fs::File::create(path)?, history)?)
+fn save_history(history: &History, cluster: &NetnsCluster, round: u64) -> anyhow::Result<()> {
+    let path = cluster.dir().join(format!("history-{round}.json"));
+    Ok(serde_json::to_writer(
+        std::fs::File::create(path)?,
+        history,
+    )?)
 }
 
-impl Report {
-    /// Whether the checkers found something in what clients were told.
+impl FaultReport {
+    /// Returns true if the history checkers found a violation.
     pub(crate) fn has_violations(&self) -> bool {
         self.violations > 0
     }
 
-    /// Takes another round in.
-    pub(crate) fn add(&mut self, other: Report) {
+    /// Adds the results of another round.
+    pub(crate) fn merge(&mut self, other: FaultReport) {
         self.rounds += other.rounds;
         self.faults += other.faults;
-        self.missed += other.missed;
+        self.skipped += other.skipped;
         self.operations += other.operations;
         self.unknown += other.unknown;
         self.pages += other.pages;
-        self.told += other.told;
+        self.watch_events += other.watch_events;
         self.watches += other.watches;
         self.keys += other.keys;
         self.searched += other.searched;
         for (status, count) in other.statuses {
             *self.statuses.entry(status).or_default() += count;
         }
-        for (kind, (asked, done)) in other.changes {
-            let sum = self.changes.entry(kind).or_default();
-            *sum = (sum.0 + asked, sum.1 + done);
+        for (kind, (requested, completed)) in other.admin_ops {
+            let sum = self.admin_ops.entry(kind).or_default();
+            *sum = (sum.0 + requested, sum.1 + completed);
         }
         self.writable_after = self.writable_after.max(other.writable_after);
         self.replicated_after = self.replicated_after.max(other.replicated_after);
         self.violations += other.violations;
-        self.findings.extend(other.findings);
+        self.failures.extend(other.failures);
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for FaultReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             formatter,
-            "{} rounds, {} faults ({} could not be made), changes (done of asked): {}",
+            "{} rounds, {} faults ({} skipped), admin operations completed: {}",
             self.rounds,
             self.faults,
-            self.missed,
-            self.changes
+            self.skipped,
+            self.admin_ops
                 .iter()
-                .map(|(kind, (asked, done))| format!("{done} of {asked} {kind}s"))
+                .map(|(kind, (requested, completed))| format!("{completed} of {requested} {kind}s"))
                 .collect::<Vec<_>>()
                 .join(", ")
         )?;
         writeln!(
             formatter,
-            "  {} operations ({} of unknown outcome) and {} pages of scans, answers by status {:?}",
+            "  {} operations ({} with unknown outcome), {} scan pages, responses by status {:?}",
             self.operations, self.unknown, self.pages, self.statuses
         )?;
         writeln!(
             formatter,
-            "  {} changes told to watchers, in {} watches",
-            self.told, self.watches
+            "  {} events in {} watches",
+            self.watch_events, self.watches
         )?;
         writeln!(
             formatter,
-            "  {} keys checked by revision, {} searched; writable {:.1} s and replicated {:.1} s after the last fault, at worst",
+            "  {} keys checked by revision, {} by search; worst recovery after the last fault: \
+             writable in {:.1} s, fully replicated in {:.1} s",
             self.keys,
             self.searched,
             self.writable_after.as_secs_f64(),
             self.replicated_after.as_secs_f64()
         )?;
-        write!(formatter, "  {} findings", self.findings.len())?;
-        for finding in self.findings.iter().take(20) {
-            write!(formatter, "\n    {finding}")?;
+        write!(formatter, "  {} failures", self.failures.len())?;
+        for failure in self.failures.iter().take(20) {
+            write!(formatter, "\n    {failure}")?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Processor time: by process, from `/proc/PID/stat`, and of the whole machine, from `/proc/stat`.
+//! CPU time per process, from `/proc/PID/stat`, and for the whole machine, from `/proc/stat`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,55 +6,56 @@ use std::{fs, io};
 
 use anyhow::Context;
 
-/// Processes to account for, by name.
+/// PIDs of the processes to measure, by name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Processes(pub(crate) BTreeMap<String, u32>);
 
-/// Processor time used so far, by name.
+/// Cumulative CPU time, by process name.
 #[derive(Clone, Debug)]
-pub(crate) struct Usage(BTreeMap<String, Duration>);
+pub(crate) struct CpuUsage(BTreeMap<String, Duration>);
 
 impl Processes {
-    /// What each has used since it was started.
-    pub(crate) fn usage(&self) -> anyhow::Result<Usage> {
-        let used = self.0.iter().map(|(name, pid)| {
-            let used = used_by(&pid.to_string())
-                .with_context(|| format!("cannot account for {name}, process {pid}"))?;
-            Ok((name.clone(), used))
+    /// Returns the CPU time of each process since it started.
+    pub(crate) fn usage(&self) -> anyhow::Result<CpuUsage> {
+        let cpu_time = self.0.iter().map(|(name, pid)| {
+            let cpu_time = process_cpu_time(&pid.to_string())
+                .with_context(|| format!("cannot read CPU time of {name} (pid {pid})"))?;
+            Ok((name.clone(), cpu_time))
         });
-        used.collect::<anyhow::Result<_>>().map(Usage)
+        cpu_time.collect::<anyhow::Result<_>>().map(CpuUsage)
     }
 }
 
-impl Usage {
-    /// What each used from `earlier` to this.
+impl CpuUsage {
+    /// Returns the CPU time that each process used since `earlier`.
     pub(crate) fn since(&self, earlier: &Self) -> BTreeMap<String, Duration> {
-        let spent = |(name, used): (&String, &Duration)| {
+        let delta = |(name, cpu_time): (&String, &Duration)| {
             (
                 name.clone(),
-                used.saturating_sub(earlier.0.get(name).copied().unwrap_or_default()),
+                cpu_time.saturating_sub(earlier.0.get(name).copied().unwrap_or_default()),
             )
         };
-        self.0.iter().map(spent).collect()
+        self.0.iter().map(delta).collect()
     }
 }
 
-/// What this process has used, with all its threads, those that ended included.
-pub(crate) fn used_by_self() -> anyhow::Result<Duration> {
-    Ok(used_by("self")?)
+/// Returns the CPU time of this process, including threads that have exited.
+pub(crate) fn self_cpu_time() -> anyhow::Result<Duration> {
+    Ok(process_cpu_time("self")?)
 }
 
-/// What all processes of the machine have used since it was started, and the kernel on behalf of none.
-pub(crate) fn used_by_machine() -> anyhow::Result<Duration> {
+/// Returns the machine's CPU time since boot, including kernel time not attributed to any process.
+pub(crate) fn machine_cpu_time() -> anyhow::Result<Duration> {
     let stat = fs::read_to_string("/proc/stat")?;
     Ok(from_ticks(
-        busy_ticks(&stat).context("cannot understand /proc/stat")?,
+        busy_ticks(&stat).context("cannot parse /proc/stat")?,
     ))
 }
 
-fn used_by(pid: &str) -> io::Result<Duration> {
+fn process_cpu_time(pid: &str) -> io::Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let ticks = ticks(&stat).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, stat.clone()))?;
+    let ticks = process_ticks(&stat)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, stat.clone()))?;
     Ok(from_ticks(ticks))
 }
 
@@ -62,7 +63,8 @@ fn from_ticks(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// All that the first line of `/proc/stat` counts as work: user, nice, system, (idle, iowait,) irq, softirq and steal.
+/// Sums the busy ticks in the first line of `/proc/stat`: user, nice, system, irq, softirq and
+/// steal. Skips idle and iowait.
 fn busy_ticks(stat: &str) -> Option<u64> {
     let mut fields = stat
         .lines()
@@ -70,21 +72,22 @@ fn busy_ticks(stat: &str) -> Option<u64> {
         .strip_prefix("cpu ")?
         .split_ascii_whitespace();
     let mut sum = 0;
-    for place in 0..8 {
+    for position in 0..8 {
         let ticks: u64 = fields.next()?.parse().ok()?;
-        if !matches!(place, 3 | 4) {
+        if !matches!(position, 3 | 4) {
             sum += ticks;
         }
     }
     Some(sum)
 }
 
-/// User and system time in a line of `/proc/PID/stat`, in clock ticks. The name, second of the fields, may hold anything, even
-/// spaces and parentheses: the others are counted from its last closing one.
-fn ticks(stat: &str) -> Option<u64> {
+/// Returns user plus system time from a `/proc/PID/stat` line, in clock ticks. The second field,
+/// the process name, may contain spaces and parentheses, so fields are counted from the last
+/// closing parenthesis.
+fn process_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace();
-    // The third field comes next; user time is the fourteenth.
+    // The next field is number 3; user time is number 14.
     let user: u64 = fields.nth(11)?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     user.checked_add(system)
@@ -95,41 +98,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_is_found_whatever_the_name() {
+    fn ticks_are_parsed_for_any_process_name() {
         let fields = "S 1 10 10 0 -1 4194560 900 0 3 0 250 50 7 8 20 0 9 0 1234 1000 200";
-        assert_eq!(ticks(&format!("10 (etcd) {fields}")), Some(300));
-        assert_eq!(ticks(&format!("10 (a) b (c)) {fields}")), Some(300));
-        assert_eq!(ticks("10 (etcd) S 1 2"), None);
-        assert_eq!(ticks(""), None);
+        assert_eq!(process_ticks(&format!("10 (etcd) {fields}")), Some(300));
+        assert_eq!(process_ticks(&format!("10 (a) b (c)) {fields}")), Some(300));
+        assert_eq!(process_ticks("10 (etcd) S 1 2"), None);
+        assert_eq!(process_ticks(""), None);
     }
 
     #[test]
-    fn the_machine_is_busy_with_all_but_idling() {
+    fn busy_ticks_exclude_idle_and_iowait() {
         assert_eq!(
             busy_ticks("cpu  10 20 30 4000 5000 1 2 3 0 0\ncpu0 1 2 3 4 5 6 7 8 0 0\n"),
             Some(66)
         );
         assert_eq!(busy_ticks("cpu0 10 20 30 4000 5000 1 2 3 0 0"), None);
-        assert!(used_by_machine().expect("linux") >= used_by_self().expect("linux"));
+        assert!(machine_cpu_time().expect("read /proc") >= self_cpu_time().expect("read /proc"));
     }
 
     #[test]
-    fn this_process_uses_time() {
-        let before = used_by_self().expect("linux");
+    fn own_cpu_time_advances() {
+        let before = self_cpu_time().expect("read /proc");
         let mut sum = 0u64;
-        while used_by_self().expect("linux") == before {
-            sum = (0..100_000).fold(sum, |sum, number| std::hint::black_box(sum.wrapping_add(number)));
+        while self_cpu_time().expect("read /proc") == before {
+            sum = (0..100_000).fold(sum, |sum, number| {
+                std::hint::black_box(sum.wrapping_add(number))
+            });
         }
     }
 
     #[test]
-    fn usage_is_the_difference() {
+    fn since_returns_the_difference() {
         let usage = |millis| {
-            Usage(BTreeMap::from([(
+            CpuUsage(BTreeMap::from([(
                 "store".to_owned(),
                 Duration::from_millis(millis),
             )]))
         };
-        assert_eq!(usage(500).since(&usage(200))["store"], Duration::from_millis(300));
+        assert_eq!(
+            usage(500).since(&usage(200))["store"],
+            Duration::from_millis(300)
+        );
     }
 }

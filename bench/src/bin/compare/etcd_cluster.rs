@@ -1,4 +1,4 @@
-//! Three etcd members on this machine, with etcd's own defaults and every write synced.
+//! A local three-member etcd cluster with default settings, which fsync every write.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use holdfast_bench::Target;
-use holdfast_bench::etcd::Endpoint;
+use holdfast_bench::etcd::EtcdTarget;
 
 use crate::cpu::Processes;
 use crate::ports;
-use crate::rounds::{Contender, System};
-use crate::supervisor::Fleet;
+use crate::rounds::{System, TestCluster};
+use crate::supervisor::Supervisor;
 
 const MEMBERS: usize = 3;
-/// How long the members may take to elect a leader.
+/// Timeout for the first leader election.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running cluster.
 pub(crate) struct EtcdCluster {
@@ -24,7 +24,7 @@ pub(crate) struct EtcdCluster {
     leader_url: String,
 }
 
-struct Member {
+struct EtcdMember {
     name: String,
     client_url: String,
     peer_url: String,
@@ -32,46 +32,51 @@ struct Member {
 
 impl EtcdCluster {
     /// Starts the members and waits until they agree on a leader.
-    pub(crate) async fn start(fleet: &Fleet, program: &Path) -> anyhow::Result<Self> {
-        let ports = ports::free(2 * MEMBERS)?;
+    pub(crate) async fn start(supervisor: &Supervisor, program: &Path) -> anyhow::Result<Self> {
+        let ports = ports::find_free(2 * MEMBERS)?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let members: Vec<_> = (1..=MEMBERS)
             .zip(ports.chunks_exact(2))
-            .map(|(number, ports)| Member {
+            .map(|(number, ports)| EtcdMember {
                 name: format!("etcd-{number}"),
                 client_url: url(ports[0]),
                 peer_url: url(ports[1]),
             })
             .collect();
-        let everyone: Vec<_> = members
+        let initial_cluster: Vec<_> = members
             .iter()
             .map(|member| format!("{}={}", member.name, member.peer_url))
             .collect();
-        let everyone = everyone.join(",");
+        let initial_cluster = initial_cluster.join(",");
 
         let mut processes = Processes::default();
         for member in &members {
-            let pid = fleet.spawn(
+            let pid = supervisor.spawn(
                 &member.name,
-                &mut member.command(program, fleet.scratch(), &everyone),
+                &mut member.command(program, supervisor.scratch(), &initial_cluster),
             )?;
             processes.0.insert(member.name.clone(), pid);
         }
         Ok(Self {
             processes,
-            leader_url: await_leader(&members, fleet).await?,
+            leader_url: wait_for_leader(&members, supervisor).await?,
         })
     }
 
-    /// The leader's client URL.
+    /// Returns the leader's client URL.
     pub(crate) fn leader(&self) -> &str {
         &self.leader_url
     }
 
-    /// The cluster as one side of the comparison. The load goes to the leader, which spares etcd the hop from a follower.
-    pub(crate) fn contender(self, clients_per_connection: usize) -> anyhow::Result<Contender> {
-        let endpoint = Endpoint::new(&self.leader_url)?.with_clients_per_connection(clients_per_connection);
-        Ok(Contender {
+    /// Returns the cluster as one side of the comparison. Load goes to the leader, which saves etcd
+    /// the hop from a follower.
+    pub(crate) fn into_test_cluster(
+        self,
+        clients_per_connection: usize,
+    ) -> anyhow::Result<TestCluster> {
+        let endpoint =
+            EtcdTarget::new(&self.leader_url)?.with_clients_per_connection(clients_per_connection);
+        Ok(TestCluster {
             system: System::Etcd,
             target: Target::Etcd(endpoint),
             servers: self.processes,
@@ -79,8 +84,8 @@ impl EtcdCluster {
     }
 }
 
-impl Member {
-    fn command(&self, program: &Path, scratch: &Path, everyone: &str) -> Command {
+impl EtcdMember {
+    fn command(&self, program: &Path, scratch: &Path, initial_cluster: &str) -> Command {
         let mut command = Command::new(program);
         command
             .args(["--name", &self.name])
@@ -98,36 +103,44 @@ impl Member {
                 "--initial-advertise-peer-urls",
                 &self.peer_url,
             ])
-            .args(["--initial-cluster", everyone, "--initial-cluster-state", "new"])
+            .args([
+                "--initial-cluster",
+                initial_cluster,
+                "--initial-cluster-state",
+                "new",
+            ])
             .args([
                 "--initial-cluster-token",
                 "holdfast-compare",
                 "--log-level",
                 "error",
             ])
-            // The largest size that etcd supports: no run may end in its "no space" alarm.
+            // The largest quota that etcd supports, so that no run triggers its NOSPACE alarm.
             .args(["--quota-backend-bytes", "8589934592"]);
         command
     }
 }
 
-/// The client URL of the member that all take for the leader.
-async fn await_leader(members: &[Member], fleet: &Fleet) -> anyhow::Result<String> {
+/// Waits until all members agree on a leader and returns its client URL.
+async fn wait_for_leader(
+    members: &[EtcdMember],
+    supervisor: &Supervisor,
+) -> anyhow::Result<String> {
     let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
-        fleet.check()?;
+        supervisor.check()?;
         if let Some(leader) = agreed_leader(members).await? {
             return Ok(leader);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     bail!("etcd has no leader after {} s", START_TIMEOUT.as_secs());
 }
 
-async fn agreed_leader(members: &[Member]) -> anyhow::Result<Option<String>> {
+async fn agreed_leader(members: &[EtcdMember]) -> anyhow::Result<Option<String>> {
     let (mut leader_id, mut leader_url) = (None, None);
     for member in members {
-        let Ok(status) = Endpoint::new(&member.client_url)?.status().await else {
+        let Ok(status) = EtcdTarget::new(&member.client_url)?.status().await else {
             return Ok(None);
         };
         if status.leader == 0 || *leader_id.get_or_insert(status.leader) != status.leader {

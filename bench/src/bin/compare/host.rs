@@ -1,4 +1,5 @@
-//! What the comparison ran on: figures mean little without it, least of all those of the disk.
+//! Description of the benchmark machine. Results mean little without it, especially without the
+//! fsync latency.
 
 use std::io::Write;
 use std::path::Path;
@@ -7,34 +8,35 @@ use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
 
-/// Syncs timed.
-const PROBES: usize = 200;
-/// Bytes appended before each.
+/// Number of fsyncs to time.
+const FSYNC_PROBES: usize = 200;
+/// Bytes appended before each fsync.
 const PROBE_BYTES: usize = 4096;
-/// What `statfs` calls a file system in memory.
-const TMPFS: i64 = 0x0102_1994;
+/// File system type that `statfs` reports for tmpfs.
+const TMPFS_MAGIC: i64 = 0x0102_1994;
 
 /// The machine and its disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Host {
-    processor: String,
+pub(crate) struct HostInfo {
+    cpu_model: String,
     cores: usize,
     memory_gib: f64,
     kernel: String,
     /// Median time to append 4 KiB and `fdatasync`, in microseconds.
     sync_p50_us: u128,
-    /// 99th percentile of the same.
+    /// p99 of the same measurement.
     sync_p99_us: u128,
-    /// Whether the directory is in memory, where a sync is free and the comparison says nothing of durability.
+    /// True if the directory is on tmpfs, where fsync is free and the results do not reflect the
+    /// cost of durability.
     in_memory: bool,
 }
 
-impl Host {
-    /// Some machine.
+impl HostInfo {
+    /// Returns a fake machine description.
     #[cfg(test)]
     pub(crate) fn for_tests() -> Self {
         Self {
-            processor: "abacus".to_owned(),
+            cpu_model: "test CPU".to_owned(),
             cores: 2,
             memory_gib: 1.0,
             kernel: "6.1".to_owned(),
@@ -44,28 +46,29 @@ impl Host {
         }
     }
 
-    /// Describes this machine, and the disk under `directory`.
+    /// Describes this machine and the disk that holds `directory`.
     pub(crate) fn describe(directory: &Path) -> anyhow::Result<Self> {
-        let mut syncs = time_syncs(&directory.join("sync-probe"))?;
-        syncs.sort_unstable();
+        let mut latencies = measure_fsyncs(&directory.join("sync-probe"))?;
+        latencies.sort_unstable();
         Ok(Self {
-            processor: field("/proc/cpuinfo", "model name").unwrap_or_else(|| "unknown processor".to_owned()),
+            cpu_model: proc_field("/proc/cpuinfo", "model name")
+                .unwrap_or_else(|| "unknown CPU".to_owned()),
             cores: std::thread::available_parallelism()?.get(),
             memory_gib: memory_kib().unwrap_or_default() / (1 << 20) as f64,
             kernel: fs::read_to_string("/proc/sys/kernel/osrelease")?
                 .trim()
                 .to_owned(),
-            sync_p50_us: syncs[PROBES / 2],
-            sync_p99_us: syncs[PROBES * 99 / 100],
-            in_memory: rustix::fs::statfs(directory)?.f_type as i64 == TMPFS,
+            sync_p50_us: latencies[FSYNC_PROBES / 2],
+            sync_p99_us: latencies[FSYNC_PROBES * 99 / 100],
+            in_memory: rustix::fs::statfs(directory)?.f_type as i64 == TMPFS_MAGIC,
         })
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for HostInfo {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            processor,
+            cpu_model,
             cores,
             memory_gib,
             kernel,
@@ -75,7 +78,7 @@ impl fmt::Display for Host {
         } = self;
         write!(
             formatter,
-            "{cores} cores of {processor}, {memory_gib:.1} GiB, Linux {kernel}; "
+            "{cores} cores of {cpu_model}, {memory_gib:.1} GiB, Linux {kernel}; "
         )?;
         write!(
             formatter,
@@ -84,37 +87,37 @@ impl fmt::Display for Host {
         if *in_memory {
             write!(
                 formatter,
-                "\nwarning: the data is kept in memory (tmpfs), where a sync costs nothing: name a disk with --dir"
+                "\nwarning: data is on tmpfs, where fsync is free; use --dir to select a disk"
             )?;
         }
         Ok(())
     }
 }
 
-/// Microseconds of each of [`PROBES`] appends with `fdatasync`.
-fn time_syncs(path: &Path) -> std::io::Result<Vec<u128>> {
+/// Times [`FSYNC_PROBES`] appends with `fdatasync`, in microseconds.
+fn measure_fsyncs(path: &Path) -> std::io::Result<Vec<u128>> {
     let mut file = fs::File::create(path)?;
-    let mut syncs = Vec::with_capacity(PROBES);
-    for _ in 0..PROBES {
+    let mut latencies = Vec::with_capacity(FSYNC_PROBES);
+    for _ in 0..FSYNC_PROBES {
         let start = Instant::now();
         file.write_all(&[0x5a; PROBE_BYTES])?;
         file.sync_data()?;
-        syncs.push(start.elapsed().as_micros());
+        latencies.push(start.elapsed().as_micros());
     }
     fs::remove_file(path)?;
-    Ok(syncs)
+    Ok(latencies)
 }
 
 fn memory_kib() -> Option<f64> {
-    field("/proc/meminfo", "MemTotal")?
+    proc_field("/proc/meminfo", "MemTotal")?
         .split(' ')
         .next()?
         .parse()
         .ok()
 }
 
-/// The value of the first line `NAME : VALUE`.
-fn field(file: &str, name: &str) -> Option<String> {
+/// Returns the value of the first `NAME : VALUE` line in `file`.
+fn proc_field(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     let line = text.lines().find(|line| line.starts_with(name))?;
     Some(line.split_once(':')?.1.trim().to_owned())

@@ -1,11 +1,12 @@
-//! Free loopback ports. Nothing reserves them from other programs: one may take a port between finding and use, and the start fails.
+//! Finds free loopback ports. They are not reserved against other programs: if one takes a port
+//! before it is used, startup fails.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 
-/// As many free ports as asked, each chosen by the system.
-pub(crate) fn free(count: usize) -> io::Result<Vec<u16>> {
-    // All stay bound until all are found, so that no port is found twice.
+/// Returns `count` free ports chosen by the OS.
+pub(crate) fn find_free(count: usize) -> io::Result<Vec<u16>> {
+    // Keep all listeners bound until the end, so that no port is returned twice.
     let listeners = (0..count)
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
         .collect::<Result<Vec<_>, _>>()?;
@@ -15,28 +16,28 @@ pub(crate) fn free(count: usize) -> io::Result<Vec<u16>> {
         .collect()
 }
 
-/// Neighbouring free ports that nobody else is given who looks for some in the same way, for as long as this lives. The last is not for use:
-/// it is what shows that they are taken.
-pub(crate) struct Stretch {
-    /// The first of them.
+/// A block of consecutive free ports. While this value lives, other callers of [`reserve_block`] do
+/// not get the same block. The last port stays bound to mark the reservation and must not be used.
+pub(crate) struct PortBlock {
+    /// The first port of the block.
     pub(crate) base: u16,
-    _claim: TcpListener,
+    _reservation: TcpListener,
 }
 
-/// The first `length` free ports in a row, below the range that systems hand out to clients.
-pub(crate) fn free_stretch(length: u16) -> io::Result<Stretch> {
+/// Reserves the first block of `length` consecutive free ports below the ephemeral port range.
+pub(crate) fn reserve_block(length: u16) -> io::Result<PortBlock> {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    let claim = |base: u16| {
+    let try_reserve = |base: u16| {
         let last = base + length.max(1) - 1;
-        let _claim = bind(last).ok()?;
+        let _reservation = bind(last).ok()?;
         let is_free = (base..last).all(|port| bind(port).is_ok());
-        is_free.then_some(Stretch { base, _claim })
+        is_free.then_some(PortBlock { base, _reservation })
     };
     let mut candidates = (10_000..30_000).step_by(usize::from(length.max(1)));
-    candidates.find_map(claim).ok_or_else(|| {
+    candidates.find_map(try_reserve).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrInUse,
-            format!("no {length} free ports in a row"),
+            format!("cannot find {length} consecutive free ports"),
         )
     })
 }
@@ -47,26 +48,29 @@ mod tests {
 
     #[test]
     fn ports_are_distinct() {
-        let mut ports = free(20).expect("free ports");
+        let mut ports = find_free(20).expect("find free ports");
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 20);
     }
 
     #[test]
-    fn a_stretch_avoids_ports_in_use() {
-        let stretch = free_stretch(10).expect("free ports");
-        let base = stretch.base;
-        let _taken = TcpListener::bind((Ipv4Addr::LOCALHOST, base + 5)).expect("it was free");
-        drop(stretch);
-        assert_ne!(free_stretch(10).expect("free ports").base, base);
+    fn block_avoids_ports_in_use() {
+        let block = reserve_block(10).expect("find free ports");
+        let base = block.base;
+        let _listener =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, base + 5)).expect("bind a port of the block");
+        drop(block);
+        assert_ne!(reserve_block(10).expect("find free ports").base, base);
     }
 
     #[test]
-    fn a_stretch_is_given_out_once() {
-        let stretches: Vec<_> = (0..5).map(|_| free_stretch(10).expect("free ports")).collect();
-        let mut bases: Vec<_> = stretches.iter().map(|stretch| stretch.base).collect();
+    fn block_is_reserved_only_once() {
+        let blocks: Vec<_> = (0..5)
+            .map(|_| reserve_block(10).expect("find free ports"))
+            .collect();
+        let mut bases: Vec<_> = blocks.iter().map(|block| block.base).collect();
         bases.dedup();
-        assert_eq!(bases.len(), stretches.len());
+        assert_eq!(bases.len(), blocks.len());
     }
 }

@@ -1,4 +1,4 @@
-//! What a comparison leaves in a file: enough to say later what was measured, when, and on what.
+//! The JSON result file of a comparison. Records what was measured, when, and on which machine.
 
 use std::fs;
 use std::path::Path;
@@ -7,60 +7,61 @@ use std::process::Command;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-use crate::host::Host;
-use crate::rounds::Run;
+use crate::host::HostInfo;
+use crate::rounds::RunResult;
 use crate::summary::Summary;
 
-/// The length of values where nothing else is said.
-pub(crate) const USUAL_VALUE_BYTES: usize = 128;
+/// Default value size, in bytes.
+pub(crate) const DEFAULT_VALUE_BYTES: usize = 128;
 
-/// A comparison and what it found.
+/// The parameters and results of a comparison.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Results {
-    /// The day, `2026-12-20`, in universal time.
+pub(crate) struct ComparisonResults {
+    /// UTC date, such as `2026-12-20`.
     pub(crate) date: String,
     /// The commit and Cargo profile of the measured binary.
     pub(crate) build: String,
-    pub(crate) host: Host,
-    /// Ranges that Holdfast's keys were in.
+    pub(crate) host: HostInfo,
+    /// Number of Holdfast ranges.
     pub(crate) ranges: u32,
-    /// Ranges that the baseline's keys were in, if that was told.
+    /// Number of ranges of the baseline, if specified.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) baseline_ranges: Option<u32>,
-    /// The length of the values, if it was not [the usual one](USUAL_VALUE_BYTES).
+    /// Value size in bytes, if it differs from [the default](DEFAULT_VALUE_BYTES).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value_bytes: Option<usize>,
-    /// Operations a second that were due, in an open loop.
+    /// Target rate of an open loop, in operations per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rate: Option<f64>,
     pub(crate) summary: Summary,
-    /// Every run, for whoever wants to reckon for themselves.
+    /// Raw data of every run, for further analysis.
     #[serde(skip_deserializing)]
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<RunResult>,
 }
 
-impl Results {
-    /// Writes them to a file.
+impl ComparisonResults {
+    /// Writes the results to `file` as JSON.
     pub(crate) fn write(&self, file: &Path) -> anyhow::Result<()> {
         let mut text = serde_json::to_vec(self)?;
         text.push(b'\n');
         fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Reads what [`Results::write`] wrote, but for the runs.
+    /// Reads a file written by [`ComparisonResults::write`], skipping the runs.
     pub(crate) fn read(file: &Path) -> anyhow::Result<Self> {
         let text = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
         serde_json::from_slice(&text).with_context(|| {
             format!(
-                "{} is not what `compare --json` of this version writes",
+                "{} is not a result file from this version of `compare --json`",
                 file.display()
             )
         })
     }
 }
 
-/// The commit that the sources here are at, with `-dirty` if they differ from it; `unknown` outside a repository.
-pub(crate) fn commit_here() -> String {
+/// Returns the current git commit, with `-dirty` if the work tree is modified, or `unknown` outside
+/// a repository.
+pub(crate) fn current_commit() -> String {
     Command::new("git")
         .args(["describe", "--always", "--dirty", "--exclude=*"])
         .output()

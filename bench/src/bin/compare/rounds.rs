@@ -1,4 +1,4 @@
-//! The measuring: every case on every system, round after round.
+//! Measurement loop: runs every case on every system for several rounds.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,54 +6,57 @@ use std::time::{Duration, Instant};
 use holdfast_bench::{Report, Target, Workload, run as run_load};
 use serde::{Deserialize, Serialize};
 
-use crate::cpu::{Processes, Usage, used_by_machine, used_by_self};
-use crate::supervisor::Fleet;
+use crate::cpu::{CpuUsage, Processes, machine_cpu_time, self_cpu_time};
+use crate::supervisor::Supervisor;
 
-/// The systems compared.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, clap::ValueEnum)]
+/// A system under comparison.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum System {
-    /// The system of this repository.
+    /// Holdfast, as built from this repository.
     Holdfast,
-    /// The peer.
+    /// etcd, the default reference system.
     Etcd,
-    /// Another build of Holdfast, for what a change to it gains or costs. Asked for by naming it.
+    /// Another Holdfast build, for measuring the effect of a change. Selected with `--baseline`.
     #[value(skip)]
     Baseline,
 }
 
 impl System {
-    /// Those that Holdfast is compared with, one at a time.
-    pub(crate) const RIVALS: [Self; 2] = [Self::Etcd, Self::Baseline];
+    /// Systems that Holdfast can be compared with, one at a time.
+    pub(crate) const REFERENCES: [Self; 2] = [Self::Etcd, Self::Baseline];
 }
 
-/// One running cluster, ready for load.
-pub(crate) struct Contender {
+/// A running cluster that is ready for load.
+pub(crate) struct TestCluster {
     pub(crate) system: System,
     pub(crate) target: Target,
-    /// All its processes, by name.
+    /// The cluster's processes, by name.
     pub(crate) servers: Processes,
 }
 
-/// One run of one case on one system.
+/// The result of running one case once on one system.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Run {
+pub(crate) struct RunResult {
     pub(crate) system: System,
-    /// Counted from 1.
+    /// Round number, starting at 1.
     pub(crate) round: u32,
     pub(crate) report: Report,
-    /// Processor time an operation cost the load generator, in microseconds, system time included.
+    /// CPU time (user and system) of the load generator per operation, in microseconds.
     pub(crate) client_cpu_us: f64,
-    /// The same for each server process.
+    /// CPU time of each server process per operation, in microseconds.
     pub(crate) server_cpu_us: BTreeMap<String, f64>,
-    /// Cores kept busy meanwhile by anything but the generator and these servers: the other system's idling, and noise.
+    /// Average number of cores used by everything except the generator and these servers: the idle
+    /// other system, and noise.
     pub(crate) other_cores: f64,
 }
 
-/// Readings around a run.
-struct Meters {
+/// CPU time readings, taken before and after a run.
+struct CpuSample {
     at: Instant,
-    servers: Usage,
+    servers: CpuUsage,
     client: Duration,
     machine: Duration,
 }
@@ -68,20 +71,20 @@ impl System {
     }
 }
 
-/// Runs all cases, printing each result as it comes.
+/// Runs all cases and prints each result as it completes.
 pub(crate) fn run(
     cases: &[Workload],
     rounds: u32,
-    contenders: &[Contender],
-    fleet: &Fleet,
-) -> anyhow::Result<Vec<Run>> {
+    clusters: &[TestCluster],
+    supervisor: &Supervisor,
+) -> anyhow::Result<Vec<RunResult>> {
     let mut runs = Vec::new();
     for round in 1..=rounds {
         for case in cases {
-            for contender in order(contenders, round) {
-                fleet.check()?;
-                let run = run_once(case, contender, round)?;
-                println!("{}", one_line(&run));
+            for cluster in run_order(clusters, round) {
+                supervisor.check()?;
+                let run = run_once(case, cluster, round)?;
+                println!("{}", format_run(&run));
                 runs.push(run);
             }
         }
@@ -89,49 +92,53 @@ pub(crate) fn run(
     Ok(runs)
 }
 
-/// The contenders, the first one last in every second round.
-fn order(contenders: &[Contender], round: u32) -> impl Iterator<Item = &Contender> {
-    let turn = round as usize - 1;
-    (0..contenders.len()).map(move |place| &contenders[(place + turn) % contenders.len()])
+/// Returns the clusters in the order for `round`, rotating which one goes first.
+fn run_order(clusters: &[TestCluster], round: u32) -> impl Iterator<Item = &TestCluster> {
+    let offset = round as usize - 1;
+    (0..clusters.len()).map(move |position| &clusters[(position + offset) % clusters.len()])
 }
 
-fn run_once(case: &Workload, contender: &Contender, round: u32) -> anyhow::Result<Run> {
-    let before = Meters::read(contender)?;
-    let report = run_load(case, &contender.target)?;
-    let after = Meters::read(contender)?;
+fn run_once(case: &Workload, cluster: &TestCluster, round: u32) -> anyhow::Result<RunResult> {
+    let before = CpuSample::read(cluster)?;
+    let report = run_load(case, &cluster.target)?;
+    let after = CpuSample::read(cluster)?;
 
     let servers = after.servers.since(&before.servers);
     let client = after.client.saturating_sub(before.client);
-    let ours = client + servers.values().sum::<Duration>();
-    let others = after.machine.saturating_sub(before.machine).saturating_sub(ours);
-    // The processor worked for the warm-up too, so its operations count here.
-    let per_operation = |used: Duration| used.as_secs_f64() * 1e6 / report.answered_in_all.max(1) as f64;
-    Ok(Run {
-        system: contender.system,
+    let benchmark_cpu = client + servers.values().sum::<Duration>();
+    let other_cpu = after
+        .machine
+        .saturating_sub(before.machine)
+        .saturating_sub(benchmark_cpu);
+    // The CPU time includes the warm-up, so divide by a count that includes it too.
+    let per_operation =
+        |cpu_time: Duration| cpu_time.as_secs_f64() * 1e6 / report.total_operations.max(1) as f64;
+    Ok(RunResult {
+        system: cluster.system,
         round,
         client_cpu_us: per_operation(client),
         server_cpu_us: servers
             .into_iter()
-            .map(|(name, used)| (name, per_operation(used)))
+            .map(|(name, cpu_time)| (name, per_operation(cpu_time)))
             .collect(),
-        other_cores: others.as_secs_f64() / (after.at - before.at).as_secs_f64(),
+        other_cores: other_cpu.as_secs_f64() / (after.at - before.at).as_secs_f64(),
         report,
     })
 }
 
-impl Meters {
-    fn read(contender: &Contender) -> anyhow::Result<Self> {
+impl CpuSample {
+    fn read(cluster: &TestCluster) -> anyhow::Result<Self> {
         Ok(Self {
             at: Instant::now(),
-            servers: contender.servers.usage()?,
-            client: used_by_self()?,
-            machine: used_by_machine()?,
+            servers: cluster.servers.usage()?,
+            client: self_cpu_time()?,
+            machine: machine_cpu_time()?,
         })
     }
 }
 
-fn one_line(run: &Run) -> String {
-    let Run {
+fn format_run(run: &RunResult) -> String {
+    let RunResult {
         system,
         round,
         report,
@@ -144,7 +151,8 @@ fn one_line(run: &Run) -> String {
         format!("  errors {:?}", report.errors)
     };
     format!(
-        "round {round}  {workload:<9} {clients:>4} clients  {name:<8} {:>8.0} ops/s  p50 {:>7.2} ms  p99 {:>7.2} ms  others' cores {:.2}{errors}",
+        "round {round}  {workload:<9} {clients:>4} clients  {name:<8} {:>8.0} ops/s  p50 {:>7.2} \
+         ms  p99 {:>7.2} ms  other cores {:.2}{errors}",
         report.operations_per_second,
         report.latency.p50_us as f64 / 1000.0,
         report.latency.p99_us as f64 / 1000.0,
@@ -157,16 +165,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contenders_take_turns_to_go_first() {
-        let contender = |system| Contender {
+    fn run_order_alternates_between_rounds() {
+        let cluster = |system| TestCluster {
             system,
-            target: Target::holdfast(["127.0.0.1:1"]).expect("an address"),
+            target: Target::holdfast(["127.0.0.1:1"]).expect("valid address"),
             servers: Processes::default(),
         };
-        let contenders = [contender(System::Holdfast), contender(System::Etcd)];
+        let clusters = [cluster(System::Holdfast), cluster(System::Etcd)];
         let order_in = |round| {
-            order(&contenders, round)
-                .map(|contender| contender.system)
+            run_order(&clusters, round)
+                .map(|cluster| cluster.system)
                 .collect::<Vec<_>>()
         };
         assert_eq!(order_in(1), [System::Holdfast, System::Etcd]);

@@ -1,4 +1,4 @@
-//! What all rounds of a case add up to: medians, spread, and the ratio of the two systems.
+//! Aggregates the rounds of each case into medians, spread, and the ratio between the two systems.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +6,30 @@ use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{CellAlignment, Table};
 use serde::{Deserialize, Serialize};
 
-use crate::rounds::{Run, System};
+use crate::rounds::{RunResult, System};
 
-/// Every case, in the order of its first run.
+/// Summaries of all cases, in the order in which they first ran.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Summary {
-    pub(crate) cases: Vec<Case>,
-    /// What Holdfast is compared with.
-    pub(crate) rival: System,
+    pub(crate) cases: Vec<CaseSummary>,
+    /// The system that Holdfast is compared with.
+    pub(crate) reference: System,
 }
 
-/// One workload with one number of clients.
+/// Summary of one workload at one client count.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Case {
+pub(crate) struct CaseSummary {
     pub(crate) workload: String,
     pub(crate) clients: usize,
-    pub(crate) systems: BTreeMap<System, Side>,
-    /// Holdfast's median operations a second by its rival's; absent if one was not measured.
+    pub(crate) systems: BTreeMap<System, SystemSummary>,
+    /// Holdfast's median throughput divided by the reference system's. `None` if either was not
+    /// measured.
     ratio: Option<f64>,
-    /// The same of each round by itself, which a machine whose speed changes from round to round moves less.
+    /// The same ratio computed per round, which is less sensitive to drift in the machine's speed.
     ratio_of_rounds: Option<Spread>,
 }
 
-/// A figure of all rounds.
+/// Median, minimum and maximum of a value over all rounds.
 #[derive(Debug, Serialize, Deserialize)]
 struct Spread {
     median: f64,
@@ -36,16 +37,17 @@ struct Spread {
     max: f64,
 }
 
-/// One system in one case. Each figure is the median over the rounds on its own.
+/// Results of one system in one case. Medians over the rounds are computed separately for each
+/// field.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Side {
+pub(crate) struct SystemSummary {
     pub(crate) operations_per_second: f64,
     pub(crate) operations_per_second_min: f64,
     pub(crate) operations_per_second_max: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     p999_us: f64,
-    /// Operations of all rounds that failed, or were due and never sent.
+    /// Total operations over all rounds that failed, or were scheduled but never sent.
     pub(crate) errors: u64,
     pub(crate) client_cpu_us: f64,
     server_cpu_us: BTreeMap<String, f64>,
@@ -54,7 +56,7 @@ pub(crate) struct Side {
 }
 
 impl Summary {
-    pub(crate) fn of(runs: &[Run]) -> Self {
+    pub(crate) fn from_runs(runs: &[RunResult]) -> Self {
         let mut keys: Vec<(&str, usize)> = Vec::new();
         for run in runs {
             let key = (run.report.workload.as_str(), run.report.clients);
@@ -62,18 +64,23 @@ impl Summary {
                 keys.push(key);
             }
         }
-        let measured = |system: &System| runs.iter().any(|run| run.system == *system);
-        let rival = System::RIVALS.into_iter().find(measured).unwrap_or(System::Etcd);
+        let was_measured = |system: &System| runs.iter().any(|run| run.system == *system);
+        let reference = System::REFERENCES
+            .into_iter()
+            .find(was_measured)
+            .unwrap_or(System::Etcd);
         Self {
-            rival,
+            reference,
             cases: keys
                 .into_iter()
-                .map(|(workload, clients)| Case::of(runs, workload, clients, rival))
+                .map(|(workload, clients)| {
+                    CaseSummary::from_runs(runs, workload, clients, reference)
+                })
                 .collect(),
         }
     }
 
-    /// Operations a second and latency, a line for each case.
+    /// Returns a table of throughput and latency, with one row per case.
     pub(crate) fn throughput_table(&self) -> Table {
         let mut table = new_table([
             "case",
@@ -82,7 +89,7 @@ impl Summary {
             "(min–max)",
             "p50 ms",
             "p99 ms",
-            &format!("{} ops/s", self.rival.name()),
+            &format!("{} ops/s", self.reference.name()),
             "(min–max)",
             "p50 ms",
             "p99 ms",
@@ -92,20 +99,24 @@ impl Summary {
         ]);
         for case in &self.cases {
             let mut row = vec![case.workload.clone(), case.clients.to_string()];
-            for system in [System::Holdfast, self.rival] {
+            for system in [System::Holdfast, self.reference] {
                 row.extend(
                     case.systems
                         .get(&system)
-                        .map_or_else(|| [const { String::new() }; 4], Side::cells),
+                        .map_or_else(|| [const { String::new() }; 4], SystemSummary::cells),
                 );
             }
-            row.push(case.ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default());
+            row.push(
+                case.ratio
+                    .map(|ratio| format!("{ratio:.2}"))
+                    .unwrap_or_default(),
+            );
             let by_round = case.ratio_of_rounds.as_ref().map(Spread::cell);
             row.push(by_round.unwrap_or_default());
             row.push(
                 case.systems
                     .values()
-                    .map(|side| side.errors)
+                    .map(|result| result.errors)
                     .sum::<u64>()
                     .to_string(),
             );
@@ -114,7 +125,7 @@ impl Summary {
         table
     }
 
-    /// Processor time an operation, a line for each case and system.
+    /// Returns a table of CPU time per operation, with one row per case and system.
     pub(crate) fn cpu_table(&self) -> Table {
         let mut table = new_table([
             "case",
@@ -122,24 +133,24 @@ impl Summary {
             "system",
             "client",
             "servers",
-            "of which",
-            "others' cores",
+            "per process",
+            "other cores",
         ]);
         for case in &self.cases {
-            for (system, side) in &case.systems {
-                let each: Vec<_> = side
+            for (system, result) in &case.systems {
+                let per_process: Vec<_> = result
                     .server_cpu_us
                     .iter()
-                    .map(|(name, used)| format!("{name} {used:.1}"))
+                    .map(|(name, cpu_time)| format!("{name} {cpu_time:.1}"))
                     .collect();
                 table.add_row([
                     case.workload.clone(),
                     case.clients.to_string(),
                     system.name().to_owned(),
-                    format!("{:.1}", side.client_cpu_us),
-                    format!("{:.1}", side.all_servers_cpu_us),
-                    each.join(", "),
-                    format!("{:.2}", side.other_cores),
+                    format!("{:.1}", result.client_cpu_us),
+                    format!("{:.1}", result.all_servers_cpu_us),
+                    per_process.join(", "),
+                    format!("{:.2}", result.other_cores),
                 ]);
             }
         }
@@ -147,22 +158,30 @@ impl Summary {
     }
 }
 
-impl Case {
-    fn of(runs: &[Run], workload: &str, clients: usize, rival: System) -> Self {
+impl CaseSummary {
+    fn from_runs(runs: &[RunResult], workload: &str, clients: usize, reference: System) -> Self {
         let runs: Vec<_> = runs
             .iter()
             .filter(|run| run.report.workload == workload && run.report.clients == clients)
             .collect();
         let mut systems = BTreeMap::new();
-        for system in [System::Holdfast, rival] {
-            let of_system: Vec<_> = runs.iter().copied().filter(|run| run.system == system).collect();
-            if !of_system.is_empty() {
-                systems.insert(system, Side::of(&of_system));
+        for system in [System::Holdfast, reference] {
+            let system_runs: Vec<_> = runs
+                .iter()
+                .copied()
+                .filter(|run| run.system == system)
+                .collect();
+            if !system_runs.is_empty() {
+                systems.insert(system, SystemSummary::from_runs(&system_runs));
             }
         }
-        let rate = |system| systems.get(&system).map(|side: &Side| side.operations_per_second);
-        let ratio = match (rate(System::Holdfast), rate(rival)) {
-            (Some(holdfast), Some(rival)) if rival > 0.0 => Some(holdfast / rival),
+        let rate = |system| {
+            systems
+                .get(&system)
+                .map(|result: &SystemSummary| result.operations_per_second)
+        };
+        let ratio = match (rate(System::Holdfast), rate(reference)) {
+            (Some(holdfast), Some(reference)) if reference > 0.0 => Some(holdfast / reference),
             _ => None,
         };
         Self {
@@ -170,31 +189,38 @@ impl Case {
             clients,
             systems,
             ratio,
-            ratio_of_rounds: Spread::of(ratios(&runs, rival)),
+            ratio_of_rounds: Spread::from_values(ratios(&runs, reference)),
         }
     }
 }
 
-/// Holdfast's operations a second by its rival's, of each round that has both.
-fn ratios(runs: &[&Run], rival: System) -> Vec<f64> {
+/// Returns Holdfast's throughput divided by the reference system's, for each round that measured
+/// both.
+fn ratios(runs: &[&RunResult], reference: System) -> Vec<f64> {
     let rates = |system: System| -> BTreeMap<u32, f64> {
-        let of_system = runs.iter().filter(|run| run.system == system);
-        of_system
+        let system_runs = runs.iter().filter(|run| run.system == system);
+        system_runs
             .map(|run| (run.round, run.report.operations_per_second))
             .collect()
     };
-    let (holdfast, rival) = (rates(System::Holdfast), rates(rival));
+    let (holdfast, reference) = (rates(System::Holdfast), rates(reference));
     holdfast
         .into_iter()
-        .filter_map(|(round, rate)| Some(rate / rival.get(&round).filter(|rival| **rival > 0.0)?))
+        .filter_map(|(round, rate)| {
+            Some(
+                rate / reference
+                    .get(&round)
+                    .filter(|reference| **reference > 0.0)?,
+            )
+        })
         .collect()
 }
 
 impl Spread {
-    fn of(figures: Vec<f64>) -> Option<Self> {
-        let min = figures.iter().copied().reduce(f64::min)?;
-        let max = figures.iter().copied().reduce(f64::max)?;
-        let median = median(figures);
+    fn from_values(values: Vec<f64>) -> Option<Self> {
+        let min = values.iter().copied().reduce(f64::min)?;
+        let max = values.iter().copied().reduce(f64::max)?;
+        let median = median(values);
         Some(Self { median, min, max })
     }
 
@@ -204,12 +230,16 @@ impl Spread {
     }
 }
 
-impl Side {
-    fn of(runs: &[&Run]) -> Self {
-        let median_of = |figure: &dyn Fn(&Run) -> f64| median(runs.iter().map(|run| figure(run)).collect());
+impl SystemSummary {
+    fn from_runs(runs: &[&RunResult]) -> Self {
+        let median_of = |metric: &dyn Fn(&RunResult) -> f64| {
+            median(runs.iter().map(|run| metric(run)).collect())
+        };
         let rates = || runs.iter().map(|run| run.report.operations_per_second);
         let names = runs.iter().flat_map(|run| run.server_cpu_us.keys());
-        let used = |name: &String| median_of(&|run| run.server_cpu_us.get(name).copied().unwrap_or_default());
+        let cpu_time = |name: &String| {
+            median_of(&|run| run.server_cpu_us.get(name).copied().unwrap_or_default())
+        };
         Self {
             operations_per_second: median(rates().collect()),
             operations_per_second_min: rates().fold(f64::INFINITY, f64::min),
@@ -222,7 +252,7 @@ impl Side {
                 .map(|run| run.report.error_count() + run.report.unsent)
                 .sum(),
             client_cpu_us: median_of(&|run| run.client_cpu_us),
-            server_cpu_us: names.map(|name| (name.clone(), used(name))).collect(),
+            server_cpu_us: names.map(|name| (name.clone(), cpu_time(name))).collect(),
             all_servers_cpu_us: median_of(&|run| run.server_cpu_us.values().sum()),
             other_cores: median_of(&|run| run.other_cores),
         }
@@ -241,14 +271,14 @@ impl Side {
     }
 }
 
-/// The middle figure, or the mean of the two in the middle; zero of none.
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    let middle = figures.len() / 2;
-    match figures.len() {
+/// Returns the median, or zero if `values` is empty.
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    let middle = values.len() / 2;
+    match values.len() {
         0 => 0.0,
-        count if count % 2 == 1 => figures[middle],
-        _ => f64::midpoint(figures[middle - 1], figures[middle]),
+        count if count % 2 == 1 => values[middle],
+        _ => f64::midpoint(values[middle - 1], values[middle]),
     }
 }
 
@@ -268,7 +298,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    pub(crate) fn run(system: System, round: u32, workload: &str, rate: f64) -> Run {
+    pub(crate) fn run(system: System, round: u32, workload: &str, rate: f64) -> RunResult {
         let latency = Latency {
             mean_us: 1.0,
             p50_us: 500,
@@ -292,10 +322,10 @@ pub(crate) mod tests {
             not_found: 0,
             errors: BTreeMap::from([("timeout".to_owned(), 1)]),
             unsent: 1,
-            answered_in_all: rate as u64,
+            total_operations: rate as u64,
         };
         let server_cpu_us = BTreeMap::from([("a".to_owned(), 10.0), ("b".to_owned(), 5.0)]);
-        Run {
+        RunResult {
             system,
             round,
             report,
@@ -306,7 +336,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn medians_are_of_the_sorted_middle() {
+    fn median_of_empty_odd_and_even_inputs() {
         assert_eq!(median(vec![]), 0.0);
         assert_eq!(median(vec![3.0]), 3.0);
         assert_eq!(median(vec![9.0, 1.0, 5.0]), 5.0);
@@ -321,28 +351,36 @@ pub(crate) mod tests {
             runs.push(run(System::Holdfast, round, "put", holdfast));
             runs.push(run(System::Etcd, round, "get", etcd));
         }
-        let summary = Summary::of(&runs);
+        let summary = Summary::from_runs(&runs);
         let [put, get] = &summary.cases[..] else {
-            panic!("two cases: {summary:?}")
+            panic!("expected two cases: {summary:?}")
         };
         assert_eq!(
-            (put.workload.as_str(), put.ratio, get.workload.as_str(), get.ratio),
+            (
+                put.workload.as_str(),
+                put.ratio,
+                get.workload.as_str(),
+                get.ratio
+            ),
             ("put", Some(2.0), "get", None)
         );
         let by_round = put.ratio_of_rounds.as_ref().map(Spread::cell);
         assert_eq!(by_round.as_deref(), Some("2.00 (0.91–3.33)"));
         assert!(get.ratio_of_rounds.is_none());
-        let side = &put.systems[&System::Holdfast];
+        let result = &put.systems[&System::Holdfast];
         assert_eq!(
-            (side.operations_per_second_min, side.operations_per_second_max),
+            (
+                result.operations_per_second_min,
+                result.operations_per_second_max
+            ),
             (100.0, 300.0)
         );
-        assert_eq!((side.errors, side.all_servers_cpu_us), (6, 15.0));
+        assert_eq!((result.errors, result.all_servers_cpu_us), (6, 15.0));
     }
 
     #[test]
     fn tables_show_every_case() {
-        let summary = Summary::of(&[
+        let summary = Summary::from_runs(&[
             run(System::Holdfast, 1, "put", 300.0),
             run(System::Etcd, 1, "put", 100.0),
         ]);
@@ -352,6 +390,9 @@ pub(crate) mod tests {
             "{text}"
         );
         let text = summary.cpu_table().to_string();
-        assert!(text.contains("a 10.0, b 5.0") && text.contains("15.0"), "{text}");
+        assert!(
+            text.contains("a 10.0, b 5.0") && text.contains("15.0"),
+            "{text}"
+        );
     }
 }

@@ -1,9 +1,10 @@
-//! The processes started for a comparison, and their end.
+//! Starts and stops the child processes of a comparison.
 //!
-//! Each child is the leader of a process group of its own, so that Ctrl-C reaches this program alone, which then stops them in
-//! order. It stops them when the comparison is over or has failed, on SIGINT and SIGTERM, and on a panic: politely, then by
-//! force. Children of children that outlive their parents (a launcher that had to be killed) are found by the scratch
-//! directory in their environment, which no other process has.
+//! Each child leads its own process group, so Ctrl-C reaches only this program, which then shuts
+//! them down cleanly. Children are stopped when the comparison finishes or fails, on SIGINT and
+//! SIGTERM, and on a panic: first with SIGTERM, then with SIGKILL. Orphaned grandchildren (for
+//! example of a launcher that had to be killed) are identified by the scratch directory in their
+//! environment, which no other process has.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,184 +18,195 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How long children may take to stop when asked.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How often they are looked at meanwhile.
-const POLL: Duration = Duration::from_millis(20);
-/// Lines of a dead child's log to show.
+/// Time that children get to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between checks for their exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of log lines shown for a child that exited unexpectedly.
 const LOG_TAIL_LINES: usize = 15;
 
-/// Children and the directory that all their files are in. Clones are the same fleet.
+/// Owns the child processes and their scratch directory. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct Fleet {
+pub(crate) struct Supervisor {
     scratch: Arc<Path>,
-    members: Arc<Mutex<Members>>,
+    state: Arc<Mutex<SupervisorState>>,
 }
 
-struct Members {
+struct SupervisorState {
     directory: Option<tempfile::TempDir>,
-    running: Vec<Member>,
+    running: Vec<ChildProcess>,
 }
 
-struct Member {
+struct ChildProcess {
     name: String,
     child: Child,
 }
 
-impl Fleet {
-    /// An empty fleet with a scratch directory made in `parent`.
+impl Supervisor {
+    /// Creates a supervisor with a new scratch directory in `parent`.
     pub(crate) fn new(parent: &Path) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("holdfast-compare-")
             .tempdir_in(std::path::absolute(parent)?);
-        let directory =
-            directory.with_context(|| format!("cannot make a directory in {}", parent.display()))?;
+        let directory = directory.with_context(|| {
+            format!("cannot create a scratch directory in {}", parent.display())
+        })?;
         let scratch = directory.path().into();
         fs::create_dir(directory.path().join("tmp"))?;
         Ok(Self {
             scratch,
-            members: Arc::new(Mutex::new(Members {
+            state: Arc::new(Mutex::new(SupervisorState {
                 directory: Some(directory),
                 running: Vec::new(),
             })),
         })
     }
 
-    /// The scratch directory.
+    /// Returns the scratch directory.
     pub(crate) fn scratch(&self) -> &Path {
         &self.scratch
     }
 
-    /// Starts a child; its output goes to `NAME.log` in the scratch directory. Returns its process id.
+    /// Starts a child and returns its PID. Its output goes to `NAME.log` in the scratch directory.
     pub(crate) fn spawn(&self, name: &str, command: &mut Command) -> anyhow::Result<u32> {
         use std::os::unix::process::CommandExt;
 
-        let mut members = self.members.lock();
-        if members.directory.is_none() {
-            bail!("stopped");
+        let mut state = self.state.lock();
+        if state.directory.is_none() {
+            bail!("cannot start a process after shutdown");
         }
-        let log = File::create(self.log(name))?;
+        let log = File::create(self.log_path(name))?;
         command
             .process_group(0)
             .current_dir(&self.scratch)
-            .env("TMPDIR", self.mark());
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+            .env("TMPDIR", self.marker_dir());
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
         let child = command
             .spawn()
             .with_context(|| format!("cannot start {:?}", command.get_program()))?;
         let pid = child.id();
-        members.running.push(Member {
+        state.running.push(ChildProcess {
             name: name.to_owned(),
             child,
         });
         Ok(pid)
     }
 
-    /// An error if a child has ended, with the end of its log.
+    /// Returns an error with the tail of the log if any child has exited.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
-        for member in &mut self.members.lock().running {
-            if let Some(status) = member.child.try_wait()? {
-                let log = fs::read_to_string(self.log(&member.name)).unwrap_or_default();
+        for process in &mut self.state.lock().running {
+            if let Some(status) = process.child.try_wait()? {
+                let log = fs::read_to_string(self.log_path(&process.name)).unwrap_or_default();
                 let lines: Vec<_> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-                bail!("{} ended ({status}); the last it wrote:\n{tail}", member.name);
+                bail!(
+                    "{} exited ({status}); last log lines:\n{tail}",
+                    process.name
+                );
             }
         }
         Ok(())
     }
 
-    /// Stops every child and removes the scratch directory. Stopping twice is harmless.
+    /// Stops every child and removes the scratch directory. Idempotent.
     pub(crate) fn stop(&self) {
-        let mut members = self.members.lock();
-        members
+        let mut state = self.state.lock();
+        state
             .running
             .iter()
-            .for_each(|member| send(member.child.id(), Signal::TERM));
-        let deadline = Instant::now() + PATIENCE;
-        while Instant::now() < deadline && members.running.iter_mut().any(Member::is_running) {
-            thread::sleep(POLL);
+            .for_each(|process| send_signal(process.child.id(), Signal::TERM));
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while Instant::now() < deadline && state.running.iter_mut().any(ChildProcess::is_running) {
+            thread::sleep(POLL_INTERVAL);
         }
-        for member in &mut members.running {
-            if member.is_running() {
-                eprintln!("{} does not stop, killing it", member.name);
-                // It may have ended meanwhile, which is as well.
-                let _ = member.child.kill();
-                let _ = member.child.wait();
+        for process in &mut state.running {
+            if process.is_running() {
+                eprintln!("{} did not stop in time, killing it", process.name);
+                // Ignore errors: the child may have exited in the meantime.
+                let _ = process.child.kill();
+                let _ = process.child.wait();
             }
         }
-        members.running.clear();
-        self.stragglers()
+        state.running.clear();
+        self.orphans()
             .into_iter()
-            .for_each(|pid| send(pid, Signal::KILL));
-        if let Some(Err(error)) = members.directory.take().map(tempfile::TempDir::close) {
+            .for_each(|pid| send_signal(pid, Signal::KILL));
+        if let Some(Err(error)) = state.directory.take().map(tempfile::TempDir::close) {
             eprintln!("cannot remove {}: {error}", self.scratch.display());
         }
     }
 
-    /// From now on stops the fleet, and then the program, on SIGINT, SIGTERM and SIGHUP, and the fleet on a panic.
+    /// Installs handlers that stop all children on SIGINT, SIGTERM, SIGHUP or a panic. After a
+    /// signal, the program exits.
     pub(crate) fn stop_on_signal(&self) -> io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let fleet = self.clone();
-        thread::Builder::new().name("signals".to_owned()).spawn(move || {
-            let code = runtime.block_on(first_signal());
-            fleet.stop();
-            std::process::exit(code);
-        })?;
-        // Release builds abort on a panic and run no destructor, so the fleet is stopped from the hook.
-        let (fleet, report) = (self.clone(), std::panic::take_hook());
+        let supervisor = self.clone();
+        thread::Builder::new()
+            .name("signals".to_owned())
+            .spawn(move || {
+                let code = runtime.block_on(wait_for_signal());
+                supervisor.stop();
+                std::process::exit(code);
+            })?;
+        // Release builds abort on panic without running destructors, so stop the children from the
+        // panic hook.
+        let (supervisor, previous_hook) = (self.clone(), std::panic::take_hook());
         std::panic::set_hook(Box::new(move |panic| {
-            report(panic);
-            fleet.stop();
+            previous_hook(panic);
+            supervisor.stop();
         }));
         Ok(())
     }
 
-    fn log(&self, name: &str) -> PathBuf {
+    fn log_path(&self, name: &str) -> PathBuf {
         self.scratch.join(format!("{name}.log"))
     }
 
-    /// What tells this fleet's processes from all others: the temporary directory in their environment.
-    fn mark(&self) -> PathBuf {
+    /// Returns the `TMPDIR` value that distinguishes this supervisor's processes from all others.
+    fn marker_dir(&self) -> PathBuf {
         self.scratch.join("tmp")
     }
 
-    fn stragglers(&self) -> Vec<u32> {
-        let mark = format!("TMPDIR={}", self.mark().display());
+    fn orphans(&self) -> Vec<u32> {
+        let marker = format!("TMPDIR={}", self.marker_dir().display());
         let Ok(processes) = fs::read_dir("/proc") else {
             return Vec::new();
         };
         let pids = processes
             .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let marked = |pid: &u32| {
-            // Processes of others cannot be read, and are not ours.
+        let has_marker = |pid: &u32| {
+            // Other users' processes are unreadable, and cannot have been started here.
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environment
                 .split(|byte| *byte == 0)
-                .any(|variable| variable == mark.as_bytes())
+                .any(|variable| variable == marker.as_bytes())
         };
-        pids.filter(marked).collect()
+        pids.filter(has_marker).collect()
     }
 }
 
-impl Member {
+impl ChildProcess {
     fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 }
 
-fn send(pid: u32, signal: Signal) {
+fn send_signal(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // It may have ended meanwhile, which is what the signal is for.
+        // Ignore errors: the process may have exited already.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Waits for a signal to stop and returns the exit code that tells of it.
-async fn first_signal() -> i32 {
-    let listen = |kind| signal(kind).expect("signals can be listened to once the runtime is up");
+/// Waits for a termination signal and returns the conventional exit code (128 + signal number).
+async fn wait_for_signal() -> i32 {
+    let listen = |kind| signal(kind).expect("signal handlers can be installed inside a runtime");
     let (mut interrupt, mut terminate, mut hang_up) = (
         listen(SignalKind::interrupt()),
         listen(SignalKind::terminate()),
@@ -217,63 +229,72 @@ mod tests {
         command
     }
 
-    /// How long a killed process may take to end, on a machine with much else to do.
-    const PATIENCE: Duration = Duration::from_secs(30);
+    /// Time that a killed process may take to exit on a busy machine.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Whether a process is there and is not only waiting to be reaped.
+    /// Returns true if the process exists and is not a zombie.
     fn is_alive(pid: u32) -> bool {
         let state = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         !state.is_empty() && !state.contains(") Z ")
     }
 
     #[test]
-    fn stopping_leaves_nothing_behind() {
-        let fleet = Fleet::new(&std::env::temp_dir()).expect("a directory");
+    fn stop_removes_all_processes_and_files() {
+        let supervisor = Supervisor::new(&std::env::temp_dir()).expect("create scratch dir");
         let orphan = "sleep 1000 & echo $! > orphan; wait";
-        let pid = fleet.spawn("parent", &mut shell(orphan)).expect("sh");
-        let written = fleet.scratch().join("orphan");
-        while fs::read_to_string(&written).unwrap_or_default().trim().is_empty() {
+        let pid = supervisor
+            .spawn("parent", &mut shell(orphan))
+            .expect("spawn sh");
+        let pid_file = supervisor.scratch().join("orphan");
+        while fs::read_to_string(&pid_file)
+            .unwrap_or_default()
+            .trim()
+            .is_empty()
+        {
             thread::yield_now();
         }
-        let orphan: u32 = fs::read_to_string(written)
-            .expect("written")
+        let orphan: u32 = fs::read_to_string(pid_file)
+            .expect("read pid file")
             .trim()
             .parse()
-            .expect("a pid");
-        fleet.check().expect("all run");
+            .expect("parse pid");
+        supervisor.check().expect("all children are running");
 
-        fleet.stop();
-        fleet.stop();
-        assert!(!fleet.scratch().exists());
+        supervisor.stop();
+        supervisor.stop();
+        assert!(!supervisor.scratch().exists());
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
-        // It was killed, too, and ends when it next has a processor.
-        let killed = Instant::now();
+        // The orphan was also killed, and exits when it is next scheduled.
+        let killed_at = Instant::now();
         while is_alive(orphan) {
-            assert!(killed.elapsed() < PATIENCE, "the child's child is left behind");
+            assert!(
+                killed_at.elapsed() < STOP_TIMEOUT,
+                "grandchild is still running"
+            );
             thread::yield_now();
         }
         assert!(
-            fleet.spawn("late", &mut shell("true")).is_err(),
-            "nothing starts after the end"
+            supervisor.spawn("late", &mut shell("true")).is_err(),
+            "spawn must fail after stop"
         );
     }
 
     #[test]
-    fn a_dead_child_is_told_with_its_last_words() {
-        let fleet = Fleet::new(&std::env::temp_dir()).expect("a directory");
-        fleet
-            .spawn("victim", &mut shell("echo farewell; exit 3"))
-            .expect("sh");
+    fn exited_child_is_reported_with_its_log() {
+        let supervisor = Supervisor::new(&std::env::temp_dir()).expect("create scratch dir");
+        supervisor
+            .spawn("victim", &mut shell("echo last-line; exit 3"))
+            .expect("spawn sh");
         let error = loop {
-            if let Err(error) = fleet.check() {
+            if let Err(error) = supervisor.check() {
                 break error.to_string();
             }
             thread::yield_now();
         };
         assert!(
-            error.contains("victim ended") && error.contains("farewell"),
+            error.contains("victim exited") && error.contains("last-line"),
             "{error}"
         );
-        fleet.stop();
+        supervisor.stop();
     }
 }

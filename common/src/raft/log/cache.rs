@@ -1,9 +1,11 @@
-//! A group's newest entries, in memory.
+//! Per-group entry cache: the tail of a Raft log, in memory.
 //!
-//! Apply and replication read back what was just appended, so the tail of every log is kept; what is not yet in the
-//! database is *only* here. Entries are consecutive, and their commands share the memory of the encoded rows, which the
-//! database holds too. All rows of an append are one piece of memory: what stays of a large one is copied out of it, or a
-//! group that nobody writes to would keep all of it for one small entry.
+//! Apply and replication read recently appended entries, so the tail of every log is cached.
+//! Entries that have not reached the database exist *only* here. Cached entries are consecutive,
+//! and their commands share memory with the encoded rows, which the database also references. All
+//! rows of an append share one allocation, called a block. When a large block is partly evicted,
+//! its remaining entries are copied out; otherwise an idle group would pin the whole block for one
+//! small entry.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,19 +17,19 @@ use bytes::Bytes;
 use super::records;
 use crate::raft::types::{Entry, Payload};
 
-/// What an entry costs besides its encoded bytes.
-const ENTRY_OVERHEAD_BYTES: usize = size_of::<Cached>() + 64;
+/// Memory overhead of a cached entry beyond its encoded size, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<CachedEntry>() + 64;
 
-/// How much all groups together keep.
+/// Memory budget shared by the entry caches of all groups.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct CacheBudget {
     used: AtomicUsize,
     total: usize,
     per_group: usize,
 }
 
-impl Budget {
-    /// `total` bytes over all groups, `per_group` for one.
+impl CacheBudget {
+    /// Creates a budget of `total` bytes for all groups and `per_group` bytes for each.
     pub(super) fn new(total: usize, per_group: usize) -> Self {
         Self {
             used: AtomicUsize::new(0),
@@ -36,8 +38,8 @@ impl Budget {
         }
     }
 
-    /// What one group may keep now: next to nothing once the total is spent.
-    fn allowance(&self) -> usize {
+    /// Returns the current limit for one group, in bytes. It is tiny once the total is exceeded.
+    fn group_limit(&self) -> usize {
         if self.used.load(Ordering::Relaxed) > self.total {
             self.per_group / 64
         } else {
@@ -48,73 +50,75 @@ impl Budget {
 
 /// The cached tail of one log.
 #[derive(Debug)]
-pub(super) struct Cache {
-    entries: VecDeque<Cached>,
-    /// Index of the first of them, if there are any. This and the next spare a look at the oldest entry, which no processor's cache has.
-    first: u64,
-    /// None of them lies in more memory than this, bytes.
-    largest_block: usize,
+pub(super) struct EntryCache {
+    entries: VecDeque<CachedEntry>,
+    /// Index of the oldest entry, if there is one. This field and the next avoid a CPU cache miss
+    /// on that entry.
+    first_index: u64,
+    /// Upper bound for the block size of any cached entry, in bytes.
+    max_block_bytes: usize,
     bytes: usize,
-    budget: Arc<Budget>,
+    budget: Arc<CacheBudget>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedEntry {
     entry: Entry,
-    /// Length of the memory in which its command lies, in bytes.
-    block: usize,
+    /// Size of the allocation that holds the command, in bytes.
+    block_bytes: usize,
 }
 
-impl Cached {
+impl CachedEntry {
     fn index(&self) -> u64 {
         self.entry.log_id.index
     }
 
-    fn cost(&self) -> usize {
+    fn charge(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + records::entry_bytes(&self.entry)
     }
 
-    /// Copies its command into memory of its own.
-    fn leave_block(&mut self) {
+    /// Copies the command into its own allocation.
+    fn copy_out_of_block(&mut self) {
         if let Payload::Normal(command) = &mut self.entry.payload {
             command.0 = Bytes::copy_from_slice(&command.0);
         }
-        self.block = records::entry_bytes(&self.entry);
+        self.block_bytes = records::entry_bytes(&self.entry);
     }
 }
 
-impl Cache {
-    pub(super) fn new(budget: Arc<Budget>) -> Self {
+impl EntryCache {
+    pub(super) fn new(budget: Arc<CacheBudget>) -> Self {
         Self {
             entries: VecDeque::new(),
-            first: 0,
-            largest_block: 0,
+            first_index: 0,
+            max_block_bytes: 0,
             bytes: 0,
             budget,
         }
     }
 
-    /// Index of the oldest cached entry.
-    pub(super) fn first(&self) -> Option<u64> {
-        (!self.entries.is_empty()).then_some(self.first)
+    /// Returns the index of the oldest cached entry.
+    pub(super) fn first_index(&self) -> Option<u64> {
+        (!self.entries.is_empty()).then_some(self.first_index)
     }
 
-    /// Adds an entry whose command lies in a piece of memory of `block` bytes, with others of the same append.
-    pub(super) fn push(&mut self, entry: Entry, block: usize) {
-        let cached = Cached { entry, block };
+    /// Adds an entry whose command shares a block of `block_bytes` bytes with the rest of its
+    /// append.
+    pub(super) fn push(&mut self, entry: Entry, block_bytes: usize) {
+        let cached = CachedEntry { entry, block_bytes };
         if self.entries.is_empty() {
-            (self.first, self.largest_block) = (cached.index(), 0);
+            (self.first_index, self.max_block_bytes) = (cached.index(), 0);
         }
-        self.largest_block = self.largest_block.max(block);
-        let cost = cached.cost();
-        self.bytes += cost;
-        self.budget.used.fetch_add(cost, Ordering::Relaxed);
+        self.max_block_bytes = self.max_block_bytes.max(block_bytes);
+        let charge = cached.charge();
+        self.bytes += charge;
+        self.budget.used.fetch_add(charge, Ordering::Relaxed);
         self.entries.push_back(cached);
     }
 
-    /// The cached entries with indices in `range`, oldest first.
+    /// Returns the cached entries with indices in `range`, oldest first.
     pub(super) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &Entry> {
-        let first = self.first().unwrap_or(0);
+        let first = self.first_index().unwrap_or(0);
         let offset = |index: u64| {
             usize::try_from(index.saturating_sub(first))
                 .unwrap_or(usize::MAX)
@@ -125,53 +129,70 @@ impl Cache {
         cached.map(|cached| &cached.entry)
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entries from `index` onwards.
     pub(super) fn truncate_from(&mut self, index: u64) {
-        while self.entries.back().is_some_and(|last| last.index() >= index) {
-            let dropped = self.entries.pop_back();
-            self.forget(dropped);
+        while self
+            .entries
+            .back()
+            .is_some_and(|last| last.index() >= index)
+        {
+            let removed = self.entries.pop_back();
+            self.release(removed);
         }
     }
 
-    /// Forgets the entries up to `index`, inclusive.
+    /// Removes the entries up to and including `index`.
     pub(super) fn purge_to(&mut self, index: u64) {
-        while self.entries.front().is_some_and(|first| first.index() <= index) {
-            self.forget_first();
+        while self
+            .entries
+            .front()
+            .is_some_and(|first| first.index() <= index)
+        {
+            self.evict_first();
         }
     }
 
-    /// Forgets the oldest entries while there are too many, but none from index `stored` on: the database doesn't have
-    /// those yet.
-    pub(super) fn evict(&mut self, stored: u64) {
-        let allowance = self.budget.allowance();
-        while self.bytes > allowance && self.entries.front().is_some_and(|first| first.index() < stored) {
-            self.forget_first();
+    /// Evicts the oldest entries while the cache exceeds its limit. Entries from `stored_end`
+    /// onwards are kept, because they are not in the database yet.
+    pub(super) fn evict(&mut self, stored_end: u64) {
+        let group_limit = self.budget.group_limit();
+        while self.bytes > group_limit
+            && self
+                .entries
+                .front()
+                .is_some_and(|first| first.index() < stored_end)
+        {
+            self.evict_first();
         }
-        if self.bytes <= allowance && self.largest_block > allowance {
-            // A block that is larger than all that is left has been cut. Smaller ones are not worth a copy.
-            let cut = self.entries.iter_mut().take_while(|kept| kept.block > allowance);
-            cut.for_each(Cached::leave_block);
+        if self.bytes <= group_limit && self.max_block_bytes > group_limit {
+            // A block larger than the limit must have been partly evicted. Smaller blocks are not
+            // worth copying.
+            let pinning = self
+                .entries
+                .iter_mut()
+                .take_while(|cached| cached.block_bytes > group_limit);
+            pinning.for_each(CachedEntry::copy_out_of_block);
         }
     }
 
-    fn forget_first(&mut self) {
-        let dropped = self.entries.pop_front();
-        self.first = self.first.saturating_add(1);
-        self.forget(dropped);
+    fn evict_first(&mut self) {
+        let removed = self.entries.pop_front();
+        self.first_index = self.first_index.saturating_add(1);
+        self.release(removed);
     }
 
-    fn forget(&mut self, dropped: Option<Cached>) {
-        let cost = dropped.as_ref().map_or(0, Cached::cost);
-        self.bytes -= cost;
-        self.budget.used.fetch_sub(cost, Ordering::Relaxed);
+    fn release(&mut self, removed: Option<CachedEntry>) {
+        let charge = removed.as_ref().map_or(0, CachedEntry::charge);
+        self.bytes -= charge;
+        self.budget.used.fetch_sub(charge, Ordering::Relaxed);
         if self.entries.is_empty() {
-            // An idle group should not hold on to the capacity of its busiest moment.
+            // Release the capacity, so that an idle group does not keep its peak allocation.
             self.entries = VecDeque::new();
         }
     }
 }
 
-impl Drop for Cache {
+impl Drop for EntryCache {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -189,20 +210,20 @@ mod tests {
         }
     }
 
-    fn indices(cache: &Cache, range: Range<u64>) -> Vec<u64> {
+    fn indices(cache: &EntryCache, range: Range<u64>) -> Vec<u64> {
         cache.range(range).map(|entry| entry.log_id.index).collect()
     }
 
-    fn filled(total: usize, per_group: usize) -> (Arc<Budget>, Cache) {
-        let budget = Arc::new(Budget::new(total, per_group));
-        let mut cache = Cache::new(Arc::clone(&budget));
+    fn filled_cache(total: usize, per_group: usize) -> (Arc<CacheBudget>, EntryCache) {
+        let budget = Arc::new(CacheBudget::new(total, per_group));
+        let mut cache = EntryCache::new(Arc::clone(&budget));
         (5..15).for_each(|index| cache.push(entry(index, 1000), 1000));
         (budget, cache)
     }
 
     #[test]
-    fn reads_what_it_has_of_a_range() {
-        let (_, cache) = filled(1 << 20, 1 << 20);
+    fn range_returns_cached_subset() {
+        let (_, cache) = filled_cache(1 << 20, 1 << 20);
         assert_eq!(indices(&cache, 0..7), [5, 6]);
         assert_eq!(indices(&cache, 13..99), [13, 14]);
         assert_eq!(indices(&cache, 20..30), [0; 0]);
@@ -211,59 +232,63 @@ mod tests {
 
     #[test]
     fn truncates_and_purges_at_an_index() {
-        let (budget, mut cache) = filled(1 << 20, 1 << 20);
+        let (budget, mut cache) = filled_cache(1 << 20, 1 << 20);
         cache.truncate_from(12);
         cache.purge_to(7);
         assert_eq!(indices(&cache, 0..99), [8, 9, 10, 11]);
         cache.truncate_from(0);
-        assert_eq!(cache.first(), None);
+        assert_eq!(cache.first_index(), None);
         assert_eq!(budget.used.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn begins_anew_at_any_index_once_it_is_empty() {
-        let (_, mut cache) = filled(1 << 20, 1 << 20);
+    fn empty_cache_restarts_at_any_index() {
+        let (_, mut cache) = filled_cache(1 << 20, 1 << 20);
         cache.purge_to(39);
         (40..43).for_each(|index| cache.push(entry(index, 10), 10));
         assert_eq!(indices(&cache, 41..42), [41]);
         cache.truncate_from(30);
         cache.push(entry(30, 10), 10);
-        assert_eq!(cache.first(), Some(30));
+        assert_eq!(cache.first_index(), Some(30));
     }
 
     #[test]
-    fn what_is_left_of_a_large_block_lets_go_of_it() {
-        let (_, mut cache) = filled(1 << 20, 4000);
+    fn partly_evicted_large_block_is_released() {
+        let (_, mut cache) = filled_cache(1 << 20, 4000);
         (15..25).for_each(|index| cache.push(entry(index, 1000), 10_000));
         cache.push(entry(25, 10), 10);
         cache.evict(26);
-        assert_eq!(cache.first(), Some(22));
-        assert!(cache.entries.iter().all(|kept| kept.block < 2000));
+        assert_eq!(cache.first_index(), Some(22));
+        assert!(cache.entries.iter().all(|cached| cached.block_bytes < 2000));
     }
 
     #[test]
-    fn evicts_the_oldest_down_to_its_allowance() {
-        let (_, mut cache) = filled(1 << 20, 4000);
+    fn evicts_oldest_entries_down_to_limit() {
+        let (_, mut cache) = filled_cache(1 << 20, 4000);
         cache.evict(15);
         assert_eq!(indices(&cache, 0..99), [12, 13, 14]);
     }
 
     #[test]
-    fn never_evicts_what_is_stored_nowhere_else() {
-        let (_, mut cache) = filled(1 << 20, 0);
+    fn never_evicts_unstored_entries() {
+        let (_, mut cache) = filled_cache(1 << 20, 0);
         cache.evict(9);
-        assert_eq!(cache.first(), Some(9));
+        assert_eq!(cache.first_index(), Some(9));
     }
 
     #[test]
-    fn shrinks_when_all_groups_together_hold_too_much() {
-        let (budget, mut cache) = filled(20_000, 64_000);
+    fn shrinks_when_total_budget_is_exceeded() {
+        let (budget, mut cache) = filled_cache(20_000, 64_000);
         cache.evict(15);
-        assert_eq!(cache.first(), Some(5), "the total is not spent yet");
-        let mut other = Cache::new(Arc::clone(&budget));
+        assert_eq!(
+            cache.first_index(),
+            Some(5),
+            "the total budget is not exceeded yet"
+        );
+        let mut other = EntryCache::new(Arc::clone(&budget));
         (0..20).for_each(|index| other.push(entry(index, 1000), 1000));
         cache.evict(15);
-        assert_eq!(cache.first(), None);
+        assert_eq!(cache.first_index(), None);
         drop(other);
         assert_eq!(budget.used.load(Ordering::Relaxed), 0);
     }

@@ -1,13 +1,16 @@
-//! The one thread that writes: many groups, one batch, one fsync.
+//! Group commit: a single writer thread that commits the writes of many Raft groups with one batch
+//! and one fsync.
 //!
-//! Fjall has no group commit: callers that each sync for themselves queue up behind one another's fsyncs. So everything
-//! that the process wants to be durable (appends, truncations, votes, purges of all groups, local records) goes through
-//! one queue and is committed here, in the order of arrival, as many writes at once as have come in during the fsync
-//! before. Order is what Raft demands of votes and appends, and since the journal is replayed in order too, what survives
-//! a crash is always a prefix of what was asked for.
+//! fjall has no group commit, so callers that sync individually would queue up behind each other's
+//! fsyncs. Instead, all writes of the process (appends, truncations, votes and purges of all
+//! groups, and local records) go through one queue. This thread commits them in arrival order,
+//! batching those that arrived during the previous fsync. Raft requires votes and appends to be
+//! persisted in order. The WAL is also replayed in order, so a crash always preserves a prefix of
+//! the submitted writes.
 //!
-//! An error ends it all: after a failed write or fsync nobody knows what is on disk, and a second fsync would report
-//! success for pages that the kernel has already dropped. Everyone who waits is told, and every later call fails.
+//! Any error is fatal. After a failed write or fsync the state on disk is unknown, and a second
+//! fsync would report success for pages that the kernel has already dropped. All pending writes and
+//! all later calls fail.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,229 +19,245 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use super::compaction_filter::SweepOrder;
-use super::completions::News;
-use super::database::{Database, KEYSPACES, Row, Space};
+use super::compaction_filter::PurgeFilterUpdate;
+use super::completions::CompletionNotifier;
+use super::database::{KEYSPACES, LogDatabase, LogKeyspace, LogRow};
 use super::error::Error;
-use super::health::Health;
+use super::health::LogHealth;
 use super::keys::{self, GroupId};
-use super::metrics::Metrics;
-use super::queue::{Queue, Taken, Write};
+use super::metrics::LogMetrics;
+use super::queue::{LogWrite, LogWriteQueue, TakeResult};
 use crate::env::clock;
-use crate::storage::wal::{Acknowledged, SEAL_KEY, Seal};
+use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use crate::testing::failpoint;
 use crate::testing::failpoint::Step;
 
-/// How long a simulated disk takes to sync, at least; at most twice as long.
+/// Minimum fsync latency of a simulated disk. The maximum is twice as long.
 #[cfg(feature = "simulation")]
-const SIMULATED_SYNC: std::time::Duration = std::time::Duration::from_millis(1);
+const SIMULATED_SYNC_LATENCY: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// A batch that was written and is not on disk yet.
-struct Batch {
-    /// Its number.
-    commit: u64,
-    /// Entries in it.
+/// A batch that has been written but is not durable yet.
+struct WrittenBatch {
+    batch_number: u64,
+    /// Number of log entries in the batch.
     entries: usize,
     bytes: usize,
-    /// Whether somebody waits for it to be on disk.
-    durable: bool,
+    /// True if any write in the batch requires an fsync.
+    needs_sync: bool,
 }
 
-/// What the committer thread owns.
-pub(super) struct Committer {
-    pub(super) database: Arc<Database>,
-    pub(super) queue: Arc<Queue>,
-    pub(super) health: Arc<Health>,
-    pub(super) acknowledged: Acknowledged,
-    pub(super) metrics: Metrics,
-    /// Who waits on this runtime is told there; without one, here.
+/// State owned by the committer thread.
+pub(super) struct LogCommitter {
+    pub(super) database: Arc<LogDatabase>,
+    pub(super) queue: Arc<LogWriteQueue>,
+    pub(super) health: Arc<LogHealth>,
+    pub(super) ack_file: AckFile,
+    pub(super) metrics: LogMetrics,
+    /// The runtime on which waiters are notified. Without one, the committer notifies them
+    /// directly.
     pub(super) runtime: Option<Handle>,
-    /// Up to where groups were purged since the last sync: after a power cut they may need those entries.
-    pub(super) purges: HashMap<GroupId, u64>,
-    /// The number of the last batch, for others to see.
+    /// Purge index of each group that was purged since the last sync. These entries must be kept,
+    /// because a power failure may undo the purge.
+    pub(super) unsynced_purges: HashMap<GroupId, u64>,
+    /// Number of the last committed batch, shared with the engine.
     pub(super) commits: Arc<AtomicU64>,
-    /// The last batch that is on disk.
-    pub(super) durable: u64,
+    /// Number of the last durable batch.
+    pub(super) last_durable: u64,
 }
 
-impl Committer {
-    /// Works until the queue is closed and empty, or something fails.
+impl LogCommitter {
+    /// Commits batches until the queue is closed and empty, or an error occurs.
     pub(super) fn run(mut self) {
-        let _fail_if_unwound = FailIfUnwound {
+        let _panic_guard = PanicGuard {
             queue: Arc::clone(&self.queue),
             health: Arc::clone(&self.health),
         };
-        let news = News::on(self.runtime.as_ref());
-        // What fails is told from here.
+        let notifier = CompletionNotifier::new(self.runtime.as_ref());
+        // Failure callbacks run on this thread, so it must enter the runtime.
         let runtime = self.runtime.clone();
         let _entered = runtime.as_ref().map(Handle::enter);
         let mut writes = Vec::new();
         let mut rows = Vec::new();
-        while self.queue.take(&mut writes, true) != Taken::Closed {
-            self.begin(&writes);
-            let committed = self
+        while self.queue.take(&mut writes, true) != TakeResult::Closed {
+            self.mark_batch_start(&writes);
+            let result = self
                 .commit(&mut writes, &mut rows)
-                .and_then(|batch| self.make_last(&batch));
-            self.health.progress.end();
-            if let Err(error) = committed {
-                return self.give_up(error, writes);
+                .and_then(|batch| self.persist(&batch));
+            self.health.stall_monitor.end();
+            if let Err(error) = result {
+                return self.fail_all(error, writes);
             }
-            self.succeed(&mut writes, &news);
+            self.complete_writes(&mut writes, &notifier);
         }
         if let Err(error) = self.database.sync() {
-            self.give_up(error, writes);
+            self.fail_all(error, writes);
         }
     }
 
-    /// As [`run`](Self::run), in a task of a simulated machine, whose disk takes its time to sync.
+    /// Like [`run`](Self::run), but as a task on a simulated machine, with simulated fsync latency.
     #[cfg(feature = "simulation")]
     pub(super) async fn run_simulated(mut self) {
-        let news = News::on(self.runtime.as_ref());
+        let notifier = CompletionNotifier::new(self.runtime.as_ref());
         let mut writes = Vec::new();
         let mut rows = Vec::new();
         loop {
             match self.queue.take(&mut writes, false) {
-                Taken::Closed => break,
-                Taken::Nothing => {
-                    self.queue.filled().await;
+                TakeResult::Closed => break,
+                TakeResult::Empty => {
+                    self.queue.wait_for_writes().await;
                     continue;
                 }
-                Taken::Writes => {}
+                TakeResult::Writes => {}
             }
-            self.begin(&writes);
-            let committed = match self.commit(&mut writes, &mut rows) {
+            self.mark_batch_start(&writes);
+            let result = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
-                    clock::sleep(clock::jittered(SIMULATED_SYNC)).await;
-                    self.make_last(&batch)
+                    clock::sleep(clock::jittered(SIMULATED_SYNC_LATENCY)).await;
+                    self.persist(&batch)
                 }
                 Err(error) => Err(error),
             };
-            self.health.progress.end();
-            if let Err(error) = committed {
-                return self.give_up(error, writes);
+            self.health.stall_monitor.end();
+            if let Err(error) = result {
+                return self.fail_all(error, writes);
             }
-            self.succeed(&mut writes, &news);
+            self.complete_writes(&mut writes, &notifier);
         }
         if let Err(error) = self.database.sync() {
-            self.give_up(error, writes);
+            self.fail_all(error, writes);
         }
     }
 
-    /// Lets others see since when these writes wait.
-    fn begin(&self, writes: &[Write]) {
+    /// Reports the start of a batch, and the submission time of its oldest append, to the stall
+    /// monitor.
+    fn mark_batch_start(&self, writes: &[LogWrite]) {
         let now = clock::now();
-        let asked = writes.iter().find_map(|write| write.done.since());
-        self.health.progress.begin(asked.unwrap_or(now), now);
+        let submitted_at = writes
+            .iter()
+            .find_map(|write| write.completion.submitted_at());
+        self.health
+            .stall_monitor
+            .begin(submitted_at.unwrap_or(now), now);
     }
 
-    /// Makes one batch of the writes.
-    fn commit(&mut self, writes: &mut [Write], rows: &mut Vec<Row>) -> Result<Batch, Error> {
+    /// Writes `writes` to the database as one batch.
+    fn commit(
+        &mut self,
+        writes: &mut [LogWrite],
+        rows: &mut Vec<LogRow>,
+    ) -> Result<WrittenBatch, Error> {
         let entries = writes.iter().map(|write| write.entries).sum();
-        let durable = writes.iter().any(|write| write.durable);
+        let needs_sync = writes.iter().any(|write| write.durable);
         for write in &mut *writes {
             rows.extend(write.rows.drain(..));
-            match write.sweep.take() {
-                Some(SweepOrder::Purged(group, last)) => {
-                    self.purges.insert(group, last);
+            match write.filter_update.take() {
+                Some(PurgeFilterUpdate::Purged(group, last)) => {
+                    self.unsynced_purges.insert(group, last);
                 }
-                Some(SweepOrder::Cancel(group)) => {
-                    self.purges.remove(&group);
-                    self.database.forget_nothing(group);
+                Some(PurgeFilterUpdate::Cancel(group)) => {
+                    self.unsynced_purges.remove(&group);
+                    self.database.clear_purged(group);
                 }
                 None => {}
             }
         }
-        let commit = self.commits.load(Ordering::Relaxed) + 1;
-        rows.extend(self.seal(commit));
-        keep_last_of_each_key(rows);
-        let bytes = rows.iter().map(Row::bytes).sum();
+        let batch_number = self.commits.load(Ordering::Relaxed) + 1;
+        rows.extend(self.metadata_rows(batch_number));
+        dedup_keeping_last(rows);
+        let bytes = rows.iter().map(LogRow::bytes).sum();
         self.database.commit(rows.drain(..))?;
         failpoint::reached(Step::LogWritten);
         self.metrics.observe_batch(bytes);
-        self.commits.store(commit, Ordering::Relaxed);
-        Ok(Batch {
-            commit,
+        self.commits.store(batch_number, Ordering::Relaxed);
+        Ok(WrittenBatch {
+            batch_number,
             entries,
             bytes,
-            durable,
+            needs_sync,
         })
     }
 
-    /// Syncs a batch if anybody asked for that, and flushes it if not.
-    fn make_last(&mut self, batch: &Batch) -> Result<(), Error> {
-        if !batch.durable {
-            return self.database.flush();
+    /// Fsyncs the batch if any write requires it. Otherwise only flushes the WAL buffer to the OS.
+    fn persist(&mut self, batch: &WrittenBatch) -> Result<(), Error> {
+        if !batch.needs_sync {
+            return self.database.flush_wal();
         }
         let started = clock::now();
         if !failpoint::fires("syncs-skipped") {
             self.database.sync()?;
         }
         failpoint::reached(Step::LogSynced);
-        let took = clock::now().saturating_duration_since(started);
-        self.metrics.observe_commit(batch.entries, batch.bytes, took);
-        self.durable = batch.commit;
-        self.acknowledged
-            .record(batch.commit)
+        let elapsed = clock::now().saturating_duration_since(started);
+        self.metrics
+            .observe_commit(batch.entries, batch.bytes, elapsed);
+        self.last_durable = batch.batch_number;
+        self.ack_file
+            .record(batch.batch_number)
             .map_err(|error| Error::Failed(error.to_string()))?;
-        for (group, last) in self.purges.drain() {
-            self.database.forget(group, last);
+        for (group, last) in self.unsynced_purges.drain() {
+            self.database.mark_purged(group, last);
         }
         Ok(())
     }
 
-    /// The rows that every batch carries for its own sake, one in each keyspace.
+    /// Returns the metadata rows of a batch, one per keyspace: the sequence marker and the
+    /// sentinel.
     ///
     /// fjall uses the newest row in a keyspace's SSTs to decide which WAL files to delete and where
-    /// replay starts. Compactions [drop](super::compaction_filter) entries but keep the pulse row; without it a
-    /// restart would bring the entries back, even those of a dropped group. The row also sorts
-    /// before all entries, so the SSTs of a single group overlap and get compacted.
-    fn seal(&self, commit: u64) -> [Row; KEYSPACES] {
-        let seal = Seal {
-            commit,
-            durable: self.acknowledged.attest(self.durable),
-            floor: self.database.next_seqno(),
+    /// replay starts. Compactions [drop](super::compaction_filter) entries but keep the sentinel
+    /// row; without it a restart would bring the entries back, even those of a dropped group. The
+    /// row also sorts before all entries, so the SSTs of a single group overlap and get compacted.
+    fn metadata_rows(&self, batch_number: u64) -> [LogRow; KEYSPACES] {
+        let marker = SequenceMarker {
+            batch_number,
+            masked_durable: self.ack_file.mask(self.last_durable),
+            min_seqno: self.database.next_seqno(),
         };
-        let pulse = Row {
-            space: Space::Log,
-            key: Bytes::from_static(keys::PULSE),
-            value: Some(Bytes::copy_from_slice(&commit.to_be_bytes())),
+        let sentinel = LogRow {
+            keyspace: LogKeyspace::Log,
+            key: Bytes::from_static(keys::SENTINEL),
+            value: Some(Bytes::copy_from_slice(&batch_number.to_be_bytes())),
         };
-        [Row::raft(SEAL_KEY, Some(seal.encode().to_vec())), pulse]
+        [
+            LogRow::raft(MARKER_KEY, Some(marker.encode().to_vec())),
+            sentinel,
+        ]
     }
 
-    /// Tells everybody whose writes these were.
-    fn succeed(&self, writes: &mut Vec<Write>, news: &News) {
+    /// Completes the writes successfully and notifies their waiters.
+    fn complete_writes(&self, writes: &mut Vec<LogWrite>, notifier: &CompletionNotifier) {
         let now = clock::now();
         let mut waiters = Vec::with_capacity(writes.len());
-        let done = writes.drain(..).map(|write| write.done);
-        waiters.extend(done.filter_map(|done| done.succeed(now, &self.metrics)));
-        news.tell(waiters);
+        let completion = writes.drain(..).map(|write| write.completion);
+        waiters.extend(completion.filter_map(|completion| completion.succeed(now, &self.metrics)));
+        notifier.notify(waiters);
     }
 
-    fn give_up(&self, error: Error, writes: Vec<Write>) {
+    fn fail_all(&self, error: Error, writes: Vec<LogWrite>) {
         self.health.fail(error.clone());
         writes
             .into_iter()
-            .for_each(|write| write.done.fail(error.clone()));
+            .for_each(|write| write.completion.fail(error.clone()));
         self.queue.abort(&error);
     }
 }
 
-/// Within a batch a later row replaces an earlier one of the same key: fjall gives all rows of a batch the same sequence
-/// number and could not tell them apart.
-fn keep_last_of_each_key(rows: &mut Vec<Row>) {
+/// Keeps only the last row for each key. fjall gives all rows of a batch the same sequence number,
+/// so it could not order duplicates.
+fn dedup_keeping_last(rows: &mut Vec<LogRow>) {
     rows.reverse();
-    rows.sort_by(|a, b| (a.space, &a.key).cmp(&(b.space, &b.key)));
-    rows.dedup_by(|later, first| (later.space, &later.key) == (first.space, &first.key));
+    rows.sort_by(|a, b| (a.keyspace, &a.key).cmp(&(b.keyspace, &b.key)));
+    rows.dedup_by(|later, first| (later.keyspace, &later.key) == (first.keyspace, &first.key));
 }
 
-/// Tells everybody when the thread dies of a panic, who would otherwise wait for ever.
-struct FailIfUnwound {
-    queue: Arc<Queue>,
-    health: Arc<Health>,
+/// Fails the log and all queued writes if the committer panics. Their waiters would otherwise hang
+/// forever.
+struct PanicGuard {
+    queue: Arc<LogWriteQueue>,
+    health: Arc<LogHealth>,
 }
 
-impl Drop for FailIfUnwound {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let error = Error::Failed("the committer panicked".to_owned());

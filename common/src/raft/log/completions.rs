@@ -1,8 +1,8 @@
-//! From the committer back to those who wait, with one wake-up a batch.
+//! Batched delivery of write completions from the committer, with one wake-up per batch.
 //!
-//! Waking a task of another thread's runtime costs a system call each time, and a batch has the appends of many groups. So
-//! the committer hands over the whole batch, and a task of the runtime tells everyone in order: what that wakes is
-//! then woken from within.
+//! Waking a task from outside its runtime costs a system call, and a batch holds the appends of
+//! many groups. The committer therefore sends the whole batch to one task on the runtime, which
+//! notifies the waiters in order. Those wake-ups are local to the runtime.
 
 use std::io;
 
@@ -13,65 +13,66 @@ use tokio::sync::{mpsc, oneshot};
 use super::error::Error;
 use crate::raft::types::TypeConfig;
 
-/// Somebody who waits for a write, whoever it is for.
-pub(super) enum Waiter {
-    /// openraft, for an append.
+/// A waiter for the result of a write.
+pub(super) enum WriteWaiter {
+    /// openraft's callback for an append.
     Append(IOFlushed<TypeConfig>),
-    /// A caller of this log.
+    /// A caller that awaits the result.
     Caller(oneshot::Sender<Result<(), Error>>),
 }
 
-impl Waiter {
-    /// Tells how it went.
-    pub(super) fn tell(self, result: Result<(), Error>) {
+impl WriteWaiter {
+    /// Delivers the result of the write.
+    pub(super) fn notify(self, result: Result<(), Error>) {
         match self {
             Self::Append(callback) => callback.io_completed(result.map_err(io::Error::from)),
-            // Who no longer waits need not know.
+            // The caller may have stopped waiting.
             Self::Caller(waiter) => drop(waiter.send(result)),
         }
     }
 }
 
-/// Good news for those who wait, in the order of their writes.
+/// Notifies waiters of successful writes, in write order.
 ///
-/// The channel needs no bound of its own: what is on its way here was in the queue, and whoever fills the queue is who
-/// has to be told.
-pub(super) struct News {
-    told: Option<mpsc::UnboundedSender<Vec<Waiter>>>,
+/// The channel needs no bound of its own: every item has passed through the bounded write queue,
+/// and the tasks that fill that queue are the ones being notified.
+pub(super) struct CompletionNotifier {
+    sender: Option<mpsc::UnboundedSender<Vec<WriteWaiter>>>,
 }
 
-impl News {
-    /// Starts the task that tells, if there is a runtime for it; else the caller of [`tell`](Self::tell) does.
-    pub(super) fn on(runtime: Option<&Handle>) -> Self {
-        let told = runtime.map(|runtime| {
-            let (told, mut batches) = mpsc::unbounded_channel::<Vec<Waiter>>();
+impl CompletionNotifier {
+    /// Spawns the notifier task on `runtime`. Without a runtime, [`notify`](Self::notify) notifies
+    /// the waiters inline.
+    pub(super) fn new(runtime: Option<&Handle>) -> Self {
+        let sender = runtime.map(|runtime| {
+            let (sender, mut batches) = mpsc::unbounded_channel::<Vec<WriteWaiter>>();
             runtime.spawn(async move {
                 while let Some(batch) = batches.recv().await {
-                    tell_all(batch);
+                    notify_all(batch);
                 }
             });
-            told
+            sender
         });
-        Self { told }
+        Self { sender }
     }
 
-    /// Tells them that their writes are done.
-    pub(super) fn tell(&self, waiters: Vec<Waiter>) {
+    /// Notifies `waiters` that their writes succeeded.
+    pub(super) fn notify(&self, waiters: Vec<WriteWaiter>) {
         if waiters.is_empty() {
             return;
         }
-        match &self.told {
-            // The runtime is gone, and with it the task.
-            Some(told) => {
-                if let Err(mpsc::error::SendError(waiters)) = told.send(waiters) {
-                    tell_all(waiters);
+        match &self.sender {
+            // Sending fails if the runtime, and with it the task, has shut down.
+            Some(sender) => {
+                if let Err(mpsc::error::SendError(waiters)) = sender.send(waiters) {
+                    notify_all(waiters);
                 }
             }
-            None => tell_all(waiters),
+            None => notify_all(waiters),
         }
     }
 }
 
-fn tell_all(waiters: Vec<Waiter>) {
-    waiters.into_iter().for_each(|waiter| waiter.tell(Ok(())));
+fn notify_all(waiters: Vec<WriteWaiter>) {
+    waiters.into_iter().for_each(|waiter| waiter.notify(Ok(())));
 }

@@ -1,4 +1,4 @@
-//! The fjall database under the log: two keyspaces, rows in and out. Only the committer writes.
+//! Row-level access to the two keyspaces of the Raft log's LSM database. Only the committer writes.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -8,108 +8,122 @@ use bytes::Bytes;
 use fjall::PersistMode;
 use fjall::util::prefix_to_range;
 
-use super::Options;
-use super::compaction_filter::Garbage;
+use super::LogOptions;
+use super::compaction_filter::PurgeFilter;
 use super::error::Error;
 use super::keys::{self, GroupId};
 use crate::storage::lsm;
 use crate::storage::lsm::{Change, GarbageFilter};
 use crate::storage::wal::OpenError;
 
-/// How many keyspaces there are.
+/// Number of keyspaces.
 pub(super) const KEYSPACES: usize = 2;
 
 /// A keyspace of the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Space {
-    /// Votes, bounds, local records.
+pub(super) enum LogKeyspace {
+    /// Votes, bounds and local records.
     Raft,
-    /// Entries.
+    /// Log entries.
     Log,
 }
 
-/// One row to write.
+/// A put or delete of one row.
 #[derive(Debug, Clone)]
-pub(super) struct Row {
-    pub(super) space: Space,
+pub(super) struct LogRow {
+    pub(super) keyspace: LogKeyspace,
     pub(super) key: Bytes,
-    /// None removes the row: with a strong tombstone, because a weak one can bring back an index that was rewritten.
+    /// `None` deletes the row. This writes a strong tombstone, because a weak one could resurrect
+    /// an overwritten entry.
     pub(super) value: Option<Bytes>,
 }
 
-impl Row {
-    /// A row of the `raft` keyspace.
+impl LogRow {
+    /// Creates a write to the `raft` keyspace.
     pub(super) fn raft(key: &[u8], value: Option<Vec<u8>>) -> Self {
         Self {
-            space: Space::Raft,
+            keyspace: LogKeyspace::Raft,
             key: Bytes::copy_from_slice(key),
             value: value.map(Bytes::from),
         }
     }
 
-    /// The removal of an entry.
-    pub(super) fn no_entry(group: GroupId, index: u64) -> Self {
+    /// Creates a tombstone for an entry.
+    pub(super) fn delete_entry(group: GroupId, index: u64) -> Self {
         Self {
-            space: Space::Log,
+            keyspace: LogKeyspace::Log,
             key: Bytes::copy_from_slice(&keys::entry(group, index)),
             value: None,
         }
     }
 
-    /// What the row adds to a batch, in bytes.
+    /// Returns the combined size of the key and the value, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 /// The open database.
-pub(super) struct Database {
+pub(super) struct LogDatabase {
     pub(super) lsm: Arc<dyn lsm::Database>,
-    garbage: Garbage,
+    purge_filter: PurgeFilter,
     #[cfg(test)]
     pub(super) fail_next_sync: std::sync::atomic::AtomicBool,
 }
 
-impl Database {
-    /// Opens the database in `dir`, whose journal has been checked, or creates it.
-    pub(super) fn open(dir: &Path, options: &Options) -> Result<Self, OpenError> {
-        let garbage = Garbage::default();
-        let purged = garbage.clone();
-        let is_purged: GarbageFilter = Arc::new(move |key| purged.contains(key));
+impl LogDatabase {
+    /// Opens or creates the database in `dir`. Its WAL must already have been verified.
+    pub(super) fn open(dir: &Path, options: &LogOptions) -> Result<Self, OpenError> {
+        let purge_filter = PurgeFilter::default();
+        let filter = purge_filter.clone();
+        let is_purged: GarbageFilter = Arc::new(move |key| filter.contains(key));
         let options = lsm::Options {
-            keyspaces: vec![(keys::RAFT_KEYSPACE, None), (keys::LOG_KEYSPACE, Some(is_purged))],
+            keyspaces: vec![
+                (keys::RAFT_KEYSPACE, None),
+                (keys::LOG_KEYSPACE, Some(is_purged)),
+            ],
             cache_bytes: options.block_cache_bytes,
             memtable_bytes: options.memtable_bytes,
             compression: false,
         };
         Ok(Self {
             lsm: lsm::open(dir, &options).map_err(|error| OpenError::from_fjall(dir, error))?,
-            garbage,
+            purge_filter,
             #[cfg(test)]
             fail_next_sync: false.into(),
         })
     }
 
-    /// The newest value of a row of the `raft` keyspace.
+    /// Returns the newest value of a key in the `raft` keyspace.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.lsm.get(Space::Raft as usize, key)?)
+        Ok(self.lsm.get(LogKeyspace::Raft as usize, key)?)
     }
 
-    /// The rows of the `raft` keyspace whose keys begin with `prefix`, as of the last commit.
-    pub(super) fn scan(&self, prefix: &[u8]) -> impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<> {
+    /// Returns the rows of the `raft` keyspace whose keys start with `prefix`, as of the last
+    /// commit.
+    pub(super) fn scan(
+        &self,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), Error>> + use<> {
         let (start, end) = prefix_to_range(prefix);
-        let range = (start.as_ref().map(|key| &**key), end.as_ref().map(|key| &**key));
-        let rows = self.lsm.snapshot(Space::Raft as usize).range(range);
+        let range = (
+            start.as_ref().map(|key| &**key),
+            end.as_ref().map(|key| &**key),
+        );
+        let rows = self.lsm.snapshot(LogKeyspace::Raft as usize).range(range);
         rows.map(|row| Ok(row?))
     }
 
-    /// The newest version of a group's entry, or none. Bloom filters limit this to about one block.
+    /// Returns the newest version of an entry, if any. Bloom filters limit this to about one block
+    /// read.
     pub(super) fn entry(&self, group: GroupId, index: u64) -> Result<Option<Bytes>, Error> {
-        Ok(self.lsm.get(Space::Log as usize, &keys::entry(group, index))?)
+        Ok(self
+            .lsm
+            .get(LogKeyspace::Log as usize, &keys::entry(group, index))?)
     }
 
-    /// A group's entries with indices from `first` to `last`, both inclusive, in order. Reads a block of every table there is before
-    /// the first one comes, which is worth it for who wants them all.
+    /// Scans a group's entries from index `first` to `last`, inclusive, in order. The initial seek
+    /// reads a block from every SST, so this pays off only for full scans.
     pub(super) fn entries(
         &self,
         group: GroupId,
@@ -118,14 +132,14 @@ impl Database {
     ) -> impl Iterator<Item = Result<(u64, Bytes), Error>> + use<> {
         let (first, last) = keys::entries(group, first, last).into_inner();
         let range = (Bound::Included(&first[..]), Bound::Included(&last[..]));
-        let rows = self.lsm.snapshot(Space::Log as usize).range(range);
+        let rows = self.lsm.snapshot(LogKeyspace::Log as usize).range(range);
         rows.map(move |row| {
             let (key, value) = row?;
-            Ok((index_of(group, &key)?, value))
+            Ok((parse_index(group, &key)?, value))
         })
     }
 
-    /// The indices of a group's entries, as [`Database::entries`] would give them.
+    /// Like [`LogDatabase::entries`], but returns only the indices.
     pub(super) fn indices(
         &self,
         group: GroupId,
@@ -137,59 +151,66 @@ impl Database {
 
     /// Lets compactions drop a group's entries up to `last`, inclusive. The purge must be durable
     /// first, because the entries may disappear from disk at any time.
-    pub(super) fn forget(&self, group: GroupId, last: u64) {
-        self.garbage.add(group, last);
+    pub(super) fn mark_purged(&self, group: GroupId, last: u64) {
+        self.purge_filter.add(group, last);
         #[cfg(feature = "simulation")]
-        self.lsm.forget(
-            Space::Log as usize,
+        self.lsm.drop_range(
+            LogKeyspace::Log as usize,
             &keys::entry(group, 0),
             &keys::entry(group, last),
         );
     }
 
     /// Stops compactions from dropping a group's entries.
-    pub(super) fn forget_nothing(&self, group: GroupId) {
-        self.garbage.remove(group);
+    pub(super) fn clear_purged(&self, group: GroupId) {
+        self.purge_filter.remove(group);
     }
 
-    /// The sequence number that fjall will give out next.
+    /// Returns fjall's next sequence number.
     pub(super) fn next_seqno(&self) -> u64 {
         self.lsm.seqno()
     }
 
-    /// Commits the rows as one batch, which is not durable yet. No key may occur twice.
-    pub(super) fn commit(&self, rows: impl ExactSizeIterator<Item = Row>) -> Result<(), Error> {
-        let change = |Row { space, key, value }| Change {
-            keyspace: space as usize,
+    /// Commits the rows as one batch without making it durable. Keys must be unique.
+    pub(super) fn commit(&self, rows: impl ExactSizeIterator<Item = LogRow>) -> Result<(), Error> {
+        let change = |LogRow {
+                          keyspace,
+                          key,
+                          value,
+                      }| Change {
+            keyspace: keyspace as usize,
             key,
             value,
         };
         Ok(self.lsm.commit(rows.map(change).collect())?)
     }
 
-    /// Makes every batch so far survive a crash of the machine.
+    /// Fsyncs the WAL, so that all committed batches survive a machine crash.
     pub(super) fn sync(&self) -> Result<(), Error> {
         #[cfg(test)]
-        if self.fail_next_sync.load(std::sync::atomic::Ordering::Relaxed) {
-            return Err(Error::Failed("made to fail".to_owned()));
+        if self
+            .fail_next_sync
+            .load(std::sync::atomic::Ordering::Relaxed)
+        {
+            return Err(Error::Failed("injected sync failure".to_owned()));
         }
         Ok(self.lsm.persist(PersistMode::SyncData)?)
     }
 
-    /// Makes every batch so far survive a crash of the process.
-    pub(super) fn flush(&self) -> Result<(), Error> {
+    /// Writes the WAL buffer to the OS, so that all committed batches survive a process crash.
+    pub(super) fn flush_wal(&self) -> Result<(), Error> {
         Ok(self.lsm.persist(PersistMode::Buffer)?)
     }
 
-    /// The state of the keyspaces, in the order of [`Space`].
-    pub(super) fn stats(&self) -> [lsm::Stats; KEYSPACES] {
+    /// Returns the stats of each keyspace, in [`LogKeyspace`] order.
+    pub(super) fn stats(&self) -> [lsm::KeyspaceStats; KEYSPACES] {
         std::array::from_fn(|keyspace| self.lsm.stats(keyspace))
     }
 }
 
-fn index_of(group: GroupId, key: &[u8]) -> Result<u64, Error> {
-    keys::index_of(key).ok_or_else(|| Error::Corrupt {
+fn parse_index(group: GroupId, key: &[u8]) -> Result<u64, Error> {
+    keys::parse_index(key).ok_or_else(|| Error::CorruptGroup {
         group,
-        what: "a key has no index".to_owned(),
+        reason: "entry key has no index".to_owned(),
     })
 }

@@ -1,4 +1,5 @@
-//! Whether the log gets on. A disk that hangs reports no error: all there is to see is a batch that takes for ever.
+//! Disk stall detection for the Raft log. A hung disk returns no error; the only symptom is a batch
+//! that never completes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,37 +8,46 @@ use parking_lot::Mutex;
 
 use crate::env::clock::Instant;
 
-/// The batch that the log is at, if it is at one. Clones share it, and keep no log open.
+/// Tracks the batch that the committer is writing, if any. Clones share the state and do not keep
+/// the log open.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<Mutex<Option<Batch>>>);
+pub struct DiskStallMonitor(Arc<Mutex<Option<InFlightBatch>>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Batch {
-    /// When the first of its entries was appended.
-    asked: Instant,
-    begun: Instant,
+struct InFlightBatch {
+    /// Time at which the batch's oldest append was submitted.
+    submitted_at: Instant,
+    started_at: Instant,
 }
 
-impl Progress {
-    /// A batch is begun, of which the first was `asked` for then.
-    pub fn begin(&self, asked: Instant, now: Instant) {
-        *self.0.lock() = Some(Batch { asked, begun: now });
+impl DiskStallMonitor {
+    /// Records the start of a batch whose oldest append was submitted at `submitted_at`.
+    pub fn begin(&self, submitted_at: Instant, now: Instant) {
+        *self.0.lock() = Some(InFlightBatch {
+            submitted_at,
+            started_at: now,
+        });
     }
 
-    /// The batch is as lasting as it was to be, or has failed.
+    /// Records that the batch has reached its requested durability or has failed.
     pub fn end(&self) {
         *self.0.lock() = None;
     }
 
-    /// For how long one batch has held up whatever came after it; zero if there is none.
-    pub fn held_up_for(&self, now: Instant) -> Duration {
+    /// Returns how long the current batch has been blocking later writes, or zero if there is none.
+    pub fn batch_duration(&self, now: Instant) -> Duration {
         let batch = *self.0.lock();
-        batch.map_or(Duration::ZERO, |batch| now.saturating_duration_since(batch.begun))
+        batch.map_or(Duration::ZERO, |batch| {
+            now.saturating_duration_since(batch.started_at)
+        })
     }
 
-    /// For how long the oldest entry that is not on disk has waited, for batches before its own too; zero between two batches.
-    pub fn behind_by(&self, now: Instant) -> Duration {
+    /// Returns how long the oldest non-durable append has waited, including its time in the queue.
+    /// Zero between batches.
+    pub fn oldest_append_age(&self, now: Instant) -> Duration {
         let batch = *self.0.lock();
-        batch.map_or(Duration::ZERO, |batch| now.saturating_duration_since(batch.asked))
+        batch.map_or(Duration::ZERO, |batch| {
+            now.saturating_duration_since(batch.submitted_at)
+        })
     }
 }

@@ -1,25 +1,26 @@
-//! What the log takes on disk.
+//! Measures the disk usage of the Raft log.
 //!
-//! The files are asked, and on another thread. Fjall knows it too, but says it only under the lock that each sync holds: whoever asks there stands still
-//! for as long as the disk takes.
+//! File sizes are summed on a blocking thread. fjall also tracks the size, but reports it only
+//! under the lock that every fsync holds, so the caller would stall with the disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::metrics::Metrics;
+use super::metrics::LogMetrics;
 use crate::env::{blocking, data_dir};
 
 /// Measures one log's directory.
-pub(super) struct Footprint {
+pub(super) struct LogDiskUsage {
     dir: PathBuf,
-    metrics: Metrics,
-    /// So that a disk that hangs keeps one thread, and not one more with each call.
+    metrics: LogMetrics,
+    /// Prevents concurrent measurements, so that a stalled disk blocks one thread rather than one
+    /// per call.
     is_measuring: AtomicBool,
 }
 
-impl Footprint {
-    pub(super) fn new(dir: &Path, metrics: Metrics) -> Arc<Self> {
+impl LogDiskUsage {
+    pub(super) fn new(dir: &Path, metrics: LogMetrics) -> Arc<Self> {
         Arc::new(Self {
             dir: dir.to_owned(),
             metrics,
@@ -27,14 +28,14 @@ impl Footprint {
         })
     }
 
-    /// Has it measured, unless that is under way, and does not wait.
+    /// Starts a measurement in the background, unless one is already running.
     pub(super) fn measure(self: &Arc<Self>) {
         if self.is_measuring.swap(true, Ordering::Relaxed) {
             return;
         }
         let this = Arc::clone(self);
-        blocking::start(move || {
-            // Of a disk that fails, the next commit tells.
+        blocking::spawn(move || {
+            // Errors are ignored: the next commit reports a failing disk.
             if let Ok(bytes) = data_dir::size(&this.dir) {
                 this.metrics.observe_size(bytes);
             }

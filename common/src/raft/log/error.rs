@@ -1,65 +1,70 @@
-//! What can go wrong once the log is open.
+//! Errors from an open Raft log.
 
 use std::io;
 
 use super::keys::GroupId;
 use crate::storage::wal;
 
-/// Why an operation on the log failed. After [`Error::Failed`] nothing will ever succeed again: the process must exit.
+/// Error from a Raft log operation. After [`Error::Failed`] no operation succeeds again, and the
+/// process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A write, an fsync or a read failed. What is on disk is unknown until the log is opened anew.
-    #[error("the raft log failed: {0}")]
+    /// A write, fsync or read failed. The state on disk is unknown until the log is reopened.
+    #[error("raft log failed: {0}")]
     Failed(String),
 
-    /// What was read is not what was written. As final as [`Error::Failed`], and beyond that the directory must not be used again.
-    #[error("the raft log is damaged: {0}")]
-    Damaged(String),
+    /// The database returned corrupt data. Fatal like [`Error::Failed`]; in addition, the directory
+    /// must not be used again.
+    #[error("raft log is corrupt: {0}")]
+    CorruptDatabase(String),
 
     /// The log was closed.
-    #[error("the raft log is closed")]
+    #[error("raft log is closed")]
     Closed,
 
-    /// Stored bytes make no sense.
-    #[error("the raft log of {group} is corrupt: {what}")]
-    Corrupt {
-        /// Whose log.
+    /// A group's stored records are malformed or missing.
+    #[error("raft log of {group} is corrupt: {reason}")]
+    CorruptGroup {
+        /// The affected group.
         group: GroupId,
-        /// What was found.
-        what: String,
+        /// Description of the corruption.
+        reason: String,
     },
 
-    /// The replica's log is being destroyed or has been.
-    #[error("the raft log of {0} is dropped")]
+    /// The replica's log has been dropped or is being dropped.
+    #[error("raft log of {0} has been dropped")]
     Dropped(GroupId),
 
-    /// An append that would leave a hole.
-    #[error("the raft log of {group} ends at {last:?} and can't take an entry at {index}")]
+    /// The appended entries do not directly follow the end of the log.
+    #[error(
+        "out-of-order append to the raft log of {group}: last index is {last:?}, got index {index}"
+    )]
     OutOfOrder {
-        /// Whose log.
+        /// The affected group.
         group: GroupId,
-        /// Its last index.
+        /// The last index before the rejected entry.
         last: Option<u64>,
-        /// The index that was to be appended.
+        /// The index of the rejected entry.
         index: u64,
     },
 
-    /// The key of a local record is longer than [`MAX_LOCAL_KEY_BYTES`](super::MAX_LOCAL_KEY_BYTES).
-    #[error("a local record's key of {0} bytes is too long")]
+    /// The key of a local record is longer than
+    /// [`MAX_LOCAL_KEY_BYTES`](super::MAX_LOCAL_KEY_BYTES).
+    #[error("local record key is too long: {0} bytes")]
     LocalKeyTooLong(usize),
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Damaged(_) | Self::Corrupt { .. })
+    /// Returns true if the error indicates corrupt data on disk.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::CorruptDatabase(_) | Self::CorruptGroup { .. })
     }
 }
 
 impl From<fjall::Error> for Error {
     fn from(error: fjall::Error) -> Self {
-        match wal::is_damage(&error) {
-            true => Self::Damaged(error.to_string()),
+        match wal::is_corruption(&error) {
+            true => Self::CorruptDatabase(error.to_string()),
             false => Self::Failed(error.to_string()),
         }
     }

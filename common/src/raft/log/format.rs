@@ -1,4 +1,5 @@
-//! The file that says what a directory holds and in which version, before anything in it is touched.
+//! The `FORMAT` file, which identifies a Raft log directory and its format version. It is checked
+//! before any other file is touched.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -6,29 +7,34 @@ use std::path::Path;
 
 use crate::storage::wal::OpenError;
 
-/// Its name in the directory.
-const FILE: &str = "FORMAT";
-/// Its content. The version goes up when an older build could misread what a newer one wrote.
+const FILE_NAME: &str = "FORMAT";
+/// Contents of the file. Increment the version whenever an older build could misread what a newer
+/// one writes.
 const CONTENT: &str = "holdfast raft log 1\n";
-/// Bytes of a foreign file that are shown in the error.
+/// Maximum number of bytes of an unrecognized file to include in the error.
 const MAX_SHOWN_BYTES: usize = 64;
 
-/// Claims an empty directory for the Raft log, or makes sure that it is one of this version. Creates the directory.
-pub(super) fn claim(dir: &Path) -> Result<(), OpenError> {
+/// Creates `dir` if needed. Writes the `FORMAT` file if the directory is empty, and otherwise
+/// checks that it holds a Raft log of this version.
+pub(super) fn check_or_create(dir: &Path) -> Result<(), OpenError> {
     std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
-    let path = dir.join(FILE);
+    let path = dir.join(FILE_NAME);
     match std::fs::read(&path) {
         Ok(content) if content == CONTENT.as_bytes() => Ok(()),
-        // A creation that was cut short: nothing can have been stored yet.
-        Ok(content) if content.is_empty() && !holds_anything_else(dir)? => write(dir, &path),
-        Ok(content) => Err(foreign(dir, &content)),
+        // Creation was interrupted, so nothing has been stored yet.
+        Ok(content) if content.is_empty() && !has_other_files(dir)? => {
+            write_format_file(dir, &path)
+        }
+        Ok(content) => Err(unsupported_format(dir, &content)),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(OpenError::io(&path, error)),
-        Err(_) if holds_anything_else(dir)? => Err(foreign(dir, b"something without a FORMAT file")),
-        Err(_) => write(dir, &path),
+        Err(_) if has_other_files(dir)? => {
+            Err(unsupported_format(dir, b"files without a FORMAT file"))
+        }
+        Err(_) => write_format_file(dir, &path),
     }
 }
 
-fn write(dir: &Path, path: &Path) -> Result<(), OpenError> {
+fn write_format_file(dir: &Path, path: &Path) -> Result<(), OpenError> {
     let write = || -> io::Result<()> {
         let mut file = OpenOptions::new()
             .write(true)
@@ -42,16 +48,16 @@ fn write(dir: &Path, path: &Path) -> Result<(), OpenError> {
     write().map_err(|e| OpenError::io(path, e))
 }
 
-fn holds_anything_else(dir: &Path) -> Result<bool, OpenError> {
+fn has_other_files(dir: &Path) -> Result<bool, OpenError> {
     let mut entries = std::fs::read_dir(dir).map_err(|e| OpenError::io(dir, e))?;
-    Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != FILE)))
+    Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != FILE_NAME)))
 }
 
-fn foreign(dir: &Path, content: &[u8]) -> OpenError {
-    let shown = String::from_utf8_lossy(&content[..content.len().min(MAX_SHOWN_BYTES)]);
-    OpenError::Foreign {
+fn unsupported_format(dir: &Path, content: &[u8]) -> OpenError {
+    let excerpt = String::from_utf8_lossy(&content[..content.len().min(MAX_SHOWN_BYTES)]);
+    OpenError::UnsupportedFormat {
         dir: dir.to_owned(),
-        found: shown.trim_end().to_owned(),
+        found: excerpt.trim_end().to_owned(),
         expected: CONTENT.trim_end().to_owned(),
     }
 }
@@ -61,35 +67,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_an_empty_directory_and_knows_it_again() {
-        let dir = tempfile::tempdir().expect("a directory");
-        claim(dir.path()).expect("empty");
-        claim(dir.path()).expect("ours");
+    fn empty_directory_is_initialized_and_recognized() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        check_or_create(dir.path()).expect("initialize an empty directory");
+        check_or_create(dir.path()).expect("accept the initialized directory");
     }
 
     #[test]
-    fn finishes_a_claim_that_was_cut_short() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join(FILE), "").expect("written");
-        claim(dir.path()).expect("nothing was stored");
+    fn interrupted_initialization_is_completed() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        std::fs::write(dir.path().join(FILE_NAME), "").expect("write");
+        check_or_create(dir.path()).expect("complete the initialization");
         assert_eq!(
-            std::fs::read_to_string(dir.path().join(FILE)).expect("there"),
+            std::fs::read_to_string(dir.path().join(FILE_NAME)).expect("read the FORMAT file"),
             CONTENT
         );
     }
 
     #[test]
-    fn refuses_another_version_and_another_content() {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join(FILE), "holdfast raft log 2\n").expect("written");
-        let error = claim(dir.path()).expect_err("from the future");
+    fn other_version_or_content_is_rejected() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        std::fs::write(dir.path().join(FILE_NAME), "holdfast raft log 2\n").expect("write");
+        let error = check_or_create(dir.path()).expect_err("newer version is rejected");
         assert!(
-            matches!(error, OpenError::Foreign { ref found, .. } if found == "holdfast raft log 2"),
+            matches!(error, OpenError::UnsupportedFormat { ref found, .. } if found == "holdfast \
+                raft log 2"),
             "{error}"
         );
 
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("photos"), "").expect("written");
-        assert!(matches!(claim(dir.path()), Err(OpenError::Foreign { .. })));
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        std::fs::write(dir.path().join("photos"), "").expect("write");
+        assert!(matches!(
+            check_or_create(dir.path()),
+            Err(OpenError::UnsupportedFormat { .. })
+        ));
     }
 }

@@ -1,4 +1,4 @@
-//! One group's log as openraft uses it.
+//! openraft's log storage and log reader for one Raft group.
 
 use std::fmt::Debug;
 use std::io;
@@ -12,42 +12,44 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
-use super::compaction_filter::SweepOrder;
+use super::compaction_filter::PurgeFilterUpdate;
 use super::error::Error;
 use super::keys::GroupId;
-use super::queue::{Done, Write};
+use super::queue::{LogWrite, WriteCompletion};
 use super::reader::EntryStream;
-use super::state::{State, Stored};
-use super::{Committing, Shared};
+use super::state::{GroupLogState, StoredWatermark};
+use super::{CommitterHandle, LogShared};
 use crate::env::clock;
-use crate::raft::fortification::Pledge;
+use crate::raft::fortification::Fortification;
 use crate::raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
-/// Most bytes of entries that one read for replication returns, unless a single entry is larger.
+/// Size limit of one read for replication, in bytes. The entry that reaches the limit is still
+/// included.
 pub(super) const MAX_READ_BYTES: usize = 1024 * 1024;
 
-/// A replica's log, vote and bounds: openraft's log storage and log reader. Clones share them.
+/// A replica's log entries, vote and bounds. Implements openraft's log storage and log reader.
+/// Clones share the same state.
 #[derive(Clone)]
 pub struct GroupLog {
-    pub(super) group: Arc<Group>,
-    pub(super) _committing: Arc<Committing>,
+    pub(super) group: Arc<GroupInner>,
+    pub(super) _committer_handle: Arc<CommitterHandle>,
 }
 
-/// What the clones share.
-pub(super) struct Group {
+/// State shared by the clones of a [`GroupLog`].
+pub(super) struct GroupInner {
     pub(super) id: GroupId,
-    pub(super) shared: Arc<Shared>,
-    pub(super) state: Mutex<State>,
-    pub(super) pledge: Arc<Pledge>,
+    pub(super) shared: Arc<LogShared>,
+    pub(super) state: Mutex<GroupLogState>,
+    pub(super) fortification: Arc<Fortification>,
     pub(super) disk_reads: TaskTracker,
-    /// Why the group could not be loaded.
-    pub(super) unusable: Option<Error>,
+    /// The error that prevented the group from loading, if any.
+    pub(super) load_error: Option<Error>,
 }
 
-impl Group {
-    /// An error if the group or the whole log can no longer be used.
-    pub(super) fn check(&self, state: &State) -> Result<(), Error> {
-        if let Some(error) = &self.unusable {
+impl GroupInner {
+    /// Returns an error if the group or the whole log is unusable.
+    pub(super) fn check(&self, state: &GroupLogState) -> Result<(), Error> {
+        if let Some(error) = &self.load_error {
             return Err(error.clone());
         }
         if state.is_dropped {
@@ -56,20 +58,21 @@ impl Group {
         self.shared.health.check()
     }
 
-    /// An append is in the database.
-    pub(super) fn entries_stored(&self, stored: Stored) {
-        self.state.lock().entries_stored(stored);
+    /// Records that an append has been committed to the database.
+    pub(super) fn on_entries_stored(&self, watermark: StoredWatermark) {
+        self.state.lock().on_entries_stored(watermark);
     }
 
-    /// A vote is durable.
-    pub(super) fn vote_stored(&self, vote: Vote) {
+    /// Records that a vote is durable.
+    pub(super) fn on_vote_stored(&self, vote: Vote) {
         self.state.lock().vote = Some(vote);
     }
 
-    /// Changes the state and queues the write that makes the change last, so that writes queue up in the order of changes.
+    /// Applies `change` to the state and enqueues the resulting write under the same lock, so that
+    /// writes are queued in the order of the changes.
     fn write(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut State) -> Result<Option<Write>, Error>,
+        change: impl FnOnce(&mut GroupLogState) -> Result<Option<LogWrite>, Error>,
     ) -> Result<(), Error> {
         let mut state = self.state.lock();
         self.check(&state)?;
@@ -81,9 +84,10 @@ impl Group {
 }
 
 impl GroupLog {
-    /// What the replica promised: no vote that breaks it is saved before it has run out.
-    pub fn pledge(&self) -> Arc<Pledge> {
-        Arc::clone(&self.group.pledge)
+    /// Returns the replica's fortification. A vote that would violate it is not saved until it has
+    /// expired.
+    pub fn fortification(&self) -> Arc<Fortification> {
+        Arc::clone(&self.group.fortification)
     }
 
     /// Tracks replication reads that are waiting for the disk. Flow control uses it to distinguish
@@ -92,28 +96,33 @@ impl GroupLog {
         self.group.disk_reads.clone()
     }
 
-    /// Has the log begin anew behind `applied` if it ends in what contradicts that. A follower applies what its leader says is
-    /// committed, which may be before its own log has it on disk. If the process ends in between, the disk may still have what
-    /// an earlier leader wrote in its place, and what is applied was committed: so that was not.
+    /// Discards the log and restarts it after `applied` if its tail conflicts with the applied
+    /// state.
+    ///
+    /// A follower applies the entries that its leader reports as committed, possibly before its own
+    /// log has persisted them. After a crash in between, the disk may still hold an earlier
+    /// leader's entries at those indices. The applied entries were committed, so the conflicting
+    /// ones were not.
     ///
     /// # Errors
-    /// The log has failed, or could not be loaded.
-    pub async fn give_way(&self, applied: LogId) -> Result<(), Error> {
+    /// Fails if the log has failed or could not be loaded.
+    pub async fn reset_if_conflicting(&self, applied: LogId) -> Result<(), Error> {
         self.group.shared.queue.admit().await?;
         self.group.write(|state| {
-            let contradicts = |last: &LogId| *last < applied && last.index >= applied.index;
-            let Some(last) = state.last.filter(contradicts) else {
+            let conflicts = |last: &LogId| *last < applied && last.index >= applied.index;
+            let Some(last) = state.last.filter(conflicts) else {
                 return Ok(None);
             };
-            tracing::info!(range = %self.group.id.range, %last, %applied, "a log that ends in what was never committed begins anew");
+            tracing::info!(range = %self.group.id.range, %last, %applied, "resetting the raft log: \
+                its uncommitted tail conflicts with the applied state");
             let mut rows = state.truncate_after(None);
             rows.extend(state.purge(applied));
-            Ok(Some(Write {
+            Ok(Some(LogWrite {
                 rows: rows.into(),
                 entries: 0,
                 durable: true,
-                sweep: None,
-                done: Done::Unwatched {
+                filter_update: None,
+                completion: WriteCompletion::Detached {
                     _group: Arc::clone(&self.group),
                 },
             }))
@@ -121,9 +130,9 @@ impl GroupLog {
     }
 }
 
-impl Drop for Group {
+impl Drop for GroupInner {
     fn drop(&mut self) {
-        self.shared.forget(self.id);
+        self.shared.evict_group(self.id);
     }
 }
 
@@ -136,7 +145,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        EntryStream::bounded_by(self.clone(), indices(&range), leader)
+        EntryStream::bounded_by(self.clone(), to_index_range(&range), leader)
     }
 
     async fn entries_stream<RB>(
@@ -146,32 +155,46 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        EntryStream::new(self.clone(), indices(&range))
+        EntryStream::new(self.clone(), to_index_range(&range))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        Ok(self.group.read(indices(&range), usize::MAX)?)
+        Ok(self.group.read(to_index_range(&range), usize::MAX)?)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         Ok(self.group.read_for_follower(start..end).await?)
     }
 
-    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<LogId>,
+    ) -> Result<Vec<LogId>, io::Error> {
         let (first, last) = range.into_inner();
-        let known = self.group.state.lock().leaders.last_of_each(first, last);
-        if let Some(known) = known {
-            return Ok(known);
+        let indexed = self
+            .group
+            .state
+            .lock()
+            .term_index
+            .last_of_each_term(first, last);
+        if let Some(indexed) = indexed {
+            return Ok(indexed);
         }
-        let found = Unnoted(self.clone()).get_key_log_ids(first..=last).await?;
+        let key_ids = UnindexedLog(self.clone())
+            .get_key_log_ids(first..=last)
+            .await?;
         let mut state = self.group.state.lock();
         if state.last == Some(last) {
-            state.leaders.learn(first, &found);
+            state.term_index.rebuild(first, &key_ids);
         }
-        Ok(found)
+        Ok(key_ids)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -181,10 +204,11 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     }
 }
 
-/// A log whose [leaders](super::term_index) are not noted: openraft searches its entries for them.
-struct Unnoted(GroupLog);
+/// A log reader that bypasses the [term index](super::term_index), so that openraft searches the
+/// entries instead.
+struct UnindexedLog(GroupLog);
 
-impl RaftLogReader<TypeConfig> for Unnoted {
+impl RaftLogReader<TypeConfig> for UnindexedLog {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -214,76 +238,81 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.group.pledge.give_way(vote).await;
+        self.group.fortification.wait_until_free_to_vote(vote).await;
         self.group.shared.queue.admit().await?;
-        let (waiter, saved) = oneshot::channel();
+        let (waiter, receiver) = oneshot::channel();
         self.group.write(|state| {
-            let done = Done::Vote {
+            let completion = WriteCompletion::Vote {
                 group: Arc::clone(&self.group),
                 vote: *vote,
                 waiter,
             };
-            Ok(Some(Write {
+            Ok(Some(LogWrite {
                 rows: state.save_vote(vote).into(),
                 entries: 0,
                 durable: true,
-                sweep: None,
-                done,
+                filter_update: None,
+                completion,
             }))
         })?;
-        Ok(saved.await.map_err(|_| Error::Closed)??)
+        Ok(receiver.await.map_err(|_| Error::Closed)??)
     }
 
-    /// The entries can be read when this returns; `callback` fires when they are durable.
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    /// The entries are readable as soon as this returns. `callback` fires once they are durable.
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let since = clock::now();
+        let submitted_at = clock::now();
         let mut callback = Some(callback);
-        let queued = match self.group.shared.queue.admit().await {
+        let result = match self.group.shared.queue.admit().await {
             Err(error) => Err(error),
             Ok(()) => self.group.write(|state| {
                 let appended = state.append(entries.into_iter().collect())?;
                 let group = Arc::clone(&self.group);
                 let callback = callback.take().unwrap_or_else(IOFlushed::noop);
-                let done = Done::Append {
+                let completion = WriteCompletion::Append {
                     group,
-                    stored: appended.stored,
+                    watermark: appended.watermark,
                     callback,
-                    since,
+                    submitted_at,
                 };
-                Ok(Some(Write {
+                Ok(Some(LogWrite {
                     rows: appended.rows,
                     entries: appended.entries,
                     durable: true,
-                    sweep: None,
-                    done,
+                    filter_update: None,
+                    completion,
                 }))
             }),
         };
-        // What was refused before it was queued is refused through the callback too.
-        if let (Err(error), Some(callback)) = (&queued, callback) {
+        // If the append was rejected before it was queued, report the error through the callback
+        // too.
+        if let (Err(error), Some(callback)) = (&result, callback) {
             callback.io_completed(Err(error.clone().into()));
         }
-        Ok(queued?)
+        Ok(result?)
     }
 
-    /// Does not wait for the disk: whatever is appended next is behind it in the queue.
+    /// Does not wait for the disk, because later appends are queued after the truncation.
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
             let rows = state.truncate_after(last_log_id);
-            let done = Done::Unwatched {
+            let completion = WriteCompletion::Detached {
                 _group: Arc::clone(&self.group),
             };
-            Ok((!rows.is_empty()).then_some(Write {
+            Ok((!rows.is_empty()).then_some(LogWrite {
                 rows: rows.into(),
                 entries: 0,
                 durable: true,
-                sweep: None,
-                done,
+                filter_update: None,
+                completion,
             }))
         })?)
     }
@@ -292,12 +321,12 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
-            Ok(state.purge(log_id).map(|row| Write {
+            Ok(state.purge(log_id).map(|row| LogWrite {
                 rows: [row].into(),
                 entries: 0,
                 durable: false,
-                sweep: Some(SweepOrder::Purged(self.group.id, log_id.index)),
-                done: Done::Unwatched {
+                filter_update: Some(PurgeFilterUpdate::Purged(self.group.id, log_id.index)),
+                completion: WriteCompletion::Detached {
                     _group: Arc::clone(&self.group),
                 },
             }))
@@ -305,8 +334,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     }
 }
 
-/// The indices in any kind of range.
-fn indices(range: &impl RangeBounds<u64>) -> Range<u64> {
+/// Converts any range bounds to a half-open index range.
+fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(&start) => start,
         Bound::Excluded(&before) => before.saturating_add(1),

@@ -1,42 +1,44 @@
-//! Whether the log still works.
+//! Failure state of the Raft log.
 
 use std::sync::OnceLock;
 
 use tokio::sync::watch;
 
-use super::disk_stall::Progress;
+use super::disk_stall::DiskStallMonitor;
 use super::error::Error;
 
-/// The first failure, once there is one, and whether the log gets on until then.
-pub(super) struct Health {
+/// The log's first failure, if any, and its disk stall monitor.
+pub(super) struct LogHealth {
     failure: OnceLock<Error>,
-    announcement: watch::Sender<Option<Error>>,
-    pub(super) progress: Progress,
+    failure_tx: watch::Sender<Option<Error>>,
+    pub(super) stall_monitor: DiskStallMonitor,
 }
 
-impl Health {
+impl LogHealth {
     pub(super) fn new() -> Self {
         Self {
             failure: OnceLock::new(),
-            announcement: watch::Sender::new(None),
-            progress: Progress::default(),
+            failure_tx: watch::Sender::new(None),
+            stall_monitor: DiskStallMonitor::default(),
         }
     }
 
-    /// An error if anything has failed.
+    /// Returns the first failure, if there has been one.
     pub(super) fn check(&self) -> Result<(), Error> {
-        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.failure
+            .get()
+            .map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Records and announces a failure; the first one stands.
+    /// Records a failure and notifies subscribers. Only the first failure is kept.
     pub(super) fn fail(&self, error: Error) {
         if self.failure.set(error.clone()).is_ok() {
-            tracing::error!(%error, "the raft log failed, and nothing more can be written");
-            self.announcement.send_replace(Some(error));
+            tracing::error!(%error, "raft log failed; all further writes will fail");
+            self.failure_tx.send_replace(Some(error));
         }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<Error>> {
-        self.announcement.subscribe()
+        self.failure_tx.subscribe()
     }
 }

@@ -1,4 +1,5 @@
-//! The log's metrics. Handles are looked up once: a lookup per append would cost more than the append.
+//! Raft log metrics. Handles are cached, because a lookup per append would cost more than the
+//! append.
 
 use std::time::Duration;
 
@@ -6,9 +7,9 @@ use metrics::{Gauge, Histogram, gauge, histogram};
 
 use crate::telemetry::disk;
 
-/// Handles of the recorder that was installed when the log was opened.
+/// Metric handles from the recorder that was installed when the log was opened.
 #[derive(Clone)]
-pub(super) struct Metrics {
+pub(super) struct LogMetrics {
     fsync: Histogram,
     commit_entries: Histogram,
     commit_bytes: Histogram,
@@ -16,7 +17,7 @@ pub(super) struct Metrics {
     size: Gauge,
 }
 
-impl Metrics {
+impl LogMetrics {
     pub(super) fn new() -> Self {
         Self {
             fsync: histogram!("holdfast_wal_fsync_seconds"),
@@ -27,24 +28,24 @@ impl Metrics {
         }
     }
 
-    /// A batch became durable: what it carried and how long the fsync alone took.
+    /// Records the size of a durable batch and the latency of its fsync.
     pub(super) fn observe_commit(&self, entries: usize, bytes: usize, fsync: Duration) {
         self.commit_entries.record(entries as f64);
         self.commit_bytes.record(bytes as f64);
         self.fsync.record(fsync);
     }
 
-    /// A batch went into the journal.
+    /// Records the bytes of a batch written to the WAL.
     pub(super) fn observe_batch(&self, bytes: usize) {
-        disk::written(disk::Kind::Wal, bytes as u64);
+        disk::record_write(disk::DiskIoKind::Wal, bytes as u64);
     }
 
-    /// What the log takes on disk.
+    /// Records the log's disk usage.
     pub(super) fn observe_size(&self, bytes: u64) {
         self.size.set(bytes as f64);
     }
 
-    /// An append became durable this long after it was asked for.
+    /// Records the latency of an append, from submission until it is durable.
     pub(super) fn observe_append(&self, elapsed: Duration) {
         self.append.record(elapsed);
     }

@@ -1,19 +1,23 @@
-//! The Raft log on disk: votes, bounds and entries of every group of a process, and the process's own small records.
+//! Raft log storage: the entries, votes and bounds of all Raft groups in a process, plus small
+//! process-local records.
 //!
-//! # How a write goes
-//! A group's operation changes its state in memory (`state`), where readers see it at once, and queues the rows that make
-//! it last (`queue`). One thread (`committer`) turns whatever has queued up, of all groups, into one batch and one fsync,
-//! and then tells everyone in order. Nothing else writes.
+//! # Write path
+//! An operation updates the group's in-memory state (`state`), where readers see it immediately,
+//! and enqueues the rows that persist it (`queue`). A single writer thread (`committer`) performs
+//! group commit: it writes the queued rows of all groups as one batch with one fsync, then
+//! completes the writes in order. Nothing else writes to the database.
 //!
-//! # What can be relied on
-//! - An append's callback, [`save_vote`](openraft::storage::RaftLogStorage::save_vote) and the calls here that say so
-//!   report success only after an fsync.
-//! - What survives a crash is a prefix of what was asked for: bounds and entries agree, no log has a hole, a vote never
-//!   survives without the entries that were appended before it.
-//! - What was acknowledged is there when the log opens, or it does not open ([`OpenError::Damaged`]).
-//! - After a failed write, fsync or read every call fails and [`LogEngine::failure`] says so. The process must exit.
+//! # Guarantees
+//! - Append callbacks, [`save_vote`](openraft::storage::RaftLogStorage::save_vote) and the methods
+//!   documented as durable report success only after an fsync.
+//! - A crash preserves a prefix of the submitted writes. Bounds and entries are consistent, no log
+//!   has a gap, and a vote never survives without the entries appended before it.
+//! - Opening the log either recovers all acknowledged writes or fails with [`OpenError::Corrupt`].
+//! - After a failed write, fsync or read, every call fails and [`LogEngine::failure`] reports the
+//!   error. The process must exit.
 //!
-//! The layout is in `keys` and `records`, and described in `docs/internals/raft-log.md`.
+//! The on-disk layout is defined in `keys` and `records`, and described in
+//! `docs/internals/raft-log.md`.
 
 mod cache;
 mod committer;
@@ -49,46 +53,48 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use self::cache::Budget;
-use self::compaction_filter::SweepOrder;
-use self::database::{Database, Row};
-pub use self::disk_stall::Progress;
-use self::disk_usage::Footprint;
+use self::cache::CacheBudget;
+use self::compaction_filter::PurgeFilterUpdate;
+use self::database::{LogDatabase, LogRow};
+pub use self::disk_stall::DiskStallMonitor;
+use self::disk_usage::LogDiskUsage;
 pub use self::error::Error;
-use self::group::Group;
+use self::group::GroupInner;
 pub use self::group::GroupLog;
-use self::health::Health;
+use self::health::LogHealth;
 pub use self::keys::GroupId;
 use self::keys::GroupRow;
-use self::metrics::Metrics;
-use self::queue::{Done, Queue, Write};
-use self::state::State;
-use self::worker::Worker;
+use self::metrics::LogMetrics;
+use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
+use self::state::GroupLogState;
+use self::worker::CommitterThread;
 use crate::raft::types::{Entry, LogId, Vote};
-use crate::storage::stats::TableWatch;
+use crate::storage::stats::SstStatsTracker;
 pub use crate::storage::wal::OpenError;
 use crate::types::ids::{RangeId, ReplicaId};
 
-/// Longest key of a local record, in bytes.
+/// Maximum key length of a local record, in bytes.
 pub const MAX_LOCAL_KEY_BYTES: usize = 256;
 
-/// Entries that one step of [`LogEngine::drop_group`] deletes, purged ones that are still in tables among them.
-const DROP_CHUNK: usize = 1024;
+/// Maximum number of entries that [`LogEngine::drop_group`] deletes per batch, including purged
+/// entries that are still in SSTs.
+const DROP_BATCH_ENTRIES: usize = 1024;
 
-/// How much memory the log may use.
+/// Memory limits of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// Fjall's cache of table blocks, bytes.
+pub struct LogOptions {
+    /// Size of fjall's block cache, in bytes.
     pub block_cache_bytes: u64,
     /// Size at which a memtable is flushed, in bytes. Commits stall at four times as much.
     pub memtable_bytes: u64,
-    /// Newest entries kept in memory for each group, bytes.
+    /// Size limit of each group's entry cache, in bytes.
     pub group_cache_bytes: usize,
-    /// The same for all groups together, bytes; beyond it a group that is written to keeps next to nothing.
+    /// Size limit of all entry caches combined, in bytes. Above it, a group that is written to
+    /// keeps almost nothing cached.
     pub total_cache_bytes: usize,
 }
 
-impl Default for Options {
+impl Default for LogOptions {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
         Self {
@@ -100,102 +106,105 @@ impl Default for Options {
     }
 }
 
-/// Where a group's log begins and ends, and its vote.
+/// The bounds of a group's log, and its vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogBounds {
-    /// The last entry that was purged.
+    /// The last purged entry.
     pub purged: Option<LogId>,
-    /// The last entry, or `purged` when there is none.
+    /// The last entry, or `purged` if the log is empty.
     pub last: Option<LogId>,
-    /// The vote.
+    /// The last saved vote.
     pub vote: Option<Vote>,
 }
 
 /// A change to the local records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalWrite {
-    /// Sets a record: key (at most [`MAX_LOCAL_KEY_BYTES`]) and value.
+    /// Sets a record to a value. The key may have at most [`MAX_LOCAL_KEY_BYTES`].
     Put(Bytes, Bytes),
     /// Removes a record.
     Delete(Bytes),
 }
 
-/// The Raft log of a process. Cheap to clone; closed when the last clone and the last [`GroupLog`] are gone, or by
-/// [`LogEngine::close`].
+/// The Raft log storage of a process. Cheap to clone. It is closed by [`LogEngine::close`], or when
+/// the last clone and the last [`GroupLog`] are dropped.
 #[derive(Clone)]
 pub struct LogEngine {
-    committing: Arc<Committing>,
-    shared: Arc<Shared>,
+    committer_handle: Arc<CommitterHandle>,
+    shared: Arc<LogShared>,
 }
 
-/// The committer thread. Every handle that callers have holds on to it, and with the last of them it comes to an end, so
-/// that the directory is free when that handle is gone. What the thread itself works with holds on to `Shared` alone.
-struct Committing {
-    queue: Arc<Queue>,
-    worker: Mutex<Option<Worker>>,
+/// Owns the committer thread. Every public handle holds a reference, and dropping the last one
+/// joins the thread, so the directory is unlocked by the time that drop returns. Objects used by
+/// the thread itself reference only `LogShared`.
+struct CommitterHandle {
+    queue: Arc<LogWriteQueue>,
+    worker: Mutex<Option<CommitterThread>>,
 }
 
-/// What the engine and its groups share.
-struct Shared {
-    database: Arc<Database>,
-    queue: Arc<Queue>,
-    health: Arc<Health>,
-    budget: Arc<Budget>,
-    groups: Mutex<HashMap<GroupId, Known>>,
+/// State shared by the engine and its groups.
+struct LogShared {
+    database: Arc<LogDatabase>,
+    queue: Arc<LogWriteQueue>,
+    health: Arc<LogHealth>,
+    cache_budget: Arc<CacheBudget>,
+    groups: Mutex<HashMap<GroupId, CachedGroup>>,
     commits: Arc<AtomicU64>,
-    footprint: Arc<Footprint>,
-    tables: Mutex<[TableWatch; 2]>,
-    /// One for each read that may be under way on a thread of its own.
-    readers: Arc<Semaphore>,
+    disk_usage: Arc<LogDiskUsage>,
+    sst_stats: Mutex<[SstStatsTracker; 2]>,
+    /// Limits the number of concurrent reads on blocking threads.
+    read_permits: Arc<Semaphore>,
 }
 
-/// A group of which something is in memory.
-enum Known {
-    /// As it was found when the log was opened; nobody has asked for it yet.
-    Stored(Box<State>),
-    /// Somebody uses it, or did.
-    Used(Weak<Group>),
+/// An entry in the map of in-memory groups.
+enum CachedGroup {
+    /// Loaded when the log was opened and not yet requested.
+    Preloaded(Box<GroupLogState>),
+    /// Handed out to a caller, which may have dropped it since.
+    InUse(Weak<GroupInner>),
 }
 
-/// Makes every series of the log exist, at zero.
+/// Registers all Raft log metrics with a value of zero.
 pub(super) fn init_metrics() {
-    drop(Metrics::new());
+    drop(LogMetrics::new());
 }
 
 impl LogEngine {
-    /// Checks the journal in `dir`, opens the log or creates it, and starts the committer. Callbacks fire with the
-    /// runtime entered that this is called in, if there is one. Blocks for as long as it takes to read the journal.
-    pub fn open(dir: &Path, options: Options) -> Result<Self, OpenError> {
-        let recovery::Opened { shared, committer } = recovery::open(dir, options)?;
-        let worker = Worker::start(committer).map_err(|error| OpenError::io(dir, error))?;
-        let committing = Committing {
+    /// Verifies the WAL in `dir`, opens or creates the log, and starts the committer. Callbacks run
+    /// in the context of the calling Tokio runtime, if there is one. Blocks while the WAL is read.
+    pub fn open(dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
+        let recovery::OpenedLog { shared, committer } = recovery::open(dir, options)?;
+        let worker =
+            CommitterThread::start(committer).map_err(|error| OpenError::io(dir, error))?;
+        let committer_handle = CommitterHandle {
             queue: Arc::clone(&shared.queue),
             worker: Mutex::new(Some(worker)),
         };
         Ok(Self {
-            committing: Arc::new(committing),
+            committer_handle: Arc::new(committer_handle),
             shared: Arc::new(shared),
         })
     }
 
-    /// The log of a replica. When nothing is stored for it, it begins behind `origin`; else `origin` is ignored. If it
-    /// can't be loaded, its every operation says why.
+    /// Returns a replica's log. If nothing is stored for the replica, the log starts after
+    /// `origin`; otherwise `origin` is ignored. If the log cannot be loaded, every operation on it
+    /// returns the load error.
     pub fn group(&self, range: RangeId, replica: ReplicaId, origin: Option<LogId>) -> GroupLog {
         let group = self.shared.group(GroupId { range, replica }, origin);
         GroupLog {
             group,
-            _committing: Arc::clone(&self.committing),
+            _committer_handle: Arc::clone(&self.committer_handle),
         }
     }
 
-    /// A replica's bounds and vote.
+    /// Returns a replica's log bounds and vote.
     pub fn log_bounds(&self, range: RangeId, replica: ReplicaId) -> Result<LogBounds, Error> {
         self.shared.health.check()?;
         let id = GroupId { range, replica };
         let groups = self.shared.groups.lock();
         match groups.get(&id) {
-            Some(Known::Stored(state)) => return Ok(state.bounds()),
-            Some(Known::Used(group)) => {
+            Some(CachedGroup::Preloaded(state)) => return Ok(state.bounds()),
+            Some(CachedGroup::InUse(group)) => {
                 if let Some(group) = group.upgrade() {
                     drop(groups);
                     let state = group.state.lock();
@@ -205,7 +214,7 @@ impl LogEngine {
             }
             None => {}
         }
-        // Not kept: whoever makes the group known decides where it begins.
+        // Do not cache the result: the caller that first opens the group determines its origin.
         let stored = self.shared.load(id)?;
         Ok(stored.map_or(
             LogBounds {
@@ -217,39 +226,45 @@ impl LogEngine {
         ))
     }
 
-    /// Shows every stored entry of a replica's log, in order, to whoever looks for damage. To be called while nothing is written
-    /// to it; blocks for as long as it takes to read the log.
+    /// Calls `visit` on every stored entry of a replica's log, in order, for corruption checks. The
+    /// log must not be written concurrently. Blocks while the log is read.
     ///
     /// # Errors
-    /// One can't be read, or is missing, and those behind it are not shown; or the log is half destroyed.
+    /// Fails at the first unreadable or missing entry, or if the log is partially dropped.
     pub fn read_entries(
         &self,
         range: RangeId,
         replica: ReplicaId,
-        look: impl FnMut(&Entry),
+        visit: impl FnMut(&Entry),
     ) -> Result<(), Error> {
         self.shared.health.check()?;
-        self.shared.read_entries(GroupId { range, replica }, look)
+        self.shared.read_entries(GroupId { range, replica }, visit)
     }
 
-    /// Destroys a replica's log, vote and bounds, durably when this returns. Its [`GroupLog`]s fail from now on. If it is
-    /// interrupted, call it again: until it has returned, [`LogEngine::groups`] lists the replica.
+    /// Durably deletes a replica's entries, vote and bounds. Its [`GroupLog`]s fail from then on.
+    /// If the call is interrupted, repeat it: [`LogEngine::groups`] lists the replica until a call
+    /// completes.
     pub async fn drop_group(&self, range: RangeId, replica: ReplicaId) -> Result<(), Error> {
         let id = GroupId { range, replica };
         let group = self.shared.group(id, None);
         group.state.lock().is_dropped = true;
-        let row = |row, value| Row::raft(&keys::group_row(id, row), value);
+        let row = |row, value| LogRow::raft(&keys::group_row(id, row), value);
         let intent = row(GroupRow::Dropping, Some(records::DROPPING.to_vec()));
         self.shared
-            .write(vec![intent], true, Some(SweepOrder::Cancel(id)))
+            .write(vec![intent], true, Some(PurgeFilterUpdate::Cancel(id)))
             .await?;
         let mut next = 0;
         loop {
             let indices = self.shared.database.indices(id, next, u64::MAX);
-            let chunk = indices.take(DROP_CHUNK).collect::<Result<Vec<_>, _>>()?;
+            let chunk = indices
+                .take(DROP_BATCH_ENTRIES)
+                .collect::<Result<Vec<_>, _>>()?;
             let Some(last) = chunk.last() else { break };
             next = last.saturating_add(1);
-            let rows = chunk.iter().map(|&index| Row::no_entry(id, index)).collect();
+            let rows = chunk
+                .iter()
+                .map(|&index| LogRow::delete_entry(id, index))
+                .collect();
             self.shared.write(rows, false, None).await?;
         }
         self.shared
@@ -259,32 +274,37 @@ impl LogEngine {
         Ok(())
     }
 
-    /// Every replica for which anything is stored, also if it is only half dropped, in order.
+    /// Lists, in order, all replicas that have stored state, including partially dropped ones.
     pub fn groups(&self) -> Result<Vec<(RangeId, ReplicaId)>, Error> {
         self.shared.health.check()?;
-        let groups = recovery::groups(&self.shared.database)?;
-        Ok(groups.into_iter().map(|id| (id.range, id.replica)).collect())
+        let groups = recovery::list_groups(&self.shared.database)?;
+        Ok(groups
+            .into_iter()
+            .map(|id| (id.range, id.replica))
+            .collect())
     }
 
-    /// A local record.
+    /// Returns the value of a local record.
     pub fn local_get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.shared.health.check()?;
         self.shared.database.get(&keys::local(key))
     }
 
-    /// The local records whose keys begin with `prefix`, in order of key. Never waits for a commit.
+    /// Returns the local records whose keys start with `prefix`, in key order. Never waits for a
+    /// commit.
     pub fn local_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.shared.health.check()?;
         let rows = self.shared.database.scan(&keys::local(prefix));
         rows.map(|row| {
             let (key, value) = row?;
-            let own = keys::local_of(&key).map_or_else(Bytes::new, |own| key.slice_ref(own));
-            Ok((own, value))
+            let user_key =
+                keys::parse_local(&key).map_or_else(Bytes::new, |user_key| key.slice_ref(user_key));
+            Ok((user_key, value))
         })
         .collect()
     }
 
-    /// Changes local records: all or none, durable when this returns. A later write to the same key wins.
+    /// Atomically and durably updates local records. The last write to a key wins.
     pub async fn local_commit(&self, writes: Vec<LocalWrite>) -> Result<(), Error> {
         let row = |write| {
             let (key, value) = match write {
@@ -294,8 +314,8 @@ impl LogEngine {
             match key.len() {
                 0..=MAX_LOCAL_KEY_BYTES => {
                     let key = Bytes::from(keys::local(&key));
-                    Ok(Row {
-                        space: database::Space::Raft,
+                    Ok(LogRow {
+                        keyspace: database::LogKeyspace::Raft,
                         key,
                         value,
                     })
@@ -310,11 +330,11 @@ impl LogEngine {
         self.shared.write(rows, true, None).await
     }
 
-    /// Returns once all that was asked for before is durable. A batch is synced even if there is nothing to write: so this tells whether
-    /// the disk takes any.
+    /// Waits until all previously submitted writes are durable. Commits and syncs a batch even if
+    /// nothing is pending, so it also serves as a disk probe.
     ///
     /// # Errors
-    /// The log has failed, or is closed.
+    /// Fails if the log has failed or is closed.
     pub async fn sync(&self) -> Result<(), Error> {
         self.shared.write(Vec::new(), true, None).await
     }
@@ -323,120 +343,141 @@ impl LogEngine {
     /// false if the disk has too little space for that, or if the log has failed.
     pub async fn reclaim_space(&self) -> bool {
         // Compactions drop entries only once their purge is durable.
-        self.sync().await.is_ok() && self.shared.database.lsm.compact_fully().await.unwrap_or(false)
+        self.sync().await.is_ok()
+            && self
+                .shared
+                .database
+                .lsm
+                .compact_fully()
+                .await
+                .unwrap_or(false)
     }
 
-    /// Becomes the first error when a write, an fsync or a read fails. The process must exit then.
+    /// Returns a channel that receives the first write, fsync or read error. The process must then
+    /// exit.
     pub fn failure(&self) -> watch::Receiver<Option<Error>> {
         self.shared.health.subscribe()
     }
 
-    /// Whether it gets on.
-    pub fn progress(&self) -> Progress {
-        self.shared.health.progress.clone()
+    /// Returns a handle for detecting disk stalls.
+    pub fn stall_monitor(&self) -> DiskStallMonitor {
+        self.shared.health.stall_monitor.clone()
     }
 
-    /// For tests: has the disk hang from now on, as in a sync, until what is returned is dropped, and for `longest` at most.
+    /// For tests: blocks writes, as a hanging fsync does, until the returned guard is dropped or
+    /// `max_duration` has elapsed.
     #[doc(hidden)]
-    pub fn hang(&self, longest: Duration) -> impl Sized + use<> {
-        let (begun, has_begun) = std::sync::mpsc::channel::<()>();
-        let (end, has_ended) = std::sync::mpsc::channel::<()>();
+    pub fn stall_disk(&self, max_duration: Duration) -> impl Sized + use<> {
+        let (started_tx, started_rx) = std::sync::mpsc::channel::<()>();
+        let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
         let database = Arc::clone(&self.shared.database.lsm);
         std::thread::spawn(move || {
             database.block_writes(&mut || {
-                begun.send(()).ok();
-                has_ended.recv_timeout(longest).ok();
+                started_tx.send(()).ok();
+                release_rx.recv_timeout(max_duration).ok();
             });
         });
-        has_begun.recv().ok();
-        end
+        started_rx.recv().ok();
+        release_tx
     }
 
-    /// Batches committed over the life of the directory.
+    /// Returns the number of batches committed over the lifetime of the directory.
     pub fn commits(&self) -> u64 {
         self.shared.commits.load(Ordering::Relaxed)
     }
 
-    /// Measures what the log takes on disk, and what its tables had read and written since the last call. Never waits for the
-    /// disk; to be called every few seconds, within a runtime.
-    pub fn observe(&self) {
-        self.shared.footprint.measure();
-        let mut watches = self.shared.tables.lock();
-        for (watch, stats) in watches.iter_mut().zip(self.shared.database.stats()) {
-            watch.observe(&stats).count();
+    /// Updates the metrics for disk usage and for SST I/O since the last call. Never waits for the
+    /// disk. Call it every few seconds from within a Tokio runtime.
+    pub fn update_metrics(&self) {
+        self.shared.disk_usage.measure();
+        let mut trackers = self.shared.sst_stats.lock();
+        for (tracker, stats) in trackers.iter_mut().zip(self.shared.database.stats()) {
+            tracker.observe(&stats).record_metrics();
         }
     }
 
-    /// Commits what is queued, then stops the committer. Later calls that write fail with [`Error::Closed`]. The
-    /// directory can be opened again once every [`GroupLog`] is gone too.
+    /// Commits the queued writes, then stops the committer. Later writes fail with
+    /// [`Error::Closed`]. The directory can be reopened once all [`GroupLog`]s have been dropped
+    /// too.
     pub async fn close(self) {
         self.shared.queue.close(Error::Closed);
-        let worker = self.committing.worker.lock().take();
+        let worker = self.committer_handle.worker.lock().take();
         if let Some(worker) = worker {
-            worker.ended().await;
+            worker.join_async().await;
         }
-        // Reads go on when nobody waits for them any more, and hold their groups.
-        drop(self.shared.readers.acquire_many(reader::READERS).await);
+        // Blocking reads keep running after they are cancelled, and hold references to their
+        // groups.
+        drop(
+            self.shared
+                .read_permits
+                .acquire_many(reader::MAX_BLOCKING_READS)
+                .await,
+        );
     }
 }
 
-impl Shared {
-    /// The one copy of a group in memory, loaded if need be.
-    fn group(self: &Arc<Self>, id: GroupId, origin: Option<LogId>) -> Arc<Group> {
+impl LogShared {
+    /// Returns the single in-memory instance of a group, loading it if necessary.
+    fn group(self: &Arc<Self>, id: GroupId, origin: Option<LogId>) -> Arc<GroupInner> {
         let mut groups = self.groups.lock();
         let loaded = match groups.remove(&id) {
-            Some(Known::Stored(state)) => Ok(Some(*state)),
-            Some(Known::Used(used)) => {
-                if let Some(group) = used.upgrade() {
-                    groups.insert(id, Known::Used(used));
+            Some(CachedGroup::Preloaded(state)) => Ok(Some(*state)),
+            Some(CachedGroup::InUse(weak)) => {
+                if let Some(group) = weak.upgrade() {
+                    groups.insert(id, CachedGroup::InUse(weak));
                     return group;
                 }
                 self.load(id)
             }
             None => self.load(id),
         };
-        let unborn = || State::unborn(id, origin, Arc::clone(&self.budget));
-        let (state, unusable) = match loaded {
-            Ok(stored) => (stored.unwrap_or_else(unborn), None),
-            Err(error) => (unborn(), Some(error)),
+        let new_state = || GroupLogState::new(id, origin, Arc::clone(&self.cache_budget));
+        let (state, load_error) = match loaded {
+            Ok(stored) => (stored.unwrap_or_else(new_state), None),
+            Err(error) => (new_state(), Some(error)),
         };
-        let group = Arc::new(Group {
+        let group = Arc::new(GroupInner {
             id,
             shared: Arc::clone(self),
             state: Mutex::new(state),
-            pledge: Arc::default(),
+            fortification: Arc::default(),
             disk_reads: Default::default(),
-            unusable,
+            load_error,
         });
-        groups.insert(id, Known::Used(Arc::downgrade(&group)));
+        groups.insert(id, CachedGroup::InUse(Arc::downgrade(&group)));
         group
     }
 
-    /// Queues rows and waits until they are in the database, or durable.
-    async fn write(&self, rows: Vec<Row>, durable: bool, sweep: Option<SweepOrder>) -> Result<(), Error> {
+    /// Enqueues rows and waits until they are committed and, if `durable` is set, fsynced.
+    async fn write(
+        &self,
+        rows: Vec<LogRow>,
+        durable: bool,
+        filter_update: Option<PurgeFilterUpdate>,
+    ) -> Result<(), Error> {
         self.queue.admit().await?;
         self.health.check()?;
-        let (waiter, done) = oneshot::channel();
-        self.queue.push(Write {
+        let (waiter, receiver) = oneshot::channel();
+        self.queue.push(LogWrite {
             rows: rows.into(),
             entries: 0,
             durable,
-            sweep,
-            done: Done::Waiter(waiter),
+            filter_update,
+            completion: WriteCompletion::Waiter(waiter),
         })?;
-        done.await.map_err(|_| Error::Closed)?
+        receiver.await.map_err(|_| Error::Closed)?
     }
 
-    /// Called when the last handle of a group is gone.
-    fn forget(&self, id: GroupId) {
+    /// Removes a group from the map after its last handle has been dropped.
+    fn evict_group(&self, id: GroupId) {
         let mut groups = self.groups.lock();
-        if matches!(groups.get(&id), Some(Known::Used(group)) if group.strong_count() == 0) {
+        if matches!(groups.get(&id), Some(CachedGroup::InUse(group)) if group.strong_count() == 0) {
             groups.remove(&id);
         }
     }
 }
 
-impl Drop for Committing {
+impl Drop for CommitterHandle {
     fn drop(&mut self) {
         self.queue.close(Error::Closed);
         if let Some(worker) = self.worker.get_mut().take() {

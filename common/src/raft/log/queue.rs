@@ -1,9 +1,10 @@
-//! What waits for the committer.
+//! The write queue that feeds the committer.
 //!
-//! A mutex and a condition variable around a vector that is swapped as a whole: the committer is a plain thread, and while
-//! it is in an fsync everything that arrives piles up here and goes into its next batch. An idle committer is not woken by
-//! the first write but once the tasks that are ready have had their turn: on few processors it would otherwise sync that
-//! one write, and make the others wait for a second fsync.
+//! The committer is a plain thread, so the queue is a vector behind a mutex and a condition
+//! variable, and it is swapped out as a whole. Writes that arrive during an fsync form the next
+//! batch. An idle committer is not woken by the first write, but only after the runtime's ready
+//! tasks have run. With few CPU cores it would otherwise sync that one write and make the others
+//! wait for a second fsync.
 
 use std::mem;
 use std::sync::Arc;
@@ -15,178 +16,185 @@ use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use super::compaction_filter::SweepOrder;
-use super::completions::Waiter;
-use super::database::Row;
+use super::compaction_filter::PurgeFilterUpdate;
+use super::completions::WriteWaiter;
+use super::database::LogRow;
 use super::error::Error;
-use super::group::Group;
-use super::metrics::Metrics;
-use super::state::Stored;
+use super::group::GroupInner;
+use super::metrics::LogMetrics;
+use super::state::StoredWatermark;
 use crate::env::clock::Instant;
 use crate::raft::types::{TypeConfig, Vote};
 
-/// What goes into one batch, in bytes, a single larger write apart.
-const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// What may wait, in bytes, before [`Queue::admit`] makes callers wait.
-const QUEUE_BYTES: usize = 64 * 1024 * 1024;
-/// What a write costs besides its rows.
+/// Maximum size of a batch, in bytes, unless a single write is larger.
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
+/// Queue size, in bytes, at which [`LogWriteQueue::admit`] applies backpressure.
+const MAX_QUEUE_BYTES: usize = 64 * 1024 * 1024;
+/// Bytes charged per write in addition to its rows.
 const WRITE_OVERHEAD_BYTES: usize = 256;
 
-/// The rows of a write: mostly one entry, where ranges are many.
-pub(super) type Rows = SmallVec<[Row; 1]>;
+/// The rows of a write. With many ranges, most writes hold a single entry.
+pub(super) type LogRows = SmallVec<[LogRow; 1]>;
 
-/// Rows that belong into one batch, and who waits for them.
-pub(super) struct Write {
-    pub(super) rows: Rows,
-    /// Entries among the rows.
+/// Rows that must be committed in the same batch, and their completion.
+pub(super) struct LogWrite {
+    pub(super) rows: LogRows,
+    /// Number of log entries among the rows.
     pub(super) entries: usize,
-    /// Whether the batch must be fsynced.
+    /// True if the batch must be fsynced.
     pub(super) durable: bool,
-    pub(super) sweep: Option<SweepOrder>,
-    pub(super) done: Done,
+    pub(super) filter_update: Option<PurgeFilterUpdate>,
+    pub(super) completion: WriteCompletion,
 }
 
-/// What to do once a write is in the database, or durable if it asked for that. Whoever writes for a group holds on to it
-/// here, so that a group is never loaded anew while the database lacks some of its writes.
-pub(super) enum Done {
-    /// Nobody waits.
-    Unwatched { _group: Arc<Group> },
-    /// Entries were appended.
+/// Action to run once a write is committed and, if requested, durable. A group's writes hold a
+/// reference to the group, so that it is never reloaded while some of them have not reached the
+/// database.
+pub(super) enum WriteCompletion {
+    /// A write without a waiter.
+    Detached { _group: Arc<GroupInner> },
+    /// An append of entries.
     Append {
-        group: Arc<Group>,
-        stored: Stored,
+        group: Arc<GroupInner>,
+        watermark: StoredWatermark,
         callback: IOFlushed<TypeConfig>,
-        since: Instant,
+        submitted_at: Instant,
     },
-    /// A vote was saved.
+    /// A vote update.
     Vote {
-        group: Arc<Group>,
+        group: Arc<GroupInner>,
         vote: Vote,
         waiter: oneshot::Sender<Result<(), Error>>,
     },
-    /// Somebody waits for anything else.
+    /// Any other write with a waiter.
     Waiter(oneshot::Sender<Result<(), Error>>),
 }
 
-impl Write {
-    /// What the write counts for in the bounds.
+impl LogWrite {
+    /// Returns the size that counts towards the batch and queue limits, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        WRITE_OVERHEAD_BYTES + self.rows.iter().map(Row::bytes).sum::<usize>()
+        WRITE_OVERHEAD_BYTES + self.rows.iter().map(LogRow::bytes).sum::<usize>()
     }
 }
 
-impl Done {
-    /// When it was asked for, if it is an append.
-    pub(super) fn since(&self) -> Option<Instant> {
+impl WriteCompletion {
+    /// Returns the submission time if the write is an append.
+    pub(super) fn submitted_at(&self) -> Option<Instant> {
         match self {
-            Self::Append { since, .. } => Some(*since),
+            Self::Append { submitted_at, .. } => Some(*submitted_at),
             _ => None,
         }
     }
 
-    /// Notes the success in the group's state, and returns who is to be told of it.
-    pub(super) fn succeed(self, now: Instant, metrics: &Metrics) -> Option<Waiter> {
+    /// Records the success in the group's state and returns the waiter to notify.
+    pub(super) fn succeed(self, now: Instant, metrics: &LogMetrics) -> Option<WriteWaiter> {
         match self {
-            Self::Unwatched { .. } => None,
+            Self::Detached { .. } => None,
             Self::Append {
                 group,
-                stored,
+                watermark,
                 callback,
-                since,
+                submitted_at,
             } => {
-                group.entries_stored(stored);
-                metrics.observe_append(now.saturating_duration_since(since));
-                Some(Waiter::Append(callback))
+                group.on_entries_stored(watermark);
+                metrics.observe_append(now.saturating_duration_since(submitted_at));
+                Some(WriteWaiter::Append(callback))
             }
-            Self::Vote { group, vote, waiter } => {
-                group.vote_stored(vote);
-                Some(Waiter::Caller(waiter))
+            Self::Vote {
+                group,
+                vote,
+                waiter,
+            } => {
+                group.on_vote_stored(vote);
+                Some(WriteWaiter::Caller(waiter))
             }
-            Self::Waiter(waiter) => Some(Waiter::Caller(waiter)),
+            Self::Waiter(waiter) => Some(WriteWaiter::Caller(waiter)),
         }
     }
 
     pub(super) fn fail(self, error: Error) {
         let waiter = match self {
-            Self::Unwatched { .. } => return,
-            Self::Append { callback, .. } => Waiter::Append(callback),
-            Self::Vote { waiter, .. } | Self::Waiter(waiter) => Waiter::Caller(waiter),
+            Self::Detached { .. } => return,
+            Self::Append { callback, .. } => WriteWaiter::Append(callback),
+            Self::Vote { waiter, .. } | Self::Waiter(waiter) => WriteWaiter::Caller(waiter),
         };
-        waiter.tell(Err(error));
+        waiter.notify(Err(error));
     }
 }
 
-/// How a [`Queue::take`] ended.
+/// Result of [`LogWriteQueue::take`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    /// With writes.
+pub(super) enum TakeResult {
+    /// A batch of writes was taken.
     Writes,
-    /// With none, and the caller did not want to wait.
-    Nothing,
-    /// With none, and there will be no more.
+    /// The queue is empty, and the caller chose not to wait.
+    Empty,
+    /// The queue is empty and closed.
     Closed,
 }
 
 #[derive(Default)]
-struct Pending {
-    writes: Vec<Write>,
+struct LogQueueState {
+    writes: Vec<LogWrite>,
     bytes: usize,
-    /// Why nothing more is taken.
+    /// The error for new writes, once the queue is closed.
     closed: Option<Error>,
 }
 
-/// The queue.
+/// A FIFO queue of writes, bounded by size.
 #[derive(Default)]
-pub(super) struct Queue {
-    pending: Mutex<Pending>,
-    filled: Condvar,
+pub(super) struct LogWriteQueue {
+    pending: Mutex<LogQueueState>,
+    not_empty: Condvar,
     drained: Notify,
-    /// Asks the runtime's task to wake the committer, while there is one.
-    first: Notify,
+    /// Signals the waker task, if there is one, that the queue is no longer empty.
+    first_write: Notify,
     has_waker: AtomicBool,
 }
 
-/// Wakes the committer from a runtime's task, see [`Queue::wake_from`]. When the runtime ends, so does this.
-struct Waker(Arc<Queue>);
+/// State of the task started by [`LogWriteQueue::spawn_waker`]. Dropping it, as on runtime
+/// shutdown, reverts to waking the committer directly.
+struct CommitterWaker(Arc<LogWriteQueue>);
 
-impl Drop for Waker {
+impl Drop for CommitterWaker {
     fn drop(&mut self) {
         self.0.has_waker.store(false, Ordering::SeqCst);
-        self.0.filled.notify_one();
+        self.0.not_empty.notify_one();
     }
 }
 
-impl Queue {
-    /// Has the committer woken by a task of this runtime, once the tasks that were ready have run: what several groups
-    /// write in one go is then one batch with one fsync, not a first write and the rest.
-    pub(super) fn wake_from(self: &Arc<Self>, runtime: &Handle) {
+impl LogWriteQueue {
+    /// Spawns a task that wakes the committer after the runtime's ready tasks have run. Concurrent
+    /// writes of several groups then share one batch and one fsync, instead of the first write
+    /// being synced alone.
+    pub(super) fn spawn_waker(self: &Arc<Self>, runtime: &Handle) {
         self.has_waker.store(true, Ordering::SeqCst);
         #[cfg(feature = "simulation")]
-        if crate::testing::simulation::is_on() {
-            return; // The committer is a task itself, and waits in `filled`.
+        if crate::testing::simulation::is_active() {
+            return; // The committer is itself a task and waits in `wait_for_writes`.
         }
-        let waker = Waker(Arc::clone(self));
+        let waker = CommitterWaker(Arc::clone(self));
         runtime.spawn(async move {
             while !waker.0.is_closed() {
-                waker.0.first.notified().await;
+                waker.0.first_write.notified().await;
                 tokio::task::yield_now().await;
-                waker.0.filled.notify_one();
+                waker.0.not_empty.notify_one();
             }
         });
     }
 
-    /// Returns once the committer may find something to do. To be asked by a task, in the place of waiting in
+    /// Waits until the committer may have work. An async alternative to blocking in
     /// [`take`](Self::take).
     #[cfg(feature = "simulation")]
-    pub(super) async fn filled(&self) {
-        self.first.notified().await;
+    pub(super) async fn wait_for_writes(&self) {
+        self.first_write.notified().await;
     }
 
     fn is_closed(&self) -> bool {
         self.pending.lock().closed.is_some()
     }
 
-    /// Returns at once unless too much waits.
+    /// Waits until the queue has capacity (backpressure). Fails if the queue is closed.
     pub(super) async fn admit(&self) -> Result<(), Error> {
         loop {
             let drained = self.drained.notified();
@@ -195,7 +203,7 @@ impl Queue {
                 if let Some(error) = &pending.closed {
                     return Err(error.clone());
                 }
-                if pending.bytes < QUEUE_BYTES {
+                if pending.bytes < MAX_QUEUE_BYTES {
                     return Ok(());
                 }
             }
@@ -203,12 +211,12 @@ impl Queue {
         }
     }
 
-    /// Adds a write behind all others. When the queue is closed the write fails, and whoever waits for it is told.
-    pub(super) fn push(&self, write: Write) -> Result<(), Error> {
+    /// Enqueues a write. If the queue is closed, fails the write and notifies its waiter.
+    pub(super) fn push(&self, write: LogWrite) -> Result<(), Error> {
         let mut pending = self.pending.lock();
         if let Some(error) = pending.closed.clone() {
             drop(pending);
-            write.done.fail(error.clone());
+            write.completion.fail(error.clone());
             return Err(error);
         }
         pending.bytes += write.bytes();
@@ -217,27 +225,28 @@ impl Queue {
         drop(pending);
         if was_empty {
             if self.has_waker.load(Ordering::SeqCst) {
-                self.first.notify_one();
+                self.first_write.notify_one();
             } else {
-                self.filled.notify_one();
+                self.not_empty.notify_one();
             }
         }
         Ok(())
     }
 
-    /// Moves the oldest writes, one batch of them, into `writes`, which is empty. Waits for some if `wait`.
-    pub(super) fn take(&self, writes: &mut Vec<Write>, wait: bool) -> Taken {
+    /// Moves one batch of the oldest writes into `writes`, which must be empty. If `wait` is set,
+    /// blocks while the queue is empty and open.
+    pub(super) fn take(&self, writes: &mut Vec<LogWrite>, wait: bool) -> TakeResult {
         let mut pending = self.pending.lock();
         while pending.writes.is_empty() {
             if pending.closed.is_some() {
-                return Taken::Closed;
+                return TakeResult::Closed;
             }
             if !wait {
-                return Taken::Nothing;
+                return TakeResult::Empty;
             }
-            self.filled.wait(&mut pending);
+            self.not_empty.wait(&mut pending);
         }
-        if pending.bytes <= BATCH_BYTES {
+        if pending.bytes <= MAX_BATCH_BYTES {
             mem::swap(&mut pending.writes, writes);
             pending.bytes = 0;
         } else {
@@ -247,42 +256,42 @@ impl Queue {
         }
         drop(pending);
         self.drained.notify_waiters();
-        Taken::Writes
+        TakeResult::Writes
     }
 
-    /// Refuses every later write with `error`; what waits already is still handed out.
+    /// Rejects all later writes with `error`. Queued writes can still be taken.
     pub(super) fn close(&self, error: Error) {
         self.pending.lock().closed.get_or_insert(error);
-        self.filled.notify_one();
-        self.first.notify_one();
+        self.not_empty.notify_one();
+        self.first_write.notify_one();
         self.drained.notify_waiters();
     }
 
-    /// Refuses every later write with `error` and fails what waits already.
+    /// Rejects all later writes with `error` and fails the queued ones.
     pub(super) fn abort(&self, error: &Error) {
-        let stranded = {
+        let aborted = {
             let mut pending = self.pending.lock();
             pending.closed = Some(error.clone());
             pending.bytes = 0;
             mem::take(&mut pending.writes)
         };
-        self.first.notify_one();
+        self.first_write.notify_one();
         self.drained.notify_waiters();
-        stranded
+        aborted
             .into_iter()
-            .for_each(|write| write.done.fail(error.clone()));
+            .for_each(|write| write.completion.fail(error.clone()));
     }
 }
 
-/// How many of the writes make a batch, at least one, and their bytes.
-fn first_batch(writes: &[Write]) -> (usize, usize) {
+/// Returns the number of writes in the next batch (at least one) and their size in bytes.
+fn first_batch(writes: &[LogWrite]) -> (usize, usize) {
     let mut bytes = 0;
     for (count, write) in writes.iter().enumerate() {
-        let more = write.bytes();
-        if count > 0 && bytes + more > BATCH_BYTES {
+        let write_bytes = write.bytes();
+        if count > 0 && bytes + write_bytes > MAX_BATCH_BYTES {
             return (count, bytes);
         }
-        bytes += more;
+        bytes += write_bytes;
     }
     (writes.len(), bytes)
 }
@@ -293,44 +302,44 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::raft::log::database::Space;
+    use crate::raft::log::database::LogKeyspace;
 
     const MIB: usize = 1024 * 1024;
 
-    /// A write of so many bytes, and what it is told.
-    fn write(bytes: usize) -> (Write, oneshot::Receiver<Result<(), Error>>) {
-        let row = Row {
-            space: Space::Log,
+    /// Returns a write of `bytes` bytes and the receiver of its result.
+    fn write_of_size(bytes: usize) -> (LogWrite, oneshot::Receiver<Result<(), Error>>) {
+        let row = LogRow {
+            keyspace: LogKeyspace::Log,
             key: Bytes::from(vec![0; bytes]),
             value: None,
         };
-        let (waiter, told) = oneshot::channel();
-        let done = Done::Waiter(waiter);
+        let (waiter, receiver) = oneshot::channel();
+        let completion = WriteCompletion::Waiter(waiter);
         (
-            Write {
+            LogWrite {
                 rows: [row].into(),
                 entries: 1,
                 durable: true,
-                sweep: None,
-                done,
+                filter_update: None,
+                completion,
             },
-            told,
+            receiver,
         )
     }
 
-    fn filled(sizes: &[usize]) -> (Queue, Vec<oneshot::Receiver<Result<(), Error>>>) {
-        let queue = Queue::default();
-        let told = sizes.iter().map(|&bytes| {
-            let (write, told) = write(bytes);
-            queue.push(write).expect("open");
-            told
+    fn queue_with(sizes: &[usize]) -> (LogWriteQueue, Vec<oneshot::Receiver<Result<(), Error>>>) {
+        let queue = LogWriteQueue::default();
+        let result_rx = sizes.iter().map(|&bytes| {
+            let (write, result_rx) = write_of_size(bytes);
+            queue.push(write).expect("queue is open");
+            result_rx
         });
-        let told = told.collect();
-        (queue, told)
+        let result_rx = result_rx.collect();
+        (queue, result_rx)
     }
 
-    /// Sizes of the writes that make the next batch.
-    fn batch(queue: &Queue) -> Vec<usize> {
+    /// Takes the next batch and returns the sizes of its writes.
+    fn take_batch(queue: &LogWriteQueue) -> Vec<usize> {
         let mut writes = Vec::new();
         queue.take(&mut writes, false);
         writes
@@ -340,52 +349,54 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_goes_into_one_batch_in_order() {
-        let (queue, _told) = filled(&[1, 2, 3]);
-        assert_eq!(batch(&queue), [1, 2, 3]);
-        assert_eq!(queue.take(&mut Vec::new(), false), Taken::Nothing);
+    fn small_writes_share_one_batch_in_order() {
+        let (queue, _receivers) = queue_with(&[1, 2, 3]);
+        assert_eq!(take_batch(&queue), [1, 2, 3]);
+        assert_eq!(queue.take(&mut Vec::new(), false), TakeResult::Empty);
     }
 
     #[test]
-    fn a_batch_is_bounded_and_a_larger_write_goes_alone() {
-        let (queue, _told) = filled(&[MIB, MIB, 3 * MIB, 9 * MIB, 1]);
-        assert_eq!(batch(&queue), [MIB, MIB]);
-        assert_eq!(batch(&queue), [3 * MIB]);
-        assert_eq!(batch(&queue), [9 * MIB]);
-        assert_eq!(batch(&queue), [1]);
+    fn batch_is_bounded_and_oversized_write_goes_alone() {
+        let (queue, _receivers) = queue_with(&[MIB, MIB, 3 * MIB, 9 * MIB, 1]);
+        assert_eq!(take_batch(&queue), [MIB, MIB]);
+        assert_eq!(take_batch(&queue), [3 * MIB]);
+        assert_eq!(take_batch(&queue), [9 * MIB]);
+        assert_eq!(take_batch(&queue), [1]);
     }
 
     #[test]
-    fn the_committer_is_woken_by_the_runtime_and_without_it_once_that_is_gone() {
+    fn committer_is_woken_with_and_without_runtime() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
-            .expect("a runtime");
-        let queue = Arc::new(Queue::default());
-        queue.wake_from(runtime.handle());
-        let (batches, taken) = std::sync::mpsc::channel();
-        let taker = Arc::clone(&queue);
+            .expect("build a runtime");
+        let queue = Arc::new(LogWriteQueue::default());
+        queue.spawn_waker(runtime.handle());
+        let (batches, batch_sizes) = std::sync::mpsc::channel();
+        let consumer = Arc::clone(&queue);
         let committer = std::thread::spawn(move || {
             let mut writes = Vec::new();
-            while taker.take(&mut writes, true) == Taken::Writes {
-                batches.send(writes.drain(..).count()).expect("heard");
+            while consumer.take(&mut writes, true) == TakeResult::Writes {
+                batches
+                    .send(writes.drain(..).count())
+                    .expect("send the batch size");
             }
         });
-        queue.push(write(1).0).expect("open");
-        // The task gets its turns while the runtime runs.
-        while taken.try_recv().is_err() {
+        queue.push(write_of_size(1).0).expect("queue is open");
+        // The waker task runs only while the runtime is being driven.
+        while batch_sizes.try_recv().is_err() {
             runtime.block_on(tokio::task::yield_now());
         }
         drop(runtime);
-        queue.push(write(2).0).expect("open");
-        assert_eq!(taken.recv(), Ok(1));
+        queue.push(write_of_size(2).0).expect("queue is open");
+        assert_eq!(batch_sizes.recv(), Ok(1));
         queue.close(Error::Closed);
-        committer.join().expect("ended");
+        committer.join().expect("join the committer");
     }
 
     #[tokio::test]
-    async fn the_task_that_wakes_ends_with_the_queue() {
-        let queue = Arc::new(Queue::default());
-        queue.wake_from(&Handle::current());
+    async fn waker_task_exits_when_queue_closes() {
+        let queue = Arc::new(LogWriteQueue::default());
+        queue.spawn_waker(&Handle::current());
         tokio::task::yield_now().await;
         assert_eq!(Arc::strong_count(&queue), 2);
         queue.close(Error::Closed);
@@ -396,34 +407,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_queue_admits_nobody_until_it_is_drained() {
-        let (queue, _told) = filled(&[QUEUE_BYTES]);
+    async fn full_queue_blocks_admission_until_drained() {
+        let (queue, _receivers) = queue_with(&[MAX_QUEUE_BYTES]);
         let mut admission = Box::pin(queue.admit());
         assert_eq!((&mut admission).now_or_never(), None);
-        batch(&queue);
+        take_batch(&queue);
         assert_eq!(admission.await, Ok(()));
     }
 
     #[tokio::test]
-    async fn a_closed_queue_still_hands_out_what_it_has() {
-        let (queue, _told) = filled(&[1]);
+    async fn closed_queue_still_yields_queued_writes() {
+        let (queue, _receivers) = queue_with(&[1]);
         queue.close(Error::Closed);
-        let (late, told) = write(2);
+        let (late, receiver) = write_of_size(2);
         assert_eq!(queue.push(late), Err(Error::Closed));
-        assert_eq!(told.await.expect("told"), Err(Error::Closed));
+        assert_eq!(
+            receiver.await.expect("receive the result"),
+            Err(Error::Closed)
+        );
         assert_eq!(queue.admit().await, Err(Error::Closed));
-        assert_eq!(batch(&queue), [1]);
-        assert_eq!(queue.take(&mut Vec::new(), true), Taken::Closed);
+        assert_eq!(take_batch(&queue), [1]);
+        assert_eq!(queue.take(&mut Vec::new(), true), TakeResult::Closed);
     }
 
     #[tokio::test]
-    async fn an_aborted_queue_fails_what_it_has() {
-        let (queue, told) = filled(&[1, 2]);
+    async fn aborted_queue_fails_queued_writes() {
+        let (queue, result_rx) = queue_with(&[1, 2]);
         let error = Error::Failed("disk".to_owned());
         queue.abort(&error);
-        for told in told {
-            assert_eq!(told.await.expect("told"), Err(error.clone()));
+        for result_rx in result_rx {
+            assert_eq!(
+                result_rx.await.expect("receive the result"),
+                Err(error.clone())
+            );
         }
-        assert_eq!(queue.take(&mut Vec::new(), true), Taken::Closed);
+        assert_eq!(queue.take(&mut Vec::new(), true), TakeResult::Closed);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads entries back: the newest from memory, the rest from the database.
+//! Read path of the Raft log: recent entries come from the cache, older ones from the database.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -11,133 +11,158 @@ use openraft::errors::LeaderChanged;
 use openraft::storage::LeaderBoundedStreamError;
 
 use super::error::Error;
-use super::group::{Group, GroupLog, MAX_READ_BYTES};
+use super::group::{GroupInner, GroupLog, MAX_READ_BYTES};
 use super::records;
-use super::state::State;
+use super::state::GroupLogState;
 use crate::env::blocking;
 use crate::raft::types::{Entry, LeaderId, TypeConfig, Vote};
 
-/// Reads that are under way on threads of their own, at most.
-pub(super) const READERS: u32 = 4;
+/// Maximum number of concurrent reads on blocking threads.
+pub(super) const MAX_BLOCKING_READS: u32 = 4;
 
-/// Entries that are not in the cache, from which on that is worth a thread. Fewer were mostly written a moment ago, and are in a memtable.
-const MANY: u64 = 8;
+/// Minimum number of uncached entries for which a read moves to a blocking thread. Smaller reads
+/// are usually for recent entries, which are still in a memtable.
+const MIN_BLOCKING_READ_ENTRIES: u64 = 8;
 
-/// A read under way. The lock on the state is let go while the database is read, so each step starts from what the state
-/// says now: a truncation starts the read over, a purge lets it begin later.
-struct Read {
+/// A read in progress. The state lock is released while the database is read, so each step
+/// revalidates against the current state: a truncation restarts the read, and a purge moves its
+/// start forward.
+struct RangeRead {
     range: Range<u64>,
     epoch: Option<u64>,
     entries: Vec<Entry>,
-    /// Bytes that may still be read; the entry that uses them up is the last.
-    left: usize,
-    budget: usize,
+    /// Remaining byte budget. The entry that exhausts it is the last one returned.
+    remaining_bytes: usize,
+    max_bytes: usize,
 }
 
-/// What is to be read from the database next, as first and last index.
-type FromDisk = (u64, u64);
+/// First and last index, inclusive, to read from the database next.
+type DiskRange = (u64, u64);
 
-impl Group {
-    /// As [`read`](Self::read), for an append. A follower that is far behind needs what may lie on the disk: others go on meanwhile.
-    pub(super) async fn read_for_follower(self: &Arc<Self>, range: Range<u64>) -> Result<Vec<Entry>, Error> {
-        let is_near = range.end.saturating_sub(range.start) < MANY
-            || (self.state.lock().cache.first()).is_some_and(|cached| cached < range.start + MANY);
-        if is_near {
+impl GroupInner {
+    /// Like [`read`](Self::read), for replication. A lagging follower may need entries from disk;
+    /// those are read on a blocking thread so that other tasks keep running.
+    pub(super) async fn read_for_follower(
+        self: &Arc<Self>,
+        range: Range<u64>,
+    ) -> Result<Vec<Entry>, Error> {
+        let is_mostly_cached = range.end.saturating_sub(range.start) < MIN_BLOCKING_READ_ENTRIES
+            || (self.state.lock().cache.first_index())
+                .is_some_and(|cached| cached < range.start + MIN_BLOCKING_READ_ENTRIES);
+        if is_mostly_cached {
             return self.read(range, MAX_READ_BYTES);
         }
-        // Boxed: each stream to a follower has this future's size, whether it reads or not.
-        Box::pin(Arc::clone(self).read_apart(range)).await
+        // Boxed, because every replication stream embeds this future, even if it never reads from
+        // disk.
+        Box::pin(Arc::clone(self).read_on_blocking_thread(range)).await
     }
 
-    async fn read_apart(self: Arc<Self>, range: Range<u64>) -> Result<Vec<Entry>, Error> {
+    async fn read_on_blocking_thread(
+        self: Arc<Self>,
+        range: Range<u64>,
+    ) -> Result<Vec<Entry>, Error> {
         let _in_progress = self.disk_reads.token();
-        let reader = Arc::clone(&self.shared.readers).acquire_owned().await;
+        let permit = Arc::clone(&self.shared.read_permits).acquire_owned().await;
         let read = blocking::run(move || {
             let read = self.read(range, MAX_READ_BYTES);
             drop(self);
-            drop(reader);
+            drop(permit);
             read
         });
         read.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// The entries of a range that the log has, consecutive, up to `budget` bytes but at least one.
-    pub(super) fn read(&self, range: Range<u64>, budget: usize) -> Result<Vec<Entry>, Error> {
-        let mut read = Read {
+    /// Returns the consecutive entries of `range` that the log has. Stops after the entry that
+    /// reaches `max_bytes`.
+    pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, Error> {
+        let mut read = RangeRead {
             range,
             epoch: None,
             entries: Vec::new(),
-            left: budget,
-            budget,
+            remaining_bytes: max_bytes,
+            max_bytes,
         };
         loop {
-            let (wanted, tenure) = {
+            let (disk_range, generation) = {
                 let state = self.state.lock();
                 self.check(&state)?;
-                (read.step(&state), state.tenure())
+                (read.step(&state), state.read_generation())
             };
-            let Some(wanted) = wanted else {
+            let Some(disk_range) = disk_range else {
                 return Ok(read.entries);
             };
-            let all_there = self
-                .read_from_disk(wanted, &mut read)
+            let is_complete = self
+                .read_from_disk(disk_range, &mut read)
                 .map_err(|error| self.fail(error))?;
-            if !all_there && self.state.lock().tenure() == tenure {
-                let what = format!("entry {} is missing", read.next().unwrap_or(wanted.0));
-                return Err(self.fail(Error::Corrupt { group: self.id, what }));
+            if !is_complete && self.state.lock().read_generation() == generation {
+                let reason = format!(
+                    "entry {} is missing",
+                    read.next_index().unwrap_or(disk_range.0)
+                );
+                return Err(self.fail(Error::CorruptGroup {
+                    group: self.id,
+                    reason,
+                }));
             }
         }
     }
 
-    /// Reads consecutive entries until one is missing or the budget is used up. Whether all were there that were read for.
-    fn read_from_disk(&self, (first, last): FromDisk, read: &mut Read) -> Result<bool, Error> {
+    /// Reads consecutive entries until one is missing or the byte budget is exhausted. Returns
+    /// false if one is missing.
+    fn read_from_disk(
+        &self,
+        (first, last): DiskRange,
+        read: &mut RangeRead,
+    ) -> Result<bool, Error> {
         for index in first..=last {
             let Some(value) = self.shared.database.entry(self.id, index)? else {
                 return Ok(false);
             };
-            let entry = records::decode_entry(index, &value).map_err(|e| Error::Corrupt {
+            let entry = records::decode_entry(index, &value).map_err(|e| Error::CorruptGroup {
                 group: self.id,
-                what: format!("entry {index} is {e}"),
+                reason: format!("cannot decode entry {index}: {e}"),
             })?;
             read.push(entry);
-            if read.left == 0 {
+            if read.remaining_bytes == 0 {
                 return Ok(true);
             }
         }
-        Ok(read.next() == Some(last + 1))
+        Ok(read.next_index() == Some(last + 1))
     }
 
-    /// What can't be read is as fatal as what can't be written.
+    /// Fails the whole log: a read error is as fatal as a write error.
     fn fail(&self, error: Error) -> Error {
         self.shared.health.fail(error.clone());
         error
     }
 }
 
-impl Read {
-    /// Takes what the cache has and says what to get from the database before the next step; none when the read is done.
-    fn step(&mut self, state: &State) -> Option<FromDisk> {
+impl RangeRead {
+    /// Reads from the cache, or returns the range to read from the database before the next step.
+    /// Returns `None` when the read is complete.
+    fn step(&mut self, state: &GroupLogState) -> Option<DiskRange> {
         let first = state.first.unwrap_or(u64::MAX);
-        let epoch = Some(state.tenure().epoch);
-        // The database no longer vouches for what was purged since: it may have told what was there before it was rewritten.
-        let begin = self.entries.first().map(|entry| entry.log_id.index);
-        let was_overtaken = begin.is_some_and(|begin| begin < first);
-        if self.epoch != epoch || was_overtaken {
+        let epoch = Some(state.read_generation().epoch);
+        // Discard the result if some of it has been purged meanwhile: for a purged index, the
+        // database may return an overwritten entry.
+        let first_read = self.entries.first().map(|entry| entry.log_id.index);
+        let was_purged = first_read.is_some_and(|first_read| first_read < first);
+        if self.epoch != epoch || was_purged {
             self.epoch = epoch;
             self.entries.clear();
-            self.left = self.budget;
+            self.remaining_bytes = self.max_bytes;
         }
-        let next = self.next().unwrap_or(self.range.start.max(first));
+        let next = self.next_index().unwrap_or(self.range.start.max(first));
         let end = self.range.end.min(state.end());
-        if next >= end || self.left == 0 {
+        if next >= end || self.remaining_bytes == 0 {
             return None;
         }
-        let cached = state.cache.first().unwrap_or(end).min(end);
+        let cached = state.cache.first_index().unwrap_or(end).min(end);
         if next < cached {
             return Some((next, cached - 1));
         }
         for entry in state.cache.range(next..end) {
-            if self.left == 0 {
+            if self.remaining_bytes == 0 {
                 break;
             }
             self.push(entry.clone());
@@ -146,26 +171,29 @@ impl Read {
     }
 
     fn push(&mut self, entry: Entry) {
-        self.left = self.left.saturating_sub(records::entry_bytes(&entry));
+        self.remaining_bytes = self
+            .remaining_bytes
+            .saturating_sub(records::entry_bytes(&entry));
         self.entries.push(entry);
     }
 
-    /// Index behind what has been read.
-    fn next(&self) -> Option<u64> {
+    /// Returns the index after the last entry read.
+    fn next_index(&self) -> Option<u64> {
         self.entries.last().map(|entry| entry.log_id.index + 1)
     }
 }
 
-/// A range of entries, read a limited number of bytes at a time, so that a long range is never in memory as a whole.
+/// A stream over a range of entries. It reads in size-limited chunks, so a long range is never in
+/// memory all at once.
 pub(super) struct EntryStream<L> {
     log: GroupLog,
     range: Range<u64>,
-    /// What has been read and not yet been handed out.
+    /// Entries that have been read but not yet yielded.
     entries: vec::IntoIter<Entry>,
     leader: L,
 }
 
-/// No leader to watch.
+/// Marker for a stream that ignores leader changes.
 pub(super) struct AnyLeader;
 
 impl EntryStream<AnyLeader> {
@@ -180,7 +208,7 @@ impl EntryStream<AnyLeader> {
 }
 
 impl EntryStream<LeaderId> {
-    /// Ends with an error as soon as somebody else than `leader` leads.
+    /// Creates a stream that ends with an error once `leader` is no longer the leader.
     pub(super) fn bounded_by(log: GroupLog, range: Range<u64>, leader: LeaderId) -> Self {
         Self {
             log,
@@ -206,7 +234,7 @@ impl EntryStream<LeaderId> {
 }
 
 impl<L> EntryStream<L> {
-    /// The next entry that has been read already.
+    /// Returns the next buffered entry.
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.next()?;
         self.range.start = entry.log_id.index + 1;
@@ -222,31 +250,35 @@ impl<L> EntryStream<L> {
         Ok(())
     }
 
-    /// Nothing follows.
-    fn end(&mut self) {
+    /// Ends the stream.
+    fn finish(&mut self) {
         self.range.start = self.range.end;
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.range.is_empty()
     }
 }
 
 impl<L: Unpin> EntryStream<L> {
-    /// Hands out one entry, or what `refill` says when there is none left.
-    fn advance<E>(&mut self, refill: impl FnOnce(&mut Self) -> Result<(), E>) -> Option<Result<Entry, E>> {
+    /// Yields the next entry, calling `refill` if the buffer is empty. An error from `refill` ends
+    /// the stream.
+    fn advance<E>(
+        &mut self,
+        refill: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Option<Result<Entry, E>> {
         if self.entries.as_slice().is_empty() {
-            if self.is_over() {
+            if self.is_finished() {
                 return None;
             }
             if let Err(error) = refill(self) {
-                self.end();
+                self.finish();
                 return Some(Err(error));
             }
         }
         let entry = self.pop();
         if entry.is_none() {
-            self.end();
+            self.finish();
         }
         entry.map(Ok)
     }
@@ -269,7 +301,7 @@ impl Stream for EntryStream<LeaderId> {
             stream
                 .refill()
                 .map_err(|error| LeaderBoundedStreamError::IoError(error.into()))?;
-            // Entries that were read under another leader may have been replaced between the two looks.
+            // If the leader changed during the read, the entries may have been overwritten.
             stream.check_leader()?;
             Ok(())
         }))
@@ -279,13 +311,13 @@ impl Stream for EntryStream<LeaderId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::cache::Budget;
+    use crate::raft::log::cache::CacheBudget;
     use crate::raft::log::keys::GroupId;
     use crate::raft::types::Payload;
     use crate::types::ids::{RangeId, ReplicaId};
 
     #[test]
-    fn what_was_purged_while_it_was_read_does_not_count() {
+    fn entries_purged_during_read_are_discarded() {
         let entry = |index| Entry {
             log_id: records::log_id(1, index),
             payload: Payload::Blank,
@@ -294,16 +326,18 @@ mod tests {
             range: RangeId(1),
             replica: ReplicaId(1),
         };
-        let mut state = State::unborn(group, None, Arc::new(Budget::new(0, 0)));
-        let appended = state.append((1..=9).map(entry).collect()).expect("in order");
-        state.entries_stored(appended.stored);
+        let mut state = GroupLogState::new(group, None, Arc::new(CacheBudget::new(0, 0)));
+        let appended = state
+            .append((1..=9).map(entry).collect())
+            .expect("append consecutive entries");
+        state.on_entries_stored(appended.watermark);
 
-        let mut read = Read {
+        let mut read = RangeRead {
             range: 0..99,
             epoch: None,
             entries: Vec::new(),
-            left: usize::MAX,
-            budget: usize::MAX,
+            remaining_bytes: usize::MAX,
+            max_bytes: usize::MAX,
         };
         assert_eq!(read.step(&state), Some((1, 9)));
         (1..=9).for_each(|index| read.push(entry(index)));

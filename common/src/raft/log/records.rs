@@ -1,14 +1,15 @@
-//! The values on disk: our own, versioned, and independent of openraft's structs, whose encodings change between releases.
+//! On-disk value encoding of the Raft log. The format is versioned and independent of openraft's
+//! structs, whose encodings change between releases.
 //!
-//! Every record begins with a version byte, so far always 1. Integers are big endian.
+//! Every record starts with a version byte, currently 1. Integers are big-endian.
 //!
-//! | record | after the version |
+//! | record | fields after the version |
 //! |---|---|
 //! | vote | u64 term, u64 replica voted for, u8 committed |
-//! | purged | u8 whether anything is, then u64 term, u64 index |
-//! | leaders | for each, u64 term and u64 index of its first entry |
+//! | purged | u8 present; if present, u64 term, u64 index |
+//! | term index | per term: u64 term, u64 index of its first entry |
 //! | entry | u8 kind, u64 term, then nothing (blank), the command, or the membership |
-//! | membership | u32 configurations, each a u32 count and the u64 voters; u32 nodes, each u64 replica, u64 store |
+//! | membership | u32 configs × (u32 voters × u64 replica), u32 nodes × (u64 replica, u64 store) |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,19 +26,19 @@ const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Most configurations of a membership: the old and the new one.
+/// Maximum number of configurations in a membership: the old and the new one in joint consensus.
 const MAX_CONFIGS: u32 = 2;
 
-/// Bytes of an entry before its payload.
+/// Length of an entry's header, in bytes.
 pub(super) const ENTRY_HEADER_BYTES: usize = 10;
 
-/// The row that says that a group is being destroyed; its presence is all there is to it.
+/// Value of the row that marks a group as being dropped. Only the row's presence matters.
 pub(super) const DROPPING: [u8; 1] = [VERSION];
 
-/// Why bytes are not a record.
+/// Error from decoding a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Malformed(&'static str);
+pub struct MalformedRecord(&'static str);
 
 /// Encodes a vote.
 pub fn encode_vote(vote: &Vote) -> Vec<u8> {
@@ -50,8 +51,8 @@ pub fn encode_vote(vote: &Vote) -> Vec<u8> {
 }
 
 /// Decodes a vote.
-pub fn decode_vote(row: &[u8]) -> Result<Vote, Malformed> {
-    let mut fields = Fields::of(row)?;
+pub fn decode_vote(row: &[u8]) -> Result<Vote, MalformedRecord> {
+    let mut fields = FieldReader::new(row)?;
     let (term, replica, committed) = (fields.u64()?, ReplicaId(fields.u64()?), fields.bool()?);
     fields.end()?;
     Ok(if committed {
@@ -61,7 +62,7 @@ pub fn decode_vote(row: &[u8]) -> Result<Vote, Malformed> {
     })
 }
 
-/// Encodes what is purged.
+/// Encodes the last purged log ID.
 pub fn encode_purged(purged: Option<LogId>) -> Vec<u8> {
     let mut row = Vec::with_capacity(18);
     row.put_u8(VERSION);
@@ -73,9 +74,9 @@ pub fn encode_purged(purged: Option<LogId>) -> Vec<u8> {
     row
 }
 
-/// Decodes what is purged.
-pub fn decode_purged(row: &[u8]) -> Result<Option<LogId>, Malformed> {
-    let mut fields = Fields::of(row)?;
+/// Decodes the last purged log ID.
+pub fn decode_purged(row: &[u8]) -> Result<Option<LogId>, MalformedRecord> {
+    let mut fields = FieldReader::new(row)?;
     let purged = if fields.bool()? {
         Some(log_id(fields.u64()?, fields.u64()?))
     } else {
@@ -85,28 +86,28 @@ pub fn decode_purged(row: &[u8]) -> Result<Option<LogId>, Malformed> {
     Ok(purged)
 }
 
-/// Encodes the first entries of leaders.
-pub fn encode_leaders(begins: &[LogId]) -> Vec<u8> {
-    let mut row = Vec::with_capacity(1 + 16 * begins.len());
+/// Encodes the first log ID of each term.
+pub fn encode_term_index(term_starts: &[LogId]) -> Vec<u8> {
+    let mut row = Vec::with_capacity(1 + 16 * term_starts.len());
     row.put_u8(VERSION);
-    for id in begins {
+    for id in term_starts {
         row.put_u64(id.leader_id.term);
         row.put_u64(id.index);
     }
     row
 }
 
-/// Decodes the first entries of leaders.
-pub fn decode_leaders(row: &[u8]) -> Result<Vec<LogId>, Malformed> {
-    let mut fields = Fields::of(row)?;
-    let mut begins = Vec::with_capacity(fields.0.len() / 16);
+/// Decodes the first log ID of each term.
+pub fn decode_term_index(row: &[u8]) -> Result<Vec<LogId>, MalformedRecord> {
+    let mut fields = FieldReader::new(row)?;
+    let mut term_starts = Vec::with_capacity(fields.0.len() / 16);
     while !fields.0.is_empty() {
-        begins.push(log_id(fields.u64()?, fields.u64()?));
+        term_starts.push(log_id(fields.u64()?, fields.u64()?));
     }
-    Ok(begins)
+    Ok(term_starts)
 }
 
-/// Length of the encoded entry, in bytes.
+/// Returns the length of the encoded entry, in bytes.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
     ENTRY_HEADER_BYTES
         + match &entry.payload {
@@ -116,7 +117,7 @@ pub(super) fn entry_bytes(entry: &Entry) -> usize {
         }
 }
 
-/// Appends an entry, without its index.
+/// Appends the encoded entry to `row`. The index is omitted, because it is part of the key.
 pub fn encode_entry(entry: &Entry, row: &mut Vec<u8>) {
     row.put_u8(VERSION);
     row.put_u8(match entry.payload {
@@ -132,9 +133,9 @@ pub fn encode_entry(entry: &Entry, row: &mut Vec<u8>) {
     }
 }
 
-/// Decodes the entry at `index`; its command stays in `row`'s memory.
-pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, Malformed> {
-    let mut fields = Fields::of(row)?;
+/// Decodes the entry at `index`. The command shares `row`'s memory.
+pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, MalformedRecord> {
+    let mut fields = FieldReader::new(row)?;
     let (kind, term) = (fields.u8()?, fields.u64()?);
     let payload = match kind {
         BLANK => {
@@ -143,7 +144,7 @@ pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, Malformed> {
         }
         COMMAND => Payload::Normal(Command(row.slice(ENTRY_HEADER_BYTES..))),
         MEMBERSHIP => Payload::Membership(decode_membership(fields)?),
-        _ => return Err(Malformed("an entry of unknown kind")),
+        _ => return Err(MalformedRecord("unknown entry kind")),
     };
     Ok(Entry {
         log_id: log_id(term, index),
@@ -151,7 +152,7 @@ pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, Malformed> {
     })
 }
 
-/// The term and index that name an entry.
+/// Builds a log ID from a term and an index.
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
@@ -179,16 +180,19 @@ fn encode_membership(membership: &Membership, row: &mut Vec<u8>) {
     }
 }
 
-/// Memberships have a few dozen members; a count that does not fit could never be read back and saturates.
+/// Writes a count as a `u32`, saturating on overflow. Memberships have at most a few dozen members,
+/// and a larger count could never be decoded anyway.
 fn put_count(row: &mut Vec<u8>, count: usize) {
     row.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
 }
 
-fn decode_membership(mut fields: Fields<'_>) -> Result<Membership, Malformed> {
+fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, MalformedRecord> {
     let mut configs = Vec::new();
     let count = fields.u32()?;
     if count > MAX_CONFIGS {
-        return Err(Malformed("a membership of more than two configurations"));
+        return Err(MalformedRecord(
+            "membership has more than two configurations",
+        ));
     }
     for _ in 0..count {
         let mut voters = BTreeSet::new();
@@ -211,56 +215,57 @@ fn decode_membership(mut fields: Fields<'_>) -> Result<Membership, Malformed> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    checked_membership(configs, nodes).map_err(|_| Malformed("a membership without a quorum"))
+    checked_membership(configs, nodes)
+        .map_err(|_| MalformedRecord("membership has no valid quorum"))
 }
 
-/// The fields of a record that are still to be read.
-struct Fields<'a>(&'a [u8]);
+/// Reads the fields of a record in order.
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    /// The fields of a record of the known version.
-    fn of(row: &'a [u8]) -> Result<Self, Malformed> {
+impl<'a> FieldReader<'a> {
+    /// Checks the version byte and returns a reader for the remaining fields.
+    fn new(row: &'a [u8]) -> Result<Self, MalformedRecord> {
         match row.split_first() {
             Some((&VERSION, fields)) => Ok(Self(fields)),
-            Some(_) => Err(Malformed("a record of unknown version")),
-            None => Err(Malformed("an empty record")),
+            Some(_) => Err(MalformedRecord("unknown record version")),
+            None => Err(MalformedRecord("empty record")),
         }
     }
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], MalformedRecord> {
         let (field, rest) = self
             .0
             .split_first_chunk()
-            .ok_or(Malformed("a record that is cut short"))?;
+            .ok_or(MalformedRecord("truncated record"))?;
         self.0 = rest;
         Ok(*field)
     }
 
-    fn u8(&mut self) -> Result<u8, Malformed> {
+    fn u8(&mut self) -> Result<u8, MalformedRecord> {
         Ok(u8::from_be_bytes(self.take()?))
     }
 
-    fn u32(&mut self) -> Result<u32, Malformed> {
+    fn u32(&mut self) -> Result<u32, MalformedRecord> {
         Ok(u32::from_be_bytes(self.take()?))
     }
 
-    fn u64(&mut self) -> Result<u64, Malformed> {
+    fn u64(&mut self) -> Result<u64, MalformedRecord> {
         Ok(u64::from_be_bytes(self.take()?))
     }
 
-    fn bool(&mut self) -> Result<bool, Malformed> {
+    fn bool(&mut self) -> Result<bool, MalformedRecord> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("a truth value that is neither")),
+            _ => Err(MalformedRecord("invalid boolean")),
         }
     }
 
-    fn end(self) -> Result<(), Malformed> {
+    fn end(self) -> Result<(), MalformedRecord> {
         if self.0.is_empty() {
             Ok(())
         } else {
-            Err(Malformed("a record with bytes to spare"))
+            Err(MalformedRecord("trailing bytes after record"))
         }
     }
 }
@@ -275,9 +280,11 @@ mod tests {
     use super::*;
 
     fn votes() -> impl Strategy<Value = Vote> {
-        (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, replica, committed)| match committed {
-            true => Vote::new_committed(term, ReplicaId(replica)),
-            false => Vote::new(term, ReplicaId(replica)),
+        (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, replica, committed)| {
+            match committed {
+                true => Vote::new_committed(term, ReplicaId(replica)),
+                false => Vote::new(term, ReplicaId(replica)),
+            }
         })
     }
 
@@ -322,55 +329,58 @@ mod tests {
 
     proptest! {
         #[test]
-        fn votes_read_back(vote in votes()) {
+        fn votes_round_trip(vote in votes()) {
             prop_assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         }
 
         #[test]
-        fn bounds_read_back(term: u64, index: u64) {
+        fn bounds_round_trip(term: u64, index: u64) {
             let purged = Some(log_id(term, index));
             prop_assert_eq!(decode_purged(&encode_purged(purged)), Ok(purged));
             prop_assert_eq!(decode_purged(&encode_purged(None)), Ok(None));
-            let leaders = [log_id(term, index), log_id(index, term)];
-            prop_assert_eq!(decode_leaders(&encode_leaders(&leaders)), Ok(leaders.to_vec()));
+            let term_starts = [log_id(term, index), log_id(index, term)];
+            prop_assert_eq!(decode_term_index(&encode_term_index(&term_starts)), Ok(term_starts.to_vec()));
         }
 
         #[test]
-        fn entries_read_back(term: u64, index: u64, payload in payloads()) {
+        fn entries_round_trip(term: u64, index: u64, payload in payloads()) {
             let entry = Entry { log_id: log_id(term, index), payload };
             let mut row = Vec::new();
             encode_entry(&entry, &mut row);
             prop_assert_eq!(row.len(), entry_bytes(&entry));
-            let read = decode_entry(index, &Bytes::from(row)).map_err(|e| TestCaseError::fail(e.to_string()))?;
-            prop_assert_eq!(read.log_id, entry.log_id);
-            prop_assert!(read.payload == entry.payload);
+            let decoded = decode_entry(index, &Bytes::from(row)).map_err(|e| TestCaseError::fail(e.to_string()))?;
+            prop_assert_eq!(decoded.log_id, entry.log_id);
+            prop_assert!(decoded.payload == entry.payload);
         }
 
         #[test]
-        fn a_shorter_record_is_refused(vote in votes(), term: u64, index: u64, cut in 0..17_usize) {
-            prop_assert!(decode_vote(&encode_vote(&vote)[..cut]).is_err());
-            prop_assert!(decode_purged(&encode_purged(Some(log_id(term, index)))[..cut]).is_err());
+        fn truncated_record_is_rejected(vote in votes(), term: u64, index: u64, len in 0..17_usize) {
+            prop_assert!(decode_vote(&encode_vote(&vote)[..len]).is_err());
+            prop_assert!(decode_purged(&encode_purged(Some(log_id(term, index)))[..len]).is_err());
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
             let _ = decode_vote(&bytes);
             let _ = decode_purged(&bytes);
-            let _ = decode_leaders(&bytes);
+            let _ = decode_term_index(&bytes);
             let _ = decode_entry(1, &Bytes::from(bytes));
         }
     }
 
     #[test]
-    fn another_version_is_refused() {
+    fn unknown_version_is_rejected() {
         let mut row = encode_purged(None);
         row[0] = 2;
-        assert_eq!(decode_purged(&row), Err(Malformed("a record of unknown version")));
+        assert_eq!(
+            decode_purged(&row),
+            Err(MalformedRecord("unknown record version"))
+        );
     }
 
-    /// The bytes are a promise to data directories that already exist.
+    /// Existing data directories depend on these exact bytes.
     #[test]
-    fn the_encoding_is_stable() {
+    fn encoding_is_stable() {
         let entry = Entry {
             log_id: log_id(3, 9),
             payload: Payload::Normal(Command(Bytes::from_static(b"x"))),
@@ -384,7 +394,7 @@ mod tests {
         );
         assert_eq!(encode_purged(None), [1, 0]);
         assert_eq!(
-            encode_leaders(&[log_id(3, 9)]),
+            encode_term_index(&[log_id(3, 9)]),
             [1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9]
         );
     }

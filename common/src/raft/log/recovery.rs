@@ -1,4 +1,4 @@
-//! From the directory to memory: opening the log, and loading a group from it.
+//! Recovery: opens the Raft log and loads its groups from disk.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,85 +10,90 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::cache::Budget;
-use super::committer::Committer;
-use super::database::{Database, KEYSPACES};
-use super::disk_usage::Footprint;
+use super::cache::CacheBudget;
+use super::committer::LogCommitter;
+use super::database::{KEYSPACES, LogDatabase};
+use super::disk_usage::LogDiskUsage;
 use super::error::Error;
-use super::health::Health;
+use super::health::LogHealth;
 use super::keys::{self, GroupId, GroupRow};
-use super::metrics::Metrics;
-use super::queue::Queue;
-use super::reader::READERS;
-use super::records::{self, Malformed};
-use super::state::State;
-use super::term_index::Leaders;
-use super::{Known, OpenError, Options, Shared, format};
+use super::metrics::LogMetrics;
+use super::queue::LogWriteQueue;
+use super::reader::MAX_BLOCKING_READS;
+use super::records::{self, MalformedRecord};
+use super::state::GroupLogState;
+use super::term_index::TermIndex;
+use super::{CachedGroup, LogOptions, LogShared, OpenError, format};
 use crate::raft::types::{Entry, LogId};
-use crate::storage::stats::TableWatch;
+use crate::storage::stats::SstStatsTracker;
 use crate::storage::wal;
-use crate::storage::wal::{Acknowledged, SEAL_KEY, Seal};
+use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 
-/// An open log whose committer has not been started.
-pub(super) struct Opened {
-    pub(super) shared: Shared,
-    pub(super) committer: Committer,
+/// An open log whose committer has not been started yet.
+pub(super) struct OpenedLog {
+    pub(super) shared: LogShared,
+    pub(super) committer: LogCommitter,
 }
 
-/// Opens the log in `dir`, or creates it.
-pub(super) fn open(dir: &Path, options: Options) -> Result<Opened, OpenError> {
-    format::claim(dir)?;
+/// Opens or creates the log in `dir`.
+pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenError> {
+    format::check_or_create(dir)?;
     wal::check(dir, KEYSPACES)?.require_intact()?;
-    let database = Arc::new(Database::open(dir, &options)?);
-    let damaged = |why: String| OpenError::Damaged {
+    let database = Arc::new(LogDatabase::open(dir, &options)?);
+    let corruption = |reason: String| OpenError::Corrupt {
         file: dir.to_owned(),
         offset: 0,
-        why,
+        reason,
     };
-    let last = last_commit(&database).map_err(|error| damaged(error.to_string()))?;
-    let acknowledged = Acknowledged::open(dir, last)?;
-    let queue = Arc::new(Queue::default());
+    let last_batch = last_batch_number(&database).map_err(|error| corruption(error.to_string()))?;
+    let ack_file = AckFile::open(dir, last_batch)?;
+    let queue = Arc::new(LogWriteQueue::default());
     let runtime = Handle::try_current().ok();
     if let Some(runtime) = &runtime {
-        queue.wake_from(runtime);
+        queue.spawn_waker(runtime);
     }
-    let health = Arc::new(Health::new());
-    let commits = Arc::new(AtomicU64::new(last));
-    let metrics = Metrics::new();
-    let tables = database.stats().each_ref().map(TableWatch::new);
-    let committer = Committer {
+    let health = Arc::new(LogHealth::new());
+    let commits = Arc::new(AtomicU64::new(last_batch));
+    let metrics = LogMetrics::new();
+    let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
+    let committer = LogCommitter {
         database: Arc::clone(&database),
         queue: Arc::clone(&queue),
         health: Arc::clone(&health),
-        acknowledged,
+        ack_file,
         metrics: metrics.clone(),
         runtime,
-        purges: HashMap::new(),
+        unsynced_purges: HashMap::new(),
         commits: Arc::clone(&commits),
-        durable: last,
+        last_durable: last_batch,
     };
-    let mut shared = Shared {
+    let mut shared = LogShared {
         database,
         queue,
         health,
-        budget: Arc::new(Budget::new(options.total_cache_bytes, options.group_cache_bytes)),
+        cache_budget: Arc::new(CacheBudget::new(
+            options.total_cache_bytes,
+            options.group_cache_bytes,
+        )),
         groups: Mutex::new(HashMap::new()),
         commits,
-        footprint: Footprint::new(dir, metrics),
-        tables: Mutex::new(tables),
-        readers: Arc::new(Semaphore::new(READERS as usize)),
+        disk_usage: LogDiskUsage::new(dir, metrics),
+        sst_stats: Mutex::new(sst_stats),
+        read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };
-    let stored = shared.load_all().map_err(|error| damaged(error.to_string()))?;
+    let stored = shared
+        .load_all()
+        .map_err(|error| corruption(error.to_string()))?;
     *shared.groups.get_mut() = stored;
-    Ok(Opened { shared, committer })
+    Ok(OpenedLog { shared, committer })
 }
 
-/// Every group that has a row, in order.
-pub(super) fn groups(database: &Database) -> Result<Vec<GroupId>, Error> {
+/// Returns all groups that have at least one row, in order.
+pub(super) fn list_groups(database: &LogDatabase) -> Result<Vec<GroupId>, Error> {
     let mut groups = Vec::new();
     for row in database.scan(keys::GROUP_PREFIX) {
-        let group =
-            keys::group_of(&row?.0).ok_or_else(|| Error::Failed("a row without a group".to_owned()))?;
+        let group = keys::parse_group(&row?.0)
+            .ok_or_else(|| Error::Failed("group row has an invalid key".to_owned()))?;
         if groups.last() != Some(&group) {
             groups.push(group);
         }
@@ -96,67 +101,89 @@ pub(super) fn groups(database: &Database) -> Result<Vec<GroupId>, Error> {
     Ok(groups)
 }
 
-impl Shared {
-    /// A group as it is stored, or none if it never was. Nothing may be queued for it.
-    pub(super) fn load(&self, group: GroupId) -> Result<Option<State>, Error> {
+impl LogShared {
+    /// Loads a group's stored state, or returns `None` if there is none. No writes may be queued
+    /// for the group.
+    pub(super) fn load(&self, group: GroupId) -> Result<Option<GroupLogState>, Error> {
         let database = &self.database;
-        if read(database, group, GroupRow::Dropping, |_| Ok(()))?.is_some() {
+        if read_group_row(database, group, GroupRow::Dropping, |_| Ok(()))?.is_some() {
             return Err(Error::Dropped(group));
         }
-        let Some(purged) = read(database, group, GroupRow::Purged, records::decode_purged)? else {
+        let Some(purged) =
+            read_group_row(database, group, GroupRow::Purged, records::decode_purged)?
+        else {
             return Ok(None);
         };
-        let vote = read(database, group, GroupRow::Vote, records::decode_vote)?;
-        let noted = read(database, group, GroupRow::Leaders, records::decode_leaders)?.unwrap_or_default();
+        let vote = read_group_row(database, group, GroupRow::Vote, records::decode_vote)?;
+        let term_starts = read_group_row(
+            database,
+            group,
+            GroupRow::TermIndex,
+            records::decode_term_index,
+        )?
+        .unwrap_or_default();
         let span = match self.oldest_entry(group, purged)? {
             None => None,
-            Some(oldest) => Some((oldest.0, self.last_entry(group, oldest, noted.last())?)),
+            Some(oldest) => Some((
+                oldest.0,
+                self.last_entry(group, oldest, term_starts.last())?,
+            )),
         };
-        let mut state = State::stored(group, vote, purged, span, Arc::clone(&self.budget));
+        let mut state =
+            GroupLogState::from_stored(group, vote, purged, span, Arc::clone(&self.cache_budget));
         if let Some((_, last)) = span {
-            state.leaders = Leaders::of_log(noted, last);
+            state.term_index = TermIndex::recover(term_starts, last);
         }
         Ok(Some(state))
     }
 
-    /// The oldest entry of a group, which follows what was purged.
-    fn oldest_entry(&self, group: GroupId, purged: Option<LogId>) -> Result<Option<(u64, Bytes)>, Error> {
+    /// Returns a group's oldest entry, which must directly follow the last purged one.
+    fn oldest_entry(
+        &self,
+        group: GroupId,
+        purged: Option<LogId>,
+    ) -> Result<Option<(u64, Bytes)>, Error> {
         let first = purged.map_or(0, |purged| purged.index.saturating_add(1));
         if let Some(row) = self.database.entry(group, first)? {
             return Ok(Some((first, row)));
         }
-        let oldest = self.database.entries(group, first, u64::MAX).next().transpose()?;
+        let oldest = self
+            .database
+            .entries(group, first, u64::MAX)
+            .next()
+            .transpose()?;
         if purged.is_some() && oldest.is_some() {
-            return Err(Error::Corrupt {
+            return Err(Error::CorruptGroup {
                 group,
-                what: format!("entry {first} is missing"),
+                reason: format!("entry {first} is missing"),
             });
         }
         Ok(oldest)
     }
 
-    /// The last entry of a log whose oldest is `oldest`. `noted` may be one of its entries, too.
+    /// Finds the last entry of a log that starts at `oldest`. The search starts at `hint` if that
+    /// entry exists.
     ///
-    /// To look for it from behind would read a block of every table. A log has no hole, so it is searched for in steps that double
-    /// until they are too far, and then halve (Bentley and Yao, 1976).
+    /// A reverse scan would read a block from every SST. The log has no gaps, so this uses point
+    /// lookups in an exponential search (Bentley and Yao, 1976).
     fn last_entry(
         &self,
         group: GroupId,
         oldest: (u64, Bytes),
-        noted: Option<&LogId>,
+        hint: Option<&LogId>,
     ) -> Result<LogId, Error> {
         let (mut index, mut row) = oldest;
-        if let Some(noted) = noted.filter(|noted| noted.index > index)
-            && let Some(found) = self.database.entry(group, noted.index)?
+        if let Some(hint) = hint.filter(|hint| hint.index > index)
+            && let Some(value) = self.database.entry(group, hint.index)?
         {
-            (index, row) = (noted.index, found);
+            (index, row) = (hint.index, value);
         }
-        let (mut missing, mut step) = (u64::MAX, 1);
-        while missing - index > 1 {
-            let next = index + step.min((missing - index) / 2);
+        let (mut first_missing, mut step) = (u64::MAX, 1);
+        while first_missing - index > 1 {
+            let next = index + step.min((first_missing - index) / 2);
             match self.database.entry(group, next)? {
-                Some(found) => (index, row) = (next, found),
-                None => missing = next,
+                Some(value) => (index, row) = (next, value),
+                None => first_missing = next,
             }
             step = step.saturating_mul(2);
         }
@@ -164,61 +191,70 @@ impl Shared {
         Ok(last.log_id)
     }
 
-    /// Every group that is stored. One that can't be loaded is left out: whoever asks for it learns why.
-    fn load_all(&self) -> Result<HashMap<GroupId, Known>, Error> {
-        let groups = groups(&self.database)?.into_iter();
+    /// Loads all stored groups. A group that fails to load is skipped; its error is returned when
+    /// the group is requested.
+    fn load_all(&self) -> Result<HashMap<GroupId, CachedGroup>, Error> {
+        let groups = list_groups(&self.database)?.into_iter();
         let load = |group| {
             let state = self.load(group).ok()??;
             if let Some(purged) = state.purged {
-                self.database.forget(group, purged.index);
+                self.database.mark_purged(group, purged.index);
             }
-            Some((group, Known::Stored(Box::new(state))))
+            Some((group, CachedGroup::Preloaded(Box::new(state))))
         };
         Ok(groups.filter_map(load).collect())
     }
 }
 
-impl Shared {
-    /// Shows every entry of a group, in order.
-    pub(super) fn read_entries(&self, group: GroupId, mut look: impl FnMut(&Entry)) -> Result<(), Error> {
+impl LogShared {
+    /// Calls `visit` on every entry of a group, in order.
+    pub(super) fn read_entries(
+        &self,
+        group: GroupId,
+        mut visit: impl FnMut(&Entry),
+    ) -> Result<(), Error> {
         let Some(bounds) = self.load(group)?.map(|state| state.bounds()) else {
             return Ok(());
         };
-        let first = bounds.purged.map_or(0, |purged| purged.index.saturating_add(1));
+        let first = bounds
+            .purged
+            .map_or(0, |purged| purged.index.saturating_add(1));
         let mut expected = None;
         for row in self.database.entries(group, first, u64::MAX) {
             let (index, row) = row?;
             if expected.is_some_and(|expected| expected != index) {
-                return Err(Error::Corrupt {
+                return Err(Error::CorruptGroup {
                     group,
-                    what: format!(
-                        "entry {index} comes after entry {}",
+                    reason: format!(
+                        "gap in the log: entry {index} follows entry {}",
                         expected.unwrap_or(index) - 1
                     ),
                 });
             }
             expected = Some(index + 1);
-            look(&records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?);
+            visit(&records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?);
         }
         Ok(())
     }
 }
 
-/// The number of the last batch, zero in a new database.
-fn last_commit(database: &Database) -> Result<u64, Error> {
-    match database.get(SEAL_KEY)? {
+/// Returns the number of the last batch, or zero for a new database.
+fn last_batch_number(database: &LogDatabase) -> Result<u64, Error> {
+    match database.get(MARKER_KEY)? {
         None => Ok(0),
-        Some(row) => Seal::decode(&row)
-            .map(|seal| seal.commit)
-            .ok_or_else(|| Error::Failed("the seal of the last batch makes no sense".to_owned())),
+        Some(row) => SequenceMarker::decode(&row)
+            .map(|marker| marker.batch_number)
+            .ok_or_else(|| {
+                Error::Failed("sequence marker of the last batch is malformed".to_owned())
+            }),
     }
 }
 
-fn read<T>(
-    database: &Database,
+fn read_group_row<T>(
+    database: &LogDatabase,
     group: GroupId,
     row: GroupRow,
-    decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
+    decode: impl FnOnce(&[u8]) -> Result<T, MalformedRecord>,
 ) -> Result<Option<T>, Error> {
     let value = database.get(&keys::group_row(group, row))?;
     value
@@ -226,9 +262,9 @@ fn read<T>(
         .transpose()
 }
 
-fn corrupt(group: GroupId, error: Malformed) -> Error {
-    Error::Corrupt {
+fn corrupt(group: GroupId, error: MalformedRecord) -> Error {
+    Error::CorruptGroup {
         group,
-        what: error.to_string(),
+        reason: error.to_string(),
     }
 }

@@ -1,79 +1,82 @@
-//! What a group's log is, in memory: its bounds, its vote, its newest entries. No IO here: operations change the state at
-//! once and hand back the rows that make the change last.
+//! In-memory state of a group's log: bounds, vote and cached entries. Performs no I/O: operations
+//! update the state immediately and return the rows that persist the change.
 //!
-//! The entries are those with indices `first..=last`, consecutive. Those below `stored` are in the database, those from
-//! there on only in the cache.
+//! The log holds the consecutive entries `first..=last`. Entries below `stored_end` are in the
+//! database; the rest exist only in the cache.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::LogBounds;
-use super::cache::{Budget, Cache};
-use super::database::{Row, Space};
+use super::cache::{CacheBudget, EntryCache};
+use super::database::{LogKeyspace, LogRow};
 use super::error::Error;
 use super::keys::{self, ENTRY_KEY_BYTES, GroupId, GroupRow};
-use super::queue::Rows;
+use super::queue::LogRows;
 use super::records::{self, ENTRY_HEADER_BYTES};
-use super::term_index::Leaders;
+use super::term_index::TermIndex;
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 
-/// A group's log.
+/// In-memory state of one group's log.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct GroupLogState {
     group: GroupId,
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
-    /// The last entry, or what was purged last when there is none.
+    /// The last entry, or the last purged entry if the log is empty.
     pub(super) last: Option<LogId>,
-    /// Index of the oldest entry, when there is one.
+    /// Index of the oldest entry, if any.
     pub(super) first: Option<u64>,
-    pub(super) cache: Cache,
-    pub(super) leaders: Leaders,
-    stored: u64,
-    /// Counts truncations: what was read or stored before one may no longer be the log.
+    pub(super) cache: EntryCache,
+    pub(super) term_index: TermIndex,
+    stored_end: u64,
+    /// Number of truncations. Entries read or stored in an earlier epoch may no longer be in the
+    /// log.
     epoch: u64,
-    /// Whether the database knows the group at all.
-    is_born: bool,
-    /// Whether the group is being destroyed.
+    /// True once the group's initial row exists in the database or has been queued.
+    is_persisted: bool,
+    /// True if the group is being dropped.
     pub(super) is_dropped: bool,
 }
 
-/// See [`State::tenure`].
+/// See [`GroupLogState::read_generation`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Tenure {
+pub(super) struct ReadGeneration {
     pub(super) epoch: u64,
     first: Option<u64>,
 }
 
-/// Rows of an append.
+/// The encoded rows of an append.
 #[derive(Debug)]
-pub(super) struct Appended {
-    pub(super) rows: Rows,
+pub(super) struct EncodedAppend {
+    pub(super) rows: LogRows,
     pub(super) entries: usize,
-    pub(super) stored: Stored,
+    pub(super) watermark: StoredWatermark,
 }
 
-/// What is in the database once an append has been committed.
+/// The end of the stored entries once an append is committed. Valid only in the epoch of that
+/// append.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stored {
+pub(super) struct StoredWatermark {
     epoch: u64,
-    next: u64,
+    end: u64,
 }
 
-impl State {
-    /// A group that the database has never heard of. It begins behind `origin`.
-    pub(super) fn unborn(group: GroupId, origin: Option<LogId>, budget: Arc<Budget>) -> Self {
-        Self::stored(group, None, origin, None, budget).with_birth_pending()
+impl GroupLogState {
+    /// Creates the state of a group that is not in the database yet. Its log starts after `origin`.
+    pub(super) fn new(group: GroupId, origin: Option<LogId>, budget: Arc<CacheBudget>) -> Self {
+        Self::from_stored(group, None, origin, None, budget).not_yet_persisted()
     }
 
-    /// A group as the database has it: `span` is the index of its oldest entry and the id of its newest.
-    pub(super) fn stored(
+    /// Creates the state of a group loaded from the database. `span` holds the index of the oldest
+    /// entry and the ID of the newest.
+    pub(super) fn from_stored(
         group: GroupId,
         vote: Option<Vote>,
         purged: Option<LogId>,
         span: Option<(u64, LogId)>,
-        budget: Arc<Budget>,
+        budget: Arc<CacheBudget>,
     ) -> Self {
         let last = span.map_or(purged, |(_, last)| Some(last));
         Self {
@@ -82,17 +85,17 @@ impl State {
             purged,
             last,
             first: span.map(|(first, _)| first),
-            cache: Cache::new(budget),
-            leaders: Leaders::default(),
-            stored: last.map_or(0, |last| last.index + 1),
+            cache: EntryCache::new(budget),
+            term_index: TermIndex::default(),
+            stored_end: last.map_or(0, |last| last.index + 1),
             epoch: 0,
-            is_born: true,
+            is_persisted: true,
             is_dropped: false,
         }
     }
 
-    fn with_birth_pending(mut self) -> Self {
-        self.is_born = false;
+    fn not_yet_persisted(mut self) -> Self {
+        self.is_persisted = false;
         self
     }
 
@@ -104,21 +107,22 @@ impl State {
         }
     }
 
-    /// Stays the same for as long as entries below [`State::end`] that could be read can still be read.
-    pub(super) fn tenure(&self) -> Tenure {
-        Tenure {
+    /// Returns a value that stays equal as long as no readable entry below [`GroupLogState::end`]
+    /// is truncated or purged.
+    pub(super) fn read_generation(&self) -> ReadGeneration {
+        ReadGeneration {
             epoch: self.epoch,
             first: self.first,
         }
     }
 
-    /// Index behind the last entry.
+    /// Returns the index after the last entry.
     pub(super) fn end(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
 
     /// Appends entries. Their rows and their cached commands share one allocation.
-    pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<Appended, Error> {
+    pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<EncodedAppend, Error> {
         self.check_order(&entries)?;
         let mut block = Vec::with_capacity(
             entries
@@ -133,43 +137,44 @@ impl State {
         let mut block = Bytes::from(block);
         let block_bytes = block.len();
         let count = entries.len();
-        let mut rows = Rows::with_capacity(count);
-        rows.extend(self.birth());
-        let mut has_new_leader = false;
+        let mut rows = LogRows::with_capacity(count);
+        rows.extend(self.take_initial_row());
+        let mut has_new_term = false;
         for mut entry in entries {
             let key = block.split_to(ENTRY_KEY_BYTES);
             let value = block.split_to(records::entry_bytes(&entry));
             if let Payload::Normal(command) = &mut entry.payload {
                 command.0 = value.slice(ENTRY_HEADER_BYTES..);
             }
-            rows.push(Row {
-                space: Space::Log,
+            rows.push(LogRow {
+                keyspace: LogKeyspace::Log,
                 key,
                 value: Some(value),
             });
             let oldest = *self.first.get_or_insert(entry.log_id.index);
             self.last = Some(entry.log_id);
-            has_new_leader |= self.leaders.append(entry.log_id, oldest);
+            has_new_term |= self.term_index.append(entry.log_id, oldest);
             self.cache.push(entry, block_bytes);
         }
-        if has_new_leader {
-            let key = keys::group_row(self.group, GroupRow::Leaders);
-            rows.push(Row::raft(
+        if has_new_term {
+            let key = keys::group_row(self.group, GroupRow::TermIndex);
+            rows.push(LogRow::raft(
                 &key,
-                Some(records::encode_leaders(self.leaders.begins())),
+                Some(records::encode_term_index(self.term_index.term_starts())),
             ));
         }
-        Ok(Appended {
+        Ok(EncodedAppend {
             rows,
             entries: count,
-            stored: Stored {
+            watermark: StoredWatermark {
                 epoch: self.epoch,
-                next: self.end(),
+                end: self.end(),
             },
         })
     }
 
-    /// Only the very first entry of a log may have any index.
+    /// Checks that `entries` continue the log without a gap. Only the very first entry of a log may
+    /// have an arbitrary index.
     fn check_order(&self, entries: &[Entry]) -> Result<(), Error> {
         let Some(first) = entries.first() else {
             return Ok(());
@@ -189,25 +194,28 @@ impl State {
         }
     }
 
-    /// Notes that an append has been committed, and lets go of what need not be cached any longer.
-    pub(super) fn entries_stored(&mut self, stored: Stored) {
-        if stored.epoch == self.epoch {
-            self.stored = self.stored.max(stored.next);
+    /// Records that an append has been committed, and evicts entries that no longer need to be
+    /// cached.
+    pub(super) fn on_entries_stored(&mut self, watermark: StoredWatermark) {
+        if watermark.epoch == self.epoch {
+            self.stored_end = self.stored_end.max(watermark.end);
         }
-        self.cache.evict(self.stored);
+        self.cache.evict(self.stored_end);
     }
 
-    /// Rows that save a vote. [`State::vote`] is for the caller to change when they are durable.
-    pub(super) fn save_vote(&mut self, vote: &Vote) -> Vec<Row> {
-        let row = Row::raft(
+    /// Returns the rows that persist a vote. The caller updates [`GroupLogState::vote`] once they
+    /// are durable.
+    pub(super) fn save_vote(&mut self, vote: &Vote) -> Vec<LogRow> {
+        let row = LogRow::raft(
             &keys::group_row(self.group, GroupRow::Vote),
             Some(records::encode_vote(vote)),
         );
-        self.birth().into_iter().chain([row]).collect()
+        self.take_initial_row().into_iter().chain([row]).collect()
     }
 
-    /// Removes the entries behind `after`, all of them if it is none. No rows when there are no such entries.
-    pub(super) fn truncate_after(&mut self, after: Option<LogId>) -> Vec<Row> {
+    /// Removes the entries after `after`, or all entries if it is `None`. Returns a tombstone for
+    /// each removed entry.
+    pub(super) fn truncate_after(&mut self, after: Option<LogId>) -> Vec<LogRow> {
         let (Some(first), end) = (self.first, self.end()) else {
             return Vec::new();
         };
@@ -224,41 +232,46 @@ impl State {
             self.last = after;
         }
         self.cache.truncate_from(from);
-        self.leaders.truncate_from(from);
-        self.stored = self.stored.min(from);
+        self.term_index.truncate_from(from);
+        self.stored_end = self.stored_end.min(from);
         self.epoch += 1;
         (from..end)
-            .map(|index| Row::no_entry(self.group, index))
+            .map(|index| LogRow::delete_entry(self.group, index))
             .collect()
     }
 
-    /// Removes the entries up to `upto`, inclusive, whether there are that many or not. No row when that was done before.
-    pub(super) fn purge(&mut self, upto: LogId) -> Option<Row> {
-        if self.purged.is_some_and(|purged| purged.index >= upto.index) {
+    /// Purges the entries up to and including `up_to`, which may lie beyond the end of the log.
+    /// Returns `None` if they were already purged.
+    pub(super) fn purge(&mut self, up_to: LogId) -> Option<LogRow> {
+        if self
+            .purged
+            .is_some_and(|purged| purged.index >= up_to.index)
+        {
             return None;
         }
-        self.purged = Some(upto);
-        if self.end() > upto.index.saturating_add(1) {
-            self.first = self.first.map(|first| first.max(upto.index + 1));
+        self.purged = Some(up_to);
+        if self.end() > up_to.index.saturating_add(1) {
+            self.first = self.first.map(|first| first.max(up_to.index + 1));
         } else {
             self.first = None;
-            self.last = Some(upto);
+            self.last = Some(up_to);
         }
-        self.cache.purge_to(upto.index);
-        self.stored = self.stored.max(upto.index.saturating_add(1));
-        self.is_born = true;
+        self.cache.purge_to(up_to.index);
+        self.stored_end = self.stored_end.max(up_to.index.saturating_add(1));
+        self.is_persisted = true;
         Some(self.purged_row())
     }
 
-    /// The row with which a group enters the database, in the same batch as whatever is stored first: where it begins.
-    fn birth(&mut self) -> Option<Row> {
-        let is_first = !std::mem::replace(&mut self.is_born, true);
+    /// Returns the group's initial row, which records where the log starts, unless it has been
+    /// written already. It goes into the same batch as the group's first write.
+    fn take_initial_row(&mut self) -> Option<LogRow> {
+        let is_first = !std::mem::replace(&mut self.is_persisted, true);
         is_first.then(|| self.purged_row())
     }
 
-    fn purged_row(&self) -> Row {
+    fn purged_row(&self) -> LogRow {
         let key = keys::group_row(self.group, GroupRow::Purged);
-        Row::raft(&key, Some(records::encode_purged(self.purged)))
+        LogRow::raft(&key, Some(records::encode_purged(self.purged)))
     }
 }
 
@@ -275,8 +288,8 @@ mod tests {
         replica: ReplicaId(4),
     };
 
-    fn budget() -> Arc<Budget> {
-        Arc::new(Budget::new(1 << 20, 1 << 20))
+    fn budget() -> Arc<CacheBudget> {
+        Arc::new(CacheBudget::new(1 << 20, 1 << 20))
     }
 
     fn id(term: u64, index: u64) -> LogId {
@@ -294,79 +307,98 @@ mod tests {
         indices.map(|index| entry(term, index)).collect()
     }
 
-    /// A state with entries 1 to 10 of term 1, all in the database.
-    fn ten() -> State {
-        let mut state = State::unborn(GROUP, None, budget());
-        let appended = state.append(entries(1, 1..=10)).expect("in order");
-        state.entries_stored(appended.stored);
+    /// Returns a state with entries 1 to 10 of term 1, all stored in the database.
+    fn state_with_ten_entries() -> GroupLogState {
+        let mut state = GroupLogState::new(GROUP, None, budget());
+        let appended = state
+            .append(entries(1, 1..=10))
+            .expect("append consecutive entries");
+        state.on_entries_stored(appended.watermark);
         state
     }
 
-    /// What rows do, in words.
-    fn told(rows: &[Row]) -> Vec<String> {
+    /// Describes each row as a short string.
+    fn describe(rows: &[LogRow]) -> Vec<String> {
         rows.iter()
-            .map(|row| match (row.space, &row.value) {
-                (Space::Log, Some(_)) => format!("put {}", keys::index_of(&row.key).expect("an index")),
-                (Space::Log, None) => format!("del {}", keys::index_of(&row.key).expect("an index")),
-                (Space::Raft, Some(_)) => format!("row {}", row.key[17]),
-                (Space::Raft, None) => format!("no row {}", row.key[17]),
+            .map(|row| match (row.keyspace, &row.value) {
+                (LogKeyspace::Log, Some(_)) => format!(
+                    "put {}",
+                    keys::parse_index(&row.key).expect("key has an index")
+                ),
+                (LogKeyspace::Log, None) => format!(
+                    "del {}",
+                    keys::parse_index(&row.key).expect("key has an index")
+                ),
+                (LogKeyspace::Raft, Some(_)) => format!("row {}", row.key[17]),
+                (LogKeyspace::Raft, None) => format!("no row {}", row.key[17]),
             })
             .collect()
     }
 
     #[test]
-    fn the_first_write_tells_where_the_log_begins() {
-        let mut state = State::unborn(GROUP, Some(id(0, 5)), budget());
+    fn first_write_persists_log_origin() {
+        let mut state = GroupLogState::new(GROUP, Some(id(0, 5)), budget());
         assert_eq!((state.purged, state.last), (Some(id(0, 5)), Some(id(0, 5))));
         let rows = state.save_vote(&Vote::new(1, ReplicaId(4)));
-        assert_eq!(told(&rows), ["row 2", "row 1"]);
+        assert_eq!(describe(&rows), ["row 2", "row 1"]);
         assert_eq!(
-            records::decode_purged(rows[0].value.as_ref().expect("a value")),
+            records::decode_purged(rows[0].value.as_ref().expect("row has a value")),
             Ok(Some(id(0, 5)))
         );
-        let appended = state.append(vec![entry(1, 6)]).expect("in order");
-        assert_eq!(told(&appended.rows), ["put 6", "row 5"]);
-        let appended = state.append(vec![entry(1, 7)]).expect("in order");
-        assert_eq!(told(&appended.rows), ["put 7"], "by the same leader");
+        let appended = state
+            .append(vec![entry(1, 6)])
+            .expect("append consecutive entries");
+        assert_eq!(describe(&appended.rows), ["put 6", "row 5"]);
+        let appended = state
+            .append(vec![entry(1, 7)])
+            .expect("append consecutive entries");
+        assert_eq!(describe(&appended.rows), ["put 7"], "the term is unchanged");
     }
 
     #[test]
-    fn commands_are_cached_in_the_memory_of_their_rows() {
-        let mut state = State::unborn(GROUP, None, budget());
-        let appended = state.append(vec![entry(1, 1)]).expect("in order");
-        state.entries_stored(appended.stored);
-        let row = appended.rows[1].value.clone().expect("a value");
-        let Some(Payload::Normal(command)) =
-            state.cache.range(1..2).next().map(|entry| entry.payload.clone())
+    fn cached_commands_share_memory_with_rows() {
+        let mut state = GroupLogState::new(GROUP, None, budget());
+        let appended = state
+            .append(vec![entry(1, 1)])
+            .expect("append consecutive entries");
+        state.on_entries_stored(appended.watermark);
+        let row = appended.rows[1].value.clone().expect("row has a value");
+        let Some(Payload::Normal(command)) = state
+            .cache
+            .range(1..2)
+            .next()
+            .map(|entry| entry.payload.clone())
         else {
-            panic!("a command");
+            panic!("expected a command payload");
         };
         assert_eq!(command.0.as_ptr(), row[ENTRY_HEADER_BYTES..].as_ptr());
         assert_eq!(&command.0[..], b"1/1");
     }
 
     #[test]
-    fn what_stays_of_a_large_append_does_not_keep_all_of_its_memory() {
-        // The total is spent, so the group keeps no more than 1 KiB.
-        let mut state = State::unborn(GROUP, None, Arc::new(Budget::new(0, 64 << 10)));
-        let appended = state.append(entries(1, 1..=100)).expect("in order");
-        state.entries_stored(appended.stored);
-        let first = state.cache.first().expect("some stay");
-        assert!(first > 1, "some are gone");
+    fn partly_evicted_append_releases_its_block() {
+        // The total budget is exceeded, so the group keeps at most 1 KiB.
+        let mut state = GroupLogState::new(GROUP, None, Arc::new(CacheBudget::new(0, 64 << 10)));
+        let appended = state
+            .append(entries(1, 1..=100))
+            .expect("append consecutive entries");
+        state.on_entries_stored(appended.watermark);
+        let first = state.cache.first_index().expect("some entries stay cached");
+        assert!(first > 1, "some entries are evicted");
         let rows = &appended.rows[first as usize..];
         for (row, entry) in rows.iter().zip(state.cache.range(first..101)) {
-            let command = &row.value.as_ref().expect("a value")[ENTRY_HEADER_BYTES..];
-            let Payload::Normal(kept) = &entry.payload else {
-                panic!("a command");
+            let command = &row.value.as_ref().expect("row has a value")[ENTRY_HEADER_BYTES..];
+            let Payload::Normal(cached) = &entry.payload else {
+                panic!("expected a command payload");
             };
-            assert_eq!(&kept.0[..], command);
-            assert_ne!(kept.0.as_ptr(), command.as_ptr());
+            assert_eq!(&cached.0[..], command);
+            assert_ne!(cached.0.as_ptr(), command.as_ptr());
         }
     }
 
     #[test]
-    fn a_hole_is_refused() {
-        let mut state = ten();
+    fn append_with_gap_is_rejected() {
+        let mut state = state_with_ten_entries();
         assert!(matches!(
             state.append(vec![entry(1, 12)]),
             Err(Error::OutOfOrder {
@@ -377,20 +409,25 @@ mod tests {
         ));
         assert!(state.append(vec![entry(1, 11), entry(1, 13)]).is_err());
         assert!(state.append(vec![entry(2, 10)]).is_err());
-        assert_eq!(state.end(), 11, "nothing of a refused append stays");
+        assert_eq!(state.end(), 11, "a rejected append changes nothing");
         assert_eq!(state.cache.range(0..99).count(), 10);
     }
 
     #[test]
-    fn truncation_removes_the_tail_and_lets_it_be_rewritten() {
-        let mut state = ten();
+    fn truncated_tail_can_be_rewritten() {
+        let mut state = state_with_ten_entries();
         assert_eq!(
-            told(&state.truncate_after(Some(id(1, 7)))),
+            describe(&state.truncate_after(Some(id(1, 7)))),
             ["del 8", "del 9", "del 10"]
         );
         assert_eq!(state.last, Some(id(1, 7)));
         assert_eq!(
-            told(&state.append(entries(2, 8..=8)).expect("in order").rows),
+            describe(
+                &state
+                    .append(entries(2, 8..=8))
+                    .expect("append consecutive entries")
+                    .rows
+            ),
             ["put 8", "row 5"]
         );
         assert_eq!(state.last, Some(id(2, 8)));
@@ -400,22 +437,30 @@ mod tests {
     }
 
     #[test]
-    fn an_append_from_before_a_truncation_does_not_count_as_stored() {
-        let mut state = State::unborn(GROUP, None, Arc::new(Budget::new(0, 0)));
-        let old = state.append(entries(1, 1..=5)).expect("in order");
+    fn append_from_before_truncation_is_not_counted_as_stored() {
+        let mut state = GroupLogState::new(GROUP, None, Arc::new(CacheBudget::new(0, 0)));
+        let old = state
+            .append(entries(1, 1..=5))
+            .expect("append consecutive entries");
         state.truncate_after(Some(id(1, 2)));
-        let new = state.append(entries(2, 3..=5)).expect("in order");
-        state.entries_stored(old.stored);
-        assert_eq!(state.cache.first(), Some(1), "nothing is known to be stored");
-        state.entries_stored(new.stored);
-        assert_eq!(state.cache.first(), None);
+        let new = state
+            .append(entries(2, 3..=5))
+            .expect("append consecutive entries");
+        state.on_entries_stored(old.watermark);
+        assert_eq!(
+            state.cache.first_index(),
+            Some(1),
+            "no entry is known to be stored"
+        );
+        state.on_entries_stored(new.watermark);
+        assert_eq!(state.cache.first_index(), None);
     }
 
     #[test]
-    fn a_purge_is_one_row_however_many_entries_go() {
-        let mut state = ten();
-        let purged = state.purge(id(1, 4)).expect("something to purge");
-        assert_eq!(told(&[purged]), ["row 2"]);
+    fn purge_writes_a_single_row() {
+        let mut state = state_with_ten_entries();
+        let purged = state.purge(id(1, 4)).expect("purge returns a row");
+        assert_eq!(describe(&[purged]), ["row 2"]);
         assert_eq!(
             (state.first, state.purged, state.last),
             (Some(5), Some(id(1, 4)), Some(id(1, 10)))
@@ -426,25 +471,32 @@ mod tests {
     }
 
     #[test]
-    fn a_purge_beyond_the_end_leaves_an_empty_log_there() {
-        let mut state = ten();
+    fn purge_beyond_end_leaves_empty_log() {
+        let mut state = state_with_ten_entries();
         assert!(state.purge(id(3, 500)).is_some());
         assert_eq!((state.first, state.last), (None, Some(id(3, 500))));
         assert!(state.append(vec![entry(3, 11)]).is_err());
-        let appended = state.append(vec![entry(3, 501)]).expect("in order");
-        assert_eq!(told(&appended.rows), ["put 501", "row 5"]);
+        let appended = state
+            .append(vec![entry(3, 501)])
+            .expect("append consecutive entries");
+        assert_eq!(describe(&appended.rows), ["put 501", "row 5"]);
         assert!(state.purge(id(3, 501)).is_some());
         assert_eq!((state.first, state.last), (None, Some(id(3, 501))));
     }
 
     #[test]
-    fn a_purge_tells_where_an_empty_log_begins() {
-        let mut state = State::unborn(GROUP, None, budget());
+    fn purge_persists_origin_of_empty_log() {
+        let mut state = GroupLogState::new(GROUP, None, budget());
         assert!(state.purge(id(1, 9)).is_some());
         assert_eq!(
-            told(&state.append(vec![entry(1, 10)]).expect("in order").rows),
+            describe(
+                &state
+                    .append(vec![entry(1, 10)])
+                    .expect("append consecutive entries")
+                    .rows
+            ),
             ["put 10", "row 5"],
-            "already born"
+            "the purge already wrote the initial row"
         );
     }
 }

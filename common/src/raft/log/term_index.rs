@@ -1,78 +1,82 @@
-//! Whose entries a log has: openraft asks for the last one of each leader when it starts.
+//! Term index: the first log ID of each term in a group's log.
 //!
-//! Only an entry itself says who its leader was, and to find where one leader's entries end takes a dozen reads for each
-//! change, in a thousand logs. So a log notes where each leader's entries begin, in a row of its own that changes when the
-//! leader does.
+//! At startup, openraft requests the last log ID of each leader. A term is stored only in the
+//! entries themselves, so finding each boundary takes about a dozen reads, in each of a thousand
+//! logs. Each log therefore stores the start of each term in a separate row, which is rewritten
+//! only when the leader changes.
 
 use crate::raft::types::LogId;
 
-/// The first entry of each leader, in order. Entries before the first of them are not covered.
+/// The first log ID of each term, in order. Entries before the first element are not covered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Leaders(Vec<LogId>);
+pub(super) struct TermIndex(Vec<LogId>);
 
-impl Leaders {
-    /// What was noted of a log that ends in `last`.
+impl TermIndex {
+    /// Restores the index from its persisted form, for a log that ends at `last`.
     ///
-    /// The note may describe truncated entries. Two logs that share an entry agree on everything
-    /// before it, so the note is valid up to the leader of the last entry.
-    pub(super) fn of_log(mut noted: Vec<LogId>, last: LogId) -> Self {
-        while noted
-            .pop_if(|begin| begin.leader_id != last.leader_id || begin.index > last.index)
+    /// The persisted index may describe truncated entries. Two logs that share an entry agree on
+    /// everything before it, so the index is valid up to the term of the last entry.
+    pub(super) fn recover(mut persisted: Vec<LogId>, last: LogId) -> Self {
+        while persisted
+            .pop_if(|start| start.leader_id != last.leader_id || start.index > last.index)
             .is_some()
         {}
-        Self(noted)
+        Self(persisted)
     }
 
-    /// Notes that `entry` is appended to a log whose oldest entry is at `oldest`. Whether that changes what is to be stored.
+    /// Records that `entry` was appended to a log whose oldest entry has index `oldest`. Returns
+    /// true if the term index changed and must be persisted.
     pub(super) fn append(&mut self, entry: LogId, oldest: u64) -> bool {
         if self
             .0
             .last()
-            .is_some_and(|begin| begin.leader_id == entry.leader_id)
+            .is_some_and(|start| start.leader_id == entry.leader_id)
         {
             return false;
         }
         self.0.push(entry);
-        let needed = self.0.partition_point(|begin| begin.index <= oldest);
+        let needed = self.0.partition_point(|start| start.index <= oldest);
         self.0.drain(..needed.saturating_sub(1));
         true
     }
 
-    /// Notes what was found in the entries from `first` on: the last one of each leader.
-    pub(super) fn learn(&mut self, first: LogId, ends: &[LogId]) {
-        let later = ends
+    /// Rebuilds the index from a search of the entries from `first` onwards. `term_ends` holds the
+    /// last log ID of each term.
+    pub(super) fn rebuild(&mut self, first: LogId, term_ends: &[LogId]) {
+        let later_starts = term_ends
             .windows(2)
             .map(|pair| LogId::new(pair[1].leader_id, pair[0].index + 1));
-        self.0 = std::iter::once(first).chain(later).collect();
+        self.0 = std::iter::once(first).chain(later_starts).collect();
     }
 
-    /// Forgets what begins at `from` or behind it.
+    /// Removes the terms that start at or after index `from`.
     pub(super) fn truncate_from(&mut self, from: u64) {
-        let kept = self.0.partition_point(|begin| begin.index < from);
+        let kept = self.0.partition_point(|start| start.index < from);
         self.0.truncate(kept);
     }
 
-    /// The first entries.
-    pub(super) fn begins(&self) -> &[LogId] {
+    /// Returns the first log ID of each term.
+    pub(super) fn term_starts(&self) -> &[LogId] {
         &self.0
     }
 
-    /// The last entry of each leader among those from `first` to `last`, if it is known.
-    pub(super) fn last_of_each(&self, first: LogId, last: LogId) -> Option<Vec<LogId>> {
-        let behind = self.0.partition_point(|begin| begin.index <= first.index);
-        let (before, rest) = self.0.split_at(behind);
-        let changes = rest.partition_point(|begin| begin.index <= last.index);
+    /// Returns the last log ID of each term between `first` and `last`, or `None` if the index does
+    /// not cover that range.
+    pub(super) fn last_of_each_term(&self, first: LogId, last: LogId) -> Option<Vec<LogId>> {
+        let split = self.0.partition_point(|start| start.index <= first.index);
+        let (before, rest) = self.0.split_at(split);
+        let changes = rest.partition_point(|start| start.index <= last.index);
         let mut leader = before.last()?.leader_id;
         if leader != first.leader_id {
             return None;
         }
-        let mut ends = Vec::with_capacity(changes + 1);
-        for begin in &rest[..changes] {
-            ends.push(LogId::new(leader, begin.index - 1));
-            leader = begin.leader_id;
+        let mut term_ends = Vec::with_capacity(changes + 1);
+        for start in &rest[..changes] {
+            term_ends.push(LogId::new(leader, start.index - 1));
+            leader = start.leader_id;
         }
-        ends.push(last);
-        (leader == last.leader_id).then_some(ends)
+        term_ends.push(last);
+        (leader == last.leader_id).then_some(term_ends)
     }
 }
 
@@ -87,7 +91,7 @@ mod tests {
         LogId::new(CommittedLeaderId::new(term), index)
     }
 
-    /// A log: consecutive entries whose terms never fall.
+    /// Generates logs of consecutive entries with non-decreasing terms.
     fn logs() -> impl Strategy<Value = Vec<LogId>> {
         let steps = prop::collection::vec(prop_oneof![4 => Just(0u64), 1 => 1u64..3], 1..60);
         (0u64..50, steps).prop_map(|(first, steps)| {
@@ -100,63 +104,72 @@ mod tests {
         })
     }
 
-    fn noted(log: &[LogId]) -> Leaders {
-        let mut leaders = Leaders::default();
+    fn build_index(log: &[LogId]) -> TermIndex {
+        let mut term_index = TermIndex::default();
         for entry in log {
-            leaders.append(*entry, log[0].index);
+            term_index.append(*entry, log[0].index);
         }
-        leaders
+        term_index
     }
 
-    /// The last entry of each leader, by a walk.
-    fn walked(log: &[LogId]) -> Vec<LogId> {
-        let is_last = |at: &usize| log.get(at + 1).map(|next| next.leader_id) != Some(log[*at].leader_id);
-        (0..log.len()).filter(is_last).map(|at| log[at]).collect()
+    /// Finds the last entry of each term with a linear scan.
+    fn scan_term_ends(log: &[LogId]) -> Vec<LogId> {
+        let is_last = |position: &usize| {
+            log.get(position + 1).map(|next| next.leader_id) != Some(log[*position].leader_id)
+        };
+        (0..log.len())
+            .filter(is_last)
+            .map(|position| log[position])
+            .collect()
     }
 
     proptest! {
         #[test]
-        fn the_ends_are_those_that_a_walk_finds(log in logs(), purged in any::<prop::sample::Index>()) {
-            let left = &log[purged.index(log.len())..];
-            let (first, last) = (left[0], left[left.len() - 1]);
-            prop_assert_eq!(noted(&log).last_of_each(first, last), Some(walked(left)));
-            let mut learnt = Leaders::default();
-            learnt.learn(first, &walked(left));
-            prop_assert_eq!(learnt, noted(left));
+        fn term_ends_match_linear_scan(log in logs(), purged in any::<prop::sample::Index>()) {
+            let remaining = &log[purged.index(log.len())..];
+            let (first, last) = (remaining[0], remaining[remaining.len() - 1]);
+            prop_assert_eq!(build_index(&log).last_of_each_term(first, last), Some(scan_term_ends(remaining)));
+            let mut rebuilt = TermIndex::default();
+            rebuilt.rebuild(first, &scan_term_ends(remaining));
+            prop_assert_eq!(rebuilt, build_index(remaining));
         }
 
-        /// A crash can leave any truncation without its note, and another leader's entries behind it.
+        /// After a crash, the persisted index may miss a truncation and the entries that another
+        /// leader appended after it.
         #[test]
-        fn a_note_of_entries_that_are_gone_holds_for_those_that_are_left(log in logs(), cut in any::<prop::sample::Index>(), then in 0u64..3) {
-            let kept = &log[..=cut.index(log.len())];
+        fn stale_index_is_valid_for_remaining_entries(log in logs(), truncate_at in any::<prop::sample::Index>(), term_gap in 0u64..3) {
+            let kept = &log[..=truncate_at.index(log.len())];
             let last = kept[kept.len() - 1];
-            let was = noted(&log).begins().to_vec();
-            let leaders = Leaders::of_log(was.clone(), last);
-            prop_assert_eq!(leaders.last_of_each(kept[0], last), Some(walked(kept)));
-            // Entries of a leader that the note does not know.
-            let unknown = id(log[log.len() - 1].leader_id.term + 1 + then, last.index + 1);
-            prop_assert_eq!(Leaders::of_log(was, unknown), Leaders::default());
+            let persisted = build_index(&log).term_starts().to_vec();
+            let term_index = TermIndex::recover(persisted.clone(), last);
+            prop_assert_eq!(term_index.last_of_each_term(kept[0], last), Some(scan_term_ends(kept)));
+            // The log ends in a term that the persisted index does not contain.
+            let unknown = id(log[log.len() - 1].leader_id.term + 1 + term_gap, last.index + 1);
+            prop_assert_eq!(TermIndex::recover(persisted, unknown), TermIndex::default());
         }
     }
 
     #[test]
-    fn entries_before_the_first_noted_leader_are_unknown() {
-        let mut leaders = Leaders::default();
-        assert!(leaders.append(id(4, 20), 10));
-        assert!(!leaders.append(id(4, 21), 10));
-        assert_eq!(leaders.last_of_each(id(3, 10), id(4, 21)), None);
-        assert_eq!(leaders.last_of_each(id(4, 21), id(4, 21)), Some(vec![id(4, 21)]));
+    fn entries_before_first_indexed_term_are_not_covered() {
+        let mut term_index = TermIndex::default();
+        assert!(term_index.append(id(4, 20), 10));
+        assert!(!term_index.append(id(4, 21), 10));
+        assert_eq!(term_index.last_of_each_term(id(3, 10), id(4, 21)), None);
+        assert_eq!(
+            term_index.last_of_each_term(id(4, 21), id(4, 21)),
+            Some(vec![id(4, 21)])
+        );
     }
 
     #[test]
-    fn leaders_whose_entries_are_purged_are_forgotten() {
-        let mut leaders = Leaders::default();
-        for begin in [id(1, 1), id(2, 5), id(4, 9)] {
-            assert!(leaders.append(begin, 1));
+    fn purged_terms_are_removed() {
+        let mut term_index = TermIndex::default();
+        for start in [id(1, 1), id(2, 5), id(4, 9)] {
+            assert!(term_index.append(start, 1));
         }
-        assert!(leaders.append(id(5, 12), 7));
-        assert_eq!(leaders.begins(), [id(2, 5), id(4, 9), id(5, 12)]);
-        leaders.truncate_from(9);
-        assert_eq!(leaders.begins(), [id(2, 5)]);
+        assert!(term_index.append(id(5, 12), 7));
+        assert_eq!(term_index.term_starts(), [id(2, 5), id(4, 9), id(5, 12)]);
+        term_index.truncate_from(9);
+        assert_eq!(term_index.term_starts(), [id(2, 5)]);
     }
 }

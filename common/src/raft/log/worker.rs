@@ -1,35 +1,36 @@
-//! Where the committer works: on a thread of its own.
+//! The thread that runs the committer.
 
 use std::io;
 use std::thread::{self, JoinHandle};
 
-use super::committer::Committer;
+use super::committer::LogCommitter;
 
-/// The committer at work.
-pub(super) enum Worker {
-    /// On its thread.
+/// Join handle of the running committer.
+pub(super) enum CommitterThread {
+    /// A dedicated thread.
     Thread(JoinHandle<()>),
-    /// In a task of a simulated machine.
+    /// A task on a simulated machine.
     #[cfg(feature = "simulation")]
     Task(tokio::task::JoinHandle<()>),
 }
 
-impl Worker {
-    /// Starts it.
+impl CommitterThread {
+    /// Starts the committer.
     ///
     /// # Errors
-    /// The operating system gave no thread.
-    pub(super) fn start(committer: Committer) -> io::Result<Self> {
+    /// Fails if the thread cannot be spawned.
+    pub(super) fn start(committer: LogCommitter) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
-        if crate::testing::simulation::is_on() {
+        if crate::testing::simulation::is_active() {
             return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
         }
         let thread = thread::Builder::new().name("raft-log".to_owned());
         Ok(Self::Thread(thread.spawn(move || committer.run())?))
     }
 
-    /// Waits until it has ended, which its queue has told it to. A panic has been reported through the log's health.
-    pub(super) async fn ended(self) {
+    /// Waits for the committer to exit. The queue must already be closed. A panic is ignored here,
+    /// because it has been reported as a log failure.
+    pub(super) async fn join_async(self) {
         match self {
             Self::Thread(thread) => {
                 let _ = tokio::task::spawn_blocking(move || thread.join()).await;
@@ -39,10 +40,11 @@ impl Worker {
         }
     }
 
-    /// As [`ended`](Self::ended), where waiting blocks.
+    /// Blocking version of [`join_async`](Self::join_async).
     pub(super) fn join(self) {
         match self {
-            // A callback may drop the last handle, on the committer's own thread.
+            // A callback may drop the last handle on the committer thread, which cannot join
+            // itself.
             Self::Thread(thread) if thread.thread().id() != thread::current().id() => {
                 let _ = thread.join();
             }

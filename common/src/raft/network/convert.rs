@@ -1,4 +1,4 @@
-//! Between the wire's types and openraft's: the only place that knows both.
+//! Conversions between wire messages and openraft's types. No other module translates between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,31 +10,33 @@ use openraft::raft::{
 use crate::proto::raft as wire;
 use crate::proto::raft::Route;
 use crate::raft::types::{
-    Command, CommittedLeaderId, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership,
-    TypeConfig, Vote, checked_membership,
+    Command, CommittedLeaderId, Entry, LogId, Membership, Node, Payload, SnapshotMeta,
+    StoredMembership, TypeConfig, Vote, checked_membership,
 };
 
-/// Most sets of voters: the old and the new one.
+/// Maximum number of voter sets: the old and new sets of a joint configuration.
 const MAX_CONFIGS: usize = 2;
 
-/// openraft asked to send what the wire can't say: a bug, here or there.
+/// A request from openraft that the wire format cannot represent. Indicates a bug here or in
+/// openraft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unsendable {
-    #[error("the vote is not the sender's own")]
+pub(super) enum InvalidOutbound {
+    #[error("the vote does not belong to the sender")]
     ForeignVote,
-    #[error("the entries do not follow each other")]
+    #[error("log entries are not contiguous")]
     Gap,
 }
 
-/// A peer sent what no replica sends.
+/// A received message that no correct replica would send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Implausible {
+pub(super) enum InvalidInbound {
     #[error(
-        "a membership with no or an empty set of voters, with more than two sets, or with voters that are no members"
+        "invalid membership: it needs one or two non-empty voter sets, and every voter must be a \
+         member"
     )]
     Membership,
-    #[error("an answer that contradicts the append it belongs to")]
-    Answer,
+    #[error("the response contradicts its append request")]
+    Response,
 }
 
 pub(super) fn log_id(id: LogId) -> wire::LogId {
@@ -67,17 +69,17 @@ pub(super) fn from_vote(vote: wire::Vote) -> Vote {
     }
 }
 
-/// The term of the vote of `route`'s sender.
-pub(super) fn leader_term(route: Route, vote: &Vote) -> Result<u64, Unsendable> {
-    let own = vote.committed && vote.leader_id.voted_for == route.from;
-    if own {
+/// Returns the term of `vote`, which must be the committed vote of the route's sender.
+pub(super) fn leader_term(route: Route, vote: &Vote) -> Result<u64, InvalidOutbound> {
+    let is_own_vote = vote.committed && vote.leader_id.voted_for == route.from;
+    if is_own_vote {
         Ok(vote.leader_id.term)
     } else {
-        Err(Unsendable::ForeignVote)
+        Err(InvalidOutbound::ForeignVote)
     }
 }
 
-/// The vote of the sender of a leader's message.
+/// Returns the vote implied by a message from the leader of `term`.
 pub(super) fn leader_vote(route: Route, term: u64) -> Vote {
     Vote::new_committed(term, route.from)
 }
@@ -85,18 +87,20 @@ pub(super) fn leader_vote(route: Route, term: u64) -> Vote {
 pub(super) fn append(
     route: Route,
     rpc: AppendEntriesRequest<TypeConfig>,
-) -> Result<wire::Append, Unsendable> {
+) -> Result<wire::AppendRequest, InvalidOutbound> {
     let term = leader_term(route, &rpc.vote)?;
-    let first = rpc.prev_log_id.map_or(0, |prev| prev.index.saturating_add(1));
+    let first_index = rpc
+        .prev_log_id
+        .map_or(0, |prev| prev.index.saturating_add(1));
     if rpc
         .entries
         .iter()
-        .zip(first..)
+        .zip(first_index..)
         .any(|(entry, index)| entry.log_id.index != index)
     {
-        return Err(Unsendable::Gap);
+        return Err(InvalidOutbound::Gap);
     }
-    Ok(wire::Append {
+    Ok(wire::AppendRequest {
         route,
         term,
         prev: rpc.prev_log_id.map(log_id),
@@ -105,12 +109,14 @@ pub(super) fn append(
     })
 }
 
-pub(super) fn from_append(append: wire::Append) -> Result<AppendEntriesRequest<TypeConfig>, Implausible> {
-    let first = append.prev.map_or(0, |prev| prev.index.saturating_add(1));
+pub(super) fn from_append(
+    append: wire::AppendRequest,
+) -> Result<AppendEntriesRequest<TypeConfig>, InvalidInbound> {
+    let first_index = append.prev.map_or(0, |prev| prev.index.saturating_add(1));
     let entries = append
         .entries
         .into_iter()
-        .zip(first..)
+        .zip(first_index..)
         .map(|(entry, index)| from_entry(entry, index));
     Ok(AppendEntriesRequest {
         vote: leader_vote(append.route, append.term),
@@ -120,15 +126,15 @@ pub(super) fn from_append(append: wire::Append) -> Result<AppendEntriesRequest<T
     })
 }
 
-/// The heartbeat that `rpc` is, unless it carries entries.
-pub(super) fn beat(
+/// Converts `rpc` to a heartbeat. Returns `None` if it carries entries.
+pub(super) fn heartbeat(
     route: Route,
     rpc: &AppendEntriesRequest<TypeConfig>,
-) -> Option<Result<wire::Beat, Unsendable>> {
+) -> Option<Result<wire::GroupHeartbeat, InvalidOutbound>> {
     rpc.entries.is_empty().then(|| {
         let term = leader_term(route, &rpc.vote)?;
         let (prev, commit) = (rpc.prev_log_id.map(log_id), rpc.leader_commit.map(log_id));
-        Ok(wire::Beat {
+        Ok(wire::GroupHeartbeat {
             route,
             term,
             prev,
@@ -137,60 +143,61 @@ pub(super) fn beat(
     })
 }
 
-pub(super) fn from_beat(beat: wire::Beat) -> AppendEntriesRequest<TypeConfig> {
+pub(super) fn from_heartbeat(heartbeat: wire::GroupHeartbeat) -> AppendEntriesRequest<TypeConfig> {
     AppendEntriesRequest {
-        vote: leader_vote(beat.route, beat.term),
-        prev_log_id: beat.prev.map(from_log_id),
-        leader_commit: beat.commit.map(from_log_id),
+        vote: leader_vote(heartbeat.route, heartbeat.term),
+        prev_log_id: heartbeat.prev.map(from_log_id),
+        leader_commit: heartbeat.commit.map(from_log_id),
         entries: Vec::new(),
     }
 }
 
-pub(super) fn appended(result: AppendResult<TypeConfig>) -> wire::Appended {
+pub(super) fn append_response(result: AppendResult<TypeConfig>) -> wire::AppendResponse {
     match result {
-        Ok(_) => wire::Appended::Success,
+        Ok(_) => wire::AppendResponse::Success,
         Err(AppendError::Conflict { log_id: _, hint }) => {
             let last = hint.and_then(|hint| hint.log_ids.last().copied());
-            wire::Appended::Conflict(last.map(log_id))
+            wire::AppendResponse::Conflict(last.map(log_id))
         }
-        Err(AppendError::HigherVote(higher)) => wire::Appended::HigherVote(vote(higher)),
+        Err(AppendError::HigherVote(higher)) => wire::AppendResponse::HigherVote(vote(higher)),
     }
 }
 
 /// Converts the response to an append of the entries in `(prev, last]`. openraft trusts its peers,
 /// so this rejects a conflict that the request cannot have caused.
 pub(super) fn append_result(
-    appended: wire::Appended,
+    response: wire::AppendResponse,
     prev: Option<LogId>,
     last: Option<LogId>,
-) -> Result<AppendResult<TypeConfig>, Implausible> {
-    Ok(match appended {
-        wire::Appended::Success => Ok(last),
-        wire::Appended::Conflict(follower_last) => {
-            let log_id = prev.ok_or(Implausible::Answer)?;
+) -> Result<AppendResult<TypeConfig>, InvalidInbound> {
+    Ok(match response {
+        wire::AppendResponse::Success => Ok(last),
+        wire::AppendResponse::Conflict(follower_last) => {
+            let log_id = prev.ok_or(InvalidInbound::Response)?;
             // The follower truncates its log at the conflict before it responds.
             let is_usable = follower_last.is_none_or(|last| last.index < log_id.index);
-            let hint = is_usable.then(|| ConflictHint::new(Vec::from_iter(follower_last.map(from_log_id))));
+            let hint = is_usable
+                .then(|| ConflictHint::new(Vec::from_iter(follower_last.map(from_log_id))));
             Err(AppendError::Conflict { log_id, hint })
         }
-        wire::Appended::HigherVote(higher) => Err(AppendError::HigherVote(from_vote(higher))),
+        wire::AppendResponse::HigherVote(higher) => Err(AppendError::HigherVote(from_vote(higher))),
     })
 }
 
 pub(super) fn vote_request(
     route: Route,
     rpc: &VoteRequest<TypeConfig>,
-    pre: bool,
-) -> Result<wire::VoteRequest, Unsendable> {
+    pre_vote: bool,
+) -> Result<wire::VoteRequest, InvalidOutbound> {
     if rpc.vote.committed || rpc.vote.leader_id.voted_for != route.from {
-        return Err(Unsendable::ForeignVote);
+        return Err(InvalidOutbound::ForeignVote);
     }
     let (term, last) = (rpc.vote.leader_id.term, rpc.last_log_id.map(log_id));
     Ok(wire::VoteRequest {
         route,
         term,
         last,
-        pre,
+        pre_vote,
         transfer_from: rpc.leadership_transfer_from.map(vote),
     })
 }
@@ -203,28 +210,28 @@ pub(super) fn from_vote_request(request: &wire::VoteRequest) -> VoteRequest<Type
     }
 }
 
-pub(super) fn vote_answer(response: &VoteResponse<TypeConfig>) -> wire::VoteAnswer {
-    wire::VoteAnswer {
+pub(super) fn vote_reply(response: &VoteResponse<TypeConfig>) -> wire::VoteReply {
+    wire::VoteReply {
         vote: vote(response.vote),
         granted: response.vote_granted,
         last: response.last_log_id.map(log_id),
     }
 }
 
-pub(super) fn from_vote_answer(answer: &wire::VoteAnswer) -> VoteResponse<TypeConfig> {
+pub(super) fn from_vote_reply(response: &wire::VoteReply) -> VoteResponse<TypeConfig> {
     VoteResponse::new(
-        from_vote(answer.vote),
-        answer.last.map(from_log_id),
-        answer.granted,
+        from_vote(response.vote),
+        response.last.map(from_log_id),
+        response.granted,
     )
 }
 
 pub(super) fn transfer(
     route: Route,
     rpc: &TransferLeaderRequest<TypeConfig>,
-) -> Result<wire::Transfer, Unsendable> {
+) -> Result<wire::TransferRequest, InvalidOutbound> {
     let term = leader_term(route, rpc.from_leader())?;
-    Ok(wire::Transfer {
+    Ok(wire::TransferRequest {
         route,
         term,
         target: *rpc.to_node_id(),
@@ -232,34 +239,36 @@ pub(super) fn transfer(
     })
 }
 
-pub(super) fn from_transfer(transfer: &wire::Transfer) -> TransferLeaderRequest<TypeConfig> {
+pub(super) fn from_transfer(transfer: &wire::TransferRequest) -> TransferLeaderRequest<TypeConfig> {
     let vote = leader_vote(transfer.route, transfer.term);
     TransferLeaderRequest::new(vote, transfer.target, transfer.last.map(from_log_id))
 }
 
-pub(super) fn transfer_answer(response: TransferLeaderResponse<TypeConfig>) -> wire::TransferAnswer {
+pub(super) fn transfer_response(
+    response: TransferLeaderResponse<TypeConfig>,
+) -> wire::TransferResponse {
     match response {
-        Ok(()) => wire::TransferAnswer::Accepted,
+        Ok(()) => wire::TransferResponse::Accepted,
         Err(TransferLeaderError::VoteChanged { actual, .. }) => {
-            wire::TransferAnswer::VoteChanged(vote(actual))
+            wire::TransferResponse::VoteChanged(vote(actual))
         }
         Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-            wire::TransferAnswer::LogBehind(actual.map(log_id))
+            wire::TransferResponse::LogBehind(actual.map(log_id))
         }
     }
 }
 
-pub(super) fn from_transfer_answer(
+pub(super) fn from_transfer_response(
     request: &TransferLeaderRequest<TypeConfig>,
-    answer: wire::TransferAnswer,
+    response: wire::TransferResponse,
 ) -> TransferLeaderResponse<TypeConfig> {
-    match answer {
-        wire::TransferAnswer::Accepted => Ok(()),
-        wire::TransferAnswer::VoteChanged(actual) => Err(TransferLeaderError::VoteChanged {
+    match response {
+        wire::TransferResponse::Accepted => Ok(()),
+        wire::TransferResponse::VoteChanged(actual) => Err(TransferLeaderError::VoteChanged {
             expected: *request.from_leader(),
             actual: from_vote(actual),
         }),
-        wire::TransferAnswer::LogBehind(actual) => Err(TransferLeaderError::LogNotFlushed {
+        wire::TransferResponse::LogBehind(actual) => Err(TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
             actual: actual.map(from_log_id),
         }),
@@ -280,30 +289,35 @@ pub(super) fn membership(membership: &Membership) -> wire::Membership {
     }
 }
 
-pub(super) fn from_membership(membership: wire::Membership) -> Result<Membership, Implausible> {
+pub(super) fn from_membership(membership: wire::Membership) -> Result<Membership, InvalidInbound> {
     if membership.configs.len() > MAX_CONFIGS {
-        return Err(Implausible::Membership);
+        return Err(InvalidInbound::Membership);
     }
-    let configs = membership.configs.into_iter().map(BTreeSet::from_iter).collect();
+    let configs = membership
+        .configs
+        .into_iter()
+        .map(BTreeSet::from_iter)
+        .collect();
     let members = membership
         .members
         .into_iter()
         .map(|(replica, store)| (replica, Node { store }));
-    checked_membership(configs, members.collect::<BTreeMap<_, _>>()).map_err(|_| Implausible::Membership)
+    checked_membership(configs, members.collect::<BTreeMap<_, _>>())
+        .map_err(|_| InvalidInbound::Membership)
 }
 
-/// What a snapshot is, for the wire; `content` is its length and checksum.
+/// Builds the wire header for a snapshot whose content has the given length and checksum.
 pub(super) fn snapshot_header(
     route: Route,
     term: u64,
-    transfer: u64,
+    transfer_id: u64,
     meta: &SnapshotMeta,
     (len, checksum): (u64, u64),
 ) -> wire::SnapshotHeader {
     wire::SnapshotHeader {
         route,
         term,
-        transfer,
+        transfer_id,
         last: meta.last_log_id.map(log_id),
         membership_log_id: meta.last_membership.log_id().map(log_id),
         membership: membership(meta.last_membership.membership()),
@@ -312,11 +326,16 @@ pub(super) fn snapshot_header(
     }
 }
 
-pub(super) fn from_snapshot_header(header: wire::SnapshotHeader) -> Result<SnapshotMeta, Implausible> {
+pub(super) fn from_snapshot_header(
+    header: wire::SnapshotHeader,
+) -> Result<SnapshotMeta, InvalidInbound> {
     let membership = from_membership(header.membership)?;
     Ok(SnapshotMeta {
         last_log_id: header.last.map(from_log_id),
-        last_membership: StoredMembership::new(header.membership_log_id.map(from_log_id), membership),
+        last_membership: StoredMembership::new(
+            header.membership_log_id.map(from_log_id),
+            membership,
+        ),
     })
 }
 
@@ -332,13 +351,13 @@ fn entry(entry: Entry) -> wire::Entry {
     }
 }
 
-fn from_entry(entry: wire::Entry, index: u64) -> Result<Entry, Implausible> {
+fn from_entry(entry: wire::Entry, index: u64) -> Result<Entry, InvalidInbound> {
     let payload = match entry.payload {
         wire::Payload::Blank => Payload::Blank,
         wire::Payload::Command(bytes) => Payload::Normal(Command(bytes)),
-        // Without any set of voters whatever follows in the log would count as committed.
+        // Without a voter set, every later entry would count as committed.
         wire::Payload::Membership(members) if members.configs.is_empty() => {
-            return Err(Implausible::Membership);
+            return Err(InvalidInbound::Membership);
         }
         wire::Payload::Membership(members) => Payload::Membership(from_membership(members)?),
     };
@@ -364,14 +383,14 @@ mod tests {
         to: ReplicaId(3),
     };
 
-    fn id(term: u64, index: u64) -> LogId {
+    fn log_id_at(term: u64, index: u64) -> LogId {
         LogId {
             leader_id: CommittedLeaderId::new(term),
             index,
         }
     }
 
-    fn joint() -> Membership {
+    fn joint_membership() -> Membership {
         let configs = vec![
             BTreeSet::from([ReplicaId(2)]),
             BTreeSet::from([ReplicaId(2), ReplicaId(3)]),
@@ -393,103 +412,131 @@ mod tests {
         let payloads = [
             Payload::Blank,
             Payload::Normal(Command(Bytes::from_static(b"x"))),
-            Payload::Membership(joint()),
+            Payload::Membership(joint_membership()),
         ];
         let entries = payloads.into_iter().zip(5..).map(|(payload, index)| Entry {
-            log_id: id(7, index),
+            log_id: log_id_at(7, index),
             payload,
         });
         AppendEntriesRequest {
             vote: Vote::new_committed(7, ReplicaId(2)),
-            prev_log_id: Some(id(6, 4)),
-            leader_commit: Some(id(6, 3)),
+            prev_log_id: Some(log_id_at(6, 4)),
+            leader_commit: Some(log_id_at(6, 3)),
             entries: entries.collect(),
         }
     }
 
     #[test]
-    fn an_append_comes_back() {
-        let sent = append(ROUTE, request()).expect("sendable");
-        let received = wire::Append::decode(sent.encode()).expect("decodes");
-        let received = from_append(received).expect("plausible");
+    fn append_round_trips() {
+        let sent = append(ROUTE, request()).expect("convert to wire format");
+        let received = wire::AppendRequest::decode(sent.encode()).expect("decodes");
+        let received = from_append(received).expect("convert from wire format");
         assert_eq!(format!("{received:?}"), format!("{:?}", request()));
     }
 
     #[test]
-    fn what_the_wire_can_not_say_is_not_sent() {
+    fn append_with_gap_or_foreign_vote_is_not_sent() {
         let mut gap = request();
         gap.entries.remove(1);
-        assert_eq!(append(ROUTE, gap).map(drop), Err(Unsendable::Gap));
+        assert_eq!(append(ROUTE, gap).map(drop), Err(InvalidOutbound::Gap));
         let foreign = AppendEntriesRequest {
             vote: Vote::new_committed(7, ReplicaId(9)),
             ..request()
         };
-        assert_eq!(append(ROUTE, foreign).map(drop), Err(Unsendable::ForeignVote));
+        assert_eq!(
+            append(ROUTE, foreign).map(drop),
+            Err(InvalidOutbound::ForeignVote)
+        );
         let candidate = AppendEntriesRequest {
             vote: Vote::new(7, ReplicaId(2)),
             ..request()
         };
-        assert_eq!(append(ROUTE, candidate).map(drop), Err(Unsendable::ForeignVote));
+        assert_eq!(
+            append(ROUTE, candidate).map(drop),
+            Err(InvalidOutbound::ForeignVote)
+        );
     }
 
     #[test]
-    fn a_membership_that_openraft_would_not_take_is_refused() {
+    fn invalid_membership_is_rejected() {
         let voters_only = wire::Membership {
             configs: vec![vec![ReplicaId(1)]],
             members: Vec::new(),
         };
-        assert_eq!(from_membership(voters_only), Err(Implausible::Membership));
-        let three = wire::Membership {
+        assert_eq!(
+            from_membership(voters_only),
+            Err(InvalidInbound::Membership)
+        );
+        let three_configs = wire::Membership {
             configs: vec![vec![ReplicaId(2)]; 3],
-            ..membership(&joint())
+            ..membership(&joint_membership())
         };
-        assert_eq!(from_membership(three), Err(Implausible::Membership));
-        let nobody = wire::Entry {
+        assert_eq!(
+            from_membership(three_configs),
+            Err(InvalidInbound::Membership)
+        );
+        let no_voters = wire::Entry {
             term: 1,
             payload: wire::Payload::Membership(wire::Membership::default()),
         };
-        assert!(from_entry(nobody, 7).is_err());
-        assert_eq!(from_membership(membership(&joint())), Ok(joint()));
+        assert!(from_entry(no_voters, 7).is_err());
+        assert_eq!(
+            from_membership(membership(&joint_membership())),
+            Ok(joint_membership())
+        );
     }
 
     #[test]
-    fn a_conflict_is_checked_against_its_request() {
-        let (prev, last) = (Some(id(3, 4)), Some(id(3, 9)));
-        assert_eq!(append_result(wire::Appended::Success, prev, last), Ok(Ok(last)));
-        let conflict = |index| wire::Appended::Conflict(Some(wire::LogId { term: 2, index }));
+    fn conflict_is_validated_against_its_request() {
+        let (prev, last) = (Some(log_id_at(3, 4)), Some(log_id_at(3, 9)));
+        assert_eq!(
+            append_result(wire::AppendResponse::Success, prev, last),
+            Ok(Ok(last))
+        );
+        let conflict = |index| wire::AppendResponse::Conflict(Some(wire::LogId { term: 2, index }));
         let with_hint = |hint: Option<Vec<LogId>>| {
-            let (log_id, hint) = (id(3, 4), hint.map(ConflictHint::new));
+            let (log_id, hint) = (log_id_at(3, 4), hint.map(ConflictHint::new));
             Ok(Err(AppendError::Conflict { log_id, hint }))
         };
         assert_eq!(
             append_result(conflict(3), prev, last),
-            with_hint(Some(vec![id(2, 3)]))
+            with_hint(Some(vec![log_id_at(2, 3)]))
         );
         assert_eq!(
-            append_result(wire::Appended::Conflict(None), prev, last),
+            append_result(wire::AppendResponse::Conflict(None), prev, last),
             with_hint(Some(vec![]))
         );
         for impossible in [4, u64::MAX] {
-            assert_eq!(append_result(conflict(impossible), prev, last), with_hint(None));
+            assert_eq!(
+                append_result(conflict(impossible), prev, last),
+                with_hint(None)
+            );
         }
-        assert_eq!(append_result(conflict(3), None, last), Err(Implausible::Answer));
+        assert_eq!(
+            append_result(conflict(3), None, last),
+            Err(InvalidInbound::Response)
+        );
     }
 
     #[test]
-    fn votes_and_snapshots_come_back() {
+    fn votes_and_snapshot_headers_round_trip() {
         let rpc = VoteRequest {
             leadership_transfer_from: Some(Vote::new_committed(7, ReplicaId(5))),
             ..VoteRequest::new(Vote::new(8, ReplicaId(2)), None)
         };
         assert_eq!(
-            from_vote_request(&vote_request(ROUTE, &rpc, true).expect("sendable")),
+            from_vote_request(&vote_request(ROUTE, &rpc, true).expect("convert to wire format")),
             rpc
         );
-        let answer = VoteResponse::new(Vote::new_committed(8, ReplicaId(5)), Some(id(3, 9)), false);
-        assert_eq!(from_vote_answer(&vote_answer(&answer)), answer);
+        let response = VoteResponse::new(
+            Vote::new_committed(8, ReplicaId(5)),
+            Some(log_id_at(3, 9)),
+            false,
+        );
+        assert_eq!(from_vote_reply(&vote_reply(&response)), response);
         let meta = SnapshotMeta {
-            last_log_id: Some(id(3, 9)),
-            last_membership: StoredMembership::new(Some(id(2, 5)), joint()),
+            last_log_id: Some(log_id_at(3, 9)),
+            last_membership: StoredMembership::new(Some(log_id_at(2, 5)), joint_membership()),
         };
         assert_eq!(
             from_snapshot_header(snapshot_header(ROUTE, 8, 1, &meta, (0, 0))),

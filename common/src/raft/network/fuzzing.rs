@@ -1,23 +1,25 @@
-//! What replicas make of the Raft messages of others before they reach a group: the same functions, without a group behind them.
-//! For those who make up messages to see whether one of them does harm (`fuzz/`).
+//! Entry points for the fuzzers in `fuzz/`. They decode and validate Raft messages with the
+//! production code, without a Raft group behind it.
 
 use bytes::Bytes;
 use openraft::raft::AppendEntriesRequest;
 
 use super::convert;
 use crate::proto::DecodeError;
-use crate::proto::raft::{Append, SnapshotHeader};
+use crate::proto::raft::{AppendRequest, SnapshotHeader};
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
-/// What openraft is given for the body of an append; none if no replica sends such a thing.
+/// Decodes an append into the request that openraft would receive. Returns `None` if it fails
+/// validation.
 ///
 /// # Errors
-/// It is no append.
+/// The body is not a well-formed append.
 pub fn append(body: Bytes) -> Result<Option<AppendEntriesRequest<TypeConfig>>, DecodeError> {
-    Ok(convert::from_append(Append::decode(body)?).ok())
+    Ok(convert::from_append(AppendRequest::decode(body)?).ok())
 }
 
-/// What openraft is told of a snapshot that is offered; none if no replica offers such a one.
+/// Converts a snapshot offer into the metadata that openraft would receive. Returns `None` if it
+/// fails validation.
 pub fn snapshot(header: SnapshotHeader) -> Option<SnapshotMeta> {
     convert::from_snapshot_header(header).ok()
 }

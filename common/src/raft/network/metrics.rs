@@ -1,5 +1,5 @@
-//! The metrics of the Raft network. Handles are made once, so that counting costs an atomic addition, and every series
-//! exists from the start.
+//! Metric handles for the Raft network. They are created once, so that counting costs one atomic
+//! add and every series exists from startup.
 
 use std::time::Duration;
 
@@ -8,71 +8,71 @@ use metrics::{Counter, Histogram, counter, histogram};
 use crate::telemetry::peer_label;
 use crate::types::ids::StoreId;
 
-/// Messages given to the transport, by type.
+/// Messages passed to the transport, by type.
 const SENT: &str = "holdfast_raft_messages_sent_total";
-/// Messages that had no effect, by reason.
+/// Dropped messages, by reason.
 const DROPPED: &str = "holdfast_raft_messages_dropped_total";
-/// Time from a heartbeat message to its answer, by peer.
+/// Round-trip time of a heartbeat batch, by peer.
 const RTT: &str = "holdfast_raft_peer_rtt_seconds";
-/// Snapshots that ended, by direction and result.
+/// Finished snapshot transfers, by direction and result.
 const SNAPSHOTS: &str = "holdfast_raft_snapshots_total";
-/// Bytes of snapshots, by direction.
+/// Snapshot bytes transferred, by direction.
 const SNAPSHOT_BYTES: &str = "holdfast_raft_snapshot_bytes_total";
-/// How long a phase of a snapshot took.
+/// Duration of each snapshot phase.
 const SNAPSHOT_SECONDS: &str = "holdfast_raft_snapshot_duration_seconds";
-/// The phases, the sender's first.
+/// Values of the `phase` label: two for the sender, then two for the receiver.
 pub(crate) const SNAPSHOT_PHASES: [&str; 4] = ["build", "send", "receive", "install"];
 
-/// What leaves this process.
-pub(super) struct Sent {
+/// Metrics for outgoing messages.
+pub(super) struct SendMetrics {
     pub(super) append: Counter,
     pub(super) vote: Counter,
     pub(super) pre_vote: Counter,
     pub(super) transfer: Counter,
     pub(super) heartbeats: Counter,
     pub(super) snapshot: Counter,
-    /// The peer could not be reached; the message was not delivered.
+    /// The peer was unreachable, so the message was not delivered.
     pub(super) unreachable: Counter,
-    /// No answer came in time.
+    /// No response arrived before the deadline.
     pub(super) timeout: Counter,
-    /// The connection broke before the answer came.
+    /// The connection broke before the response arrived.
     pub(super) lost: Counter,
-    /// The peer refused it.
-    pub(super) refused: Counter,
-    /// The answer made no sense.
-    pub(super) bad_answer: Counter,
-    pub(super) snapshots: Snapshots,
+    /// The peer rejected the message.
+    pub(super) rejected: Counter,
+    /// The response was malformed or invalid.
+    pub(super) bad_response: Counter,
+    pub(super) snapshots: SnapshotMetrics,
 }
 
-/// What comes in.
-pub(super) struct Received {
-    /// For a replica that is not here.
+/// Metrics for incoming messages.
+pub(super) struct ReceiveMetrics {
+    /// The target replica does not exist here.
     pub(super) unknown_replica: Counter,
-    /// For a replica that does not vote yet.
+    /// The target replica does not vote yet.
     pub(super) not_voting_yet: Counter,
-    /// For a replica that has stopped.
+    /// The target replica has stopped.
     pub(super) stopped: Counter,
-    /// Too much was under way.
+    /// Too many requests were in flight.
     pub(super) busy: Counter,
-    /// Not a message.
+    /// The message was malformed or invalid.
     pub(super) malformed: Counter,
-    pub(super) snapshots: Snapshots,
+    pub(super) snapshots: SnapshotMetrics,
 }
 
-/// Snapshots in one direction.
+/// Snapshot metrics for one direction.
 #[derive(Clone)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotMetrics {
     ok: Counter,
     pub(super) failed: Counter,
     pub(super) cancelled: Counter,
     pub(super) bytes: Counter,
-    /// Until it can be moved: written to a file, or received in one.
-    first_phase: Histogram,
-    /// Until it is where it belongs: delivered, or installed.
-    second_phase: Histogram,
+    /// Time to build the file on the sender, or to receive it on the receiver.
+    staging_seconds: Histogram,
+    /// Time to deliver the file on the sender, or to install it on the receiver.
+    completion_seconds: Histogram,
 }
 
-impl Sent {
+impl SendMetrics {
     pub(super) fn new() -> Self {
         let sent = |kind: &'static str| counter!(SENT, "type" => kind);
         Self {
@@ -85,14 +85,14 @@ impl Sent {
             unreachable: dropped("unreachable"),
             timeout: dropped("timeout"),
             lost: dropped("lost"),
-            refused: dropped("refused"),
-            bad_answer: dropped("bad_answer"),
-            snapshots: Snapshots::new("send", ["build", "send"]),
+            rejected: dropped("rejected"),
+            bad_response: dropped("bad_response"),
+            snapshots: SnapshotMetrics::new("send", ["build", "send"]),
         }
     }
 }
 
-impl Received {
+impl ReceiveMetrics {
     pub(super) fn new() -> Self {
         Self {
             unknown_replica: dropped("unknown_replica"),
@@ -100,38 +100,38 @@ impl Received {
             stopped: dropped("stopped"),
             busy: dropped("busy"),
             malformed: dropped("malformed"),
-            snapshots: Snapshots::new("receive", ["receive", "install"]),
+            snapshots: SnapshotMetrics::new("receive", ["receive", "install"]),
         }
     }
 }
 
-impl Snapshots {
-    fn new(direction: &'static str, [first, second]: [&'static str; 2]) -> Self {
-        let took = |phase: &'static str| histogram!(SNAPSHOT_SECONDS, "phase" => phase);
-        let ended = |result: &'static str| counter!(SNAPSHOTS, "direction" => direction, "result" => result);
+impl SnapshotMetrics {
+    fn new(direction: &'static str, [staging_phase, completion_phase]: [&'static str; 2]) -> Self {
+        let phase_histogram = |phase: &'static str| histogram!(SNAPSHOT_SECONDS, "phase" => phase);
+        let result_counter = |result: &'static str| counter!(SNAPSHOTS, "direction" => direction, "result" => result);
         Self {
-            ok: ended("ok"),
-            failed: ended("failed"),
-            cancelled: ended("cancelled"),
+            ok: result_counter("ok"),
+            failed: result_counter("failed"),
+            cancelled: result_counter("cancelled"),
             bytes: counter!(SNAPSHOT_BYTES, "direction" => direction),
-            first_phase: took(first),
-            second_phase: took(second),
+            staging_seconds: phase_histogram(staging_phase),
+            completion_seconds: phase_histogram(completion_phase),
         }
     }
 
-    /// It was built, or received, in this time.
-    pub(super) fn staged(&self, took: Duration) {
-        self.first_phase.record(took);
+    /// Records that a snapshot was built or received.
+    pub(super) fn record_staged(&self, elapsed: Duration) {
+        self.staging_seconds.record(elapsed);
     }
 
-    /// It was delivered, or installed, in this time.
-    pub(super) fn landed(&self, took: Duration) {
-        self.second_phase.record(took);
+    /// Records that a snapshot was delivered or installed, and counts it as successful.
+    pub(super) fn record_completed(&self, elapsed: Duration) {
+        self.completion_seconds.record(elapsed);
         self.ok.increment(1);
     }
 }
 
-/// The round-trip times to one peer.
+/// Returns the round-trip time histogram for `peer`.
 pub(super) fn rtt(peer: StoreId) -> Histogram {
     histogram!(RTT, "peer_store" => peer_label(peer))
 }

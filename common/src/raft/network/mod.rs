@@ -1,23 +1,28 @@
-//! Raft between processes: openraft's network over [`crate::rpc`], in the words of [`crate::proto::raft`].
+//! The Raft transport: openraft's network implemented over [`crate::rpc`] with the messages of
+//! [`crate::proto::raft`].
 //!
-//! [`Outbound`] carries the messages of all groups of this process to others; each group gets a [`GroupNetwork`] from
-//! it to give to openraft. [`Inbound`] takes what others send and hands it to the group that it finds through
-//! [`Groups`]; the process's [`net::Service`](crate::rpc::Service) forwards the methods that
-//! [`is_raft`] names. A store (many groups) and a placement member (one) use the same code.
+//! [`Outbound`] sends the messages of all Raft groups in this process, and gives each group a
+//! [`GroupNetwork`] for openraft. [`Inbound`] receives messages and dispatches them to the group
+//! that it finds through [`RaftGroups`]. The process's [`net::Service`](crate::rpc::Service)
+//! forwards the methods for which [`is_raft`] returns true. Stores (many groups) and placement
+//! members (one group) use the same code.
 //!
-//! - **Appends** are pipelined: a stream keeps several in flight, bounded in number and bytes, and yields their answers
-//!   in order. Calls are queued in order and one connection keeps it, so the follower sees them in order; should a
-//!   connection break, Raft's own check of the preceding entry catches what is missing. Frames of several groups leave
-//!   in one write because the transport coalesces them; there is no message that bundles them, since what a frame costs
-//!   beyond its content is small, and gathering a bundle would add a delay.
-//! - **Heartbeats** of all groups that two processes share travel in one message ([`outbound`]'s `heartbeats`).
-//! - **Snapshots** are files: spooled by the sender, streamed in acknowledged chunks on the bulk lane, throttled,
-//!   resumed when a connection breaks, verified, and installed from the receiver's file. Neither side ever holds more
-//!   than a few chunks in memory ([`staging`]).
+//! - **Appends** are pipelined. A stream keeps several in flight, bounded by count and bytes, and
+//!   yields their responses in order. Calls are queued in order on one connection, so the follower
+//!   receives them in order. If the connection breaks, Raft's log matching check detects any gap.
+//!   The transport coalesces frames from several groups into one socket write. There is no batch
+//!   message for appends, because the per-frame overhead is small and batching would add latency.
+//! - **Heartbeats** of all groups that two processes share are batched into one message (see
+//!   [`outbound`]).
+//! - **Snapshots** are files. The sender spools one to disk and streams it on the bulk lane in
+//!   acknowledged, rate-limited chunks, resuming if the connection breaks. The receiver verifies
+//!   its file and installs from it. Neither side holds more than a few chunks in memory (see
+//!   [`staging`]).
 //!
-//! A message names range, sender and receiver. A replica that is not here, not yet or no more, does not answer in any
-//! way that openraft could take for a vote or an acknowledgement: its sender is told `Unreachable` and backs off. Only a
-//! request for a vote waits a moment for a replica that is still to come.
+//! Every message names its range, sender and receiver. A message for a replica that does not exist
+//! here never gets a response that openraft could take for a vote or an acknowledgement: the sender
+//! sees `Unreachable` and backs off. Only vote requests wait briefly for a replica that has not
+//! been created yet.
 
 mod convert;
 pub mod fuzzing;
@@ -31,15 +36,16 @@ mod timings;
 #[cfg(test)]
 mod tests;
 
-pub use self::inbound::{Groups, Inbound, Leader, is_raft};
+pub use self::inbound::{Inbound, MessageLeader, RaftGroups, is_raft};
 pub(super) use self::metrics::SNAPSHOT_PHASES;
 pub use self::outbound::{
-    CanDelayCommit, GroupNetwork, Horizon, Hush, Outbound, PausedFollowers, PeerReplica, Resolve,
+    AddressResolver, CanDelayCommit, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers,
+    PeerReplica, PurgeWatermark,
 };
-pub use self::staging::{SnapshotLimits, Staging};
+pub use self::staging::{SnapshotLimits, SnapshotStaging};
 pub use self::timings::RaftTimings;
 
-/// Makes every series of the network exist, at zero.
+/// Initializes every Raft network series to zero.
 pub(super) fn init_metrics() {
-    drop((metrics::Sent::new(), metrics::Received::new()));
+    drop((metrics::SendMetrics::new(), metrics::ReceiveMetrics::new()));
 }

@@ -1,4 +1,4 @@
-//! A limit on bytes per second that all snapshots of a process share.
+//! Token bucket rate limiter shared by all outgoing snapshots of a process.
 
 use std::time::Duration;
 
@@ -7,17 +7,17 @@ use parking_lot::Mutex;
 use crate::env::clock;
 use crate::env::clock::Instant;
 
-/// Time's worth of bytes that may be sent at once after a pause.
+/// Burst size after an idle period, expressed as time at the configured rate.
 const BURST: Duration = Duration::from_millis(50);
 
-/// Decides how long to wait before sending: pure.
+/// Computes how long to wait before sending. Performs no I/O.
 #[derive(Debug)]
 struct TokenBucket {
     /// Bytes per second.
     rate: f64,
-    /// Bytes that may be sent now; negative while those sent already are being paid for.
+    /// Bytes that may be sent now. Negative while earlier reservations are being paid off.
     tokens: f64,
-    updated: Instant,
+    updated_at: Instant,
 }
 
 impl TokenBucket {
@@ -25,41 +25,41 @@ impl TokenBucket {
         Self {
             rate: bytes_per_second.max(1) as f64,
             tokens: 0.0,
-            updated: now,
+            updated_at: now,
         }
     }
 
-    /// Takes `bytes`, and tells how long from `now` to wait before sending them. Who comes later waits longer, so nobody
-    /// is overtaken.
-    fn take(&mut self, bytes: usize, now: Instant) -> Duration {
-        let earned = self.rate * now.saturating_duration_since(self.updated).as_secs_f64();
-        self.tokens = (self.tokens + earned).min(self.rate * BURST.as_secs_f64());
-        self.updated = now;
+    /// Reserves `bytes` and returns how long after `now` the caller must wait to send them. Later
+    /// callers wait longer, so the order is FIFO.
+    fn reserve(&mut self, bytes: usize, now: Instant) -> Duration {
+        let refill = self.rate * now.saturating_duration_since(self.updated_at).as_secs_f64();
+        self.tokens = (self.tokens + refill).min(self.rate * BURST.as_secs_f64());
+        self.updated_at = now;
         let wait = Duration::from_secs_f64((-self.tokens / self.rate).max(0.0));
         self.tokens -= bytes as f64;
         wait
     }
 }
 
-/// Makes its callers wait so that together they stay below a rate.
+/// Delays callers so that their combined rate stays within the limit.
 #[derive(Debug)]
-pub(super) struct Throttle(Mutex<TokenBucket>);
+pub(super) struct RateLimiter(Mutex<TokenBucket>);
 
-impl Throttle {
+impl RateLimiter {
     pub(super) fn new(bytes_per_second: u64) -> Self {
         Self(Mutex::new(TokenBucket::new(bytes_per_second, clock::now())))
     }
 
-    /// Changes the rate from now on.
+    /// Changes the rate for future reservations.
     pub(super) fn set_rate(&self, bytes_per_second: u64) {
         let mut bucket = self.0.lock();
-        bucket.take(0, clock::now());
+        bucket.reserve(0, clock::now());
         bucket.rate = bytes_per_second.max(1) as f64;
     }
 
-    /// Returns when `bytes` may be sent.
-    pub(super) async fn pass(&self, bytes: usize) {
-        let wait = self.0.lock().take(bytes, clock::now());
+    /// Waits until `bytes` may be sent.
+    pub(super) async fn acquire(&self, bytes: usize) {
+        let wait = self.0.lock().reserve(bytes, clock::now());
         if !wait.is_zero() {
             clock::sleep(wait).await;
         }
@@ -71,23 +71,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn callers_together_stay_below_the_rate() {
+    fn combined_rate_stays_within_the_limit() {
         let now = clock::now();
         let mut bucket = TokenBucket::new(1000, now);
-        let waits: Vec<_> = (0..4).map(|_| bucket.take(500, now).as_millis()).collect();
+        let waits: Vec<_> = (0..4)
+            .map(|_| bucket.reserve(500, now).as_millis())
+            .collect();
         assert_eq!(waits, [0, 500, 1000, 1500]);
     }
 
     #[test]
-    fn a_pause_earns_a_bounded_burst() {
+    fn burst_after_idle_period_is_bounded() {
         let now = clock::now();
         let mut bucket = TokenBucket::new(1000, now);
         let later = now + Duration::from_secs(3600);
-        assert_eq!(bucket.take(100, later), Duration::ZERO);
+        assert_eq!(bucket.reserve(100, later), Duration::ZERO);
         assert_eq!(
-            bucket.take(100, later),
+            bucket.reserve(100, later),
             Duration::from_millis(50),
-            "an hour earned 50 ms"
+            "an idle hour allows a burst of only 50 ms"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The directory in which snapshots rest between the disk and the network, and how many may be under way.
+//! The staging directory for snapshot files in transit, and the concurrency and rate limits on
+//! transfers.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -10,25 +11,25 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::rate_limiter::Throttle;
+use super::rate_limiter::RateLimiter;
 use crate::env::blocking;
 
-/// Buffer for reading a file through its checksum.
-const READ_BYTES: usize = 256 * 1024;
+/// Size of the read buffer for checksumming a file.
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
-/// How much of a process's disk and network snapshots may take.
+/// Per-process limits on snapshot transfers.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotLimits {
-    /// Snapshots being sent at a time; at least one.
+    /// Maximum number of concurrent outgoing snapshots. At least 1.
     pub outgoing: usize,
-    /// Snapshots being received at a time; at least one.
+    /// Maximum number of concurrent incoming snapshots. At least 1.
     pub incoming: usize,
-    /// Bytes per second sent, all snapshots together.
+    /// Rate limit for all outgoing snapshots together, in bytes per second.
     pub bytes_per_second: u64,
 }
 
 impl Default for SnapshotLimits {
-    /// Two each way, 64 MiB/s.
+    /// Two transfers in each direction, at 64 MiB/s.
     fn default() -> Self {
         Self {
             outgoing: 2,
@@ -40,20 +41,21 @@ impl Default for SnapshotLimits {
 
 /// A directory for snapshots in transit, and the process-wide limits on them.
 #[derive(Debug)]
-pub struct Staging {
+pub struct SnapshotStaging {
     dir: PathBuf,
-    next: AtomicU64,
+    next_file_number: AtomicU64,
     pub(super) outgoing: Arc<Semaphore>,
     pub(super) incoming: Arc<Semaphore>,
-    pub(super) throttle: Throttle,
+    pub(super) rate_limiter: RateLimiter,
 }
 
-impl Staging {
-    /// Takes `dir` for this process alone, makes it if it is not there, and empties it: what an earlier run left is of no
-    /// use to the network. A store that wants to finish an installation from a file that it was given does so before.
+impl SnapshotStaging {
+    /// Opens `dir` for exclusive use by this process, creating it if necessary, and deletes the
+    /// files left by an earlier run. A store that needs such a file to finish installing a snapshot
+    /// must do so first.
     ///
     /// # Errors
-    /// The directory can't be made or emptied.
+    /// The directory cannot be created or emptied.
     pub fn open(dir: &Path, limits: SnapshotLimits) -> io::Result<Arc<Self>> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
@@ -64,28 +66,29 @@ impl Staging {
         }
         Ok(Arc::new(Self {
             dir: dir.to_owned(),
-            next: AtomicU64::new(1),
+            next_file_number: AtomicU64::new(1),
             outgoing: Arc::new(Semaphore::new(limits.outgoing.max(1))),
             incoming: Arc::new(Semaphore::new(limits.incoming.max(1))),
-            throttle: Throttle::new(limits.bytes_per_second),
+            rate_limiter: RateLimiter::new(limits.bytes_per_second),
         }))
     }
 
-    /// Changes how many bytes per second may be sent.
+    /// Changes the rate limit for outgoing snapshots.
     pub fn set_bytes_per_second(&self, bytes_per_second: u64) {
-        self.throttle.set_rate(bytes_per_second);
+        self.rate_limiter.set_rate(bytes_per_second);
     }
 
-    /// A name for a new file, which is removed when this is dropped. Nothing is created yet.
-    pub(super) fn file(&self, extension: &str) -> TempFile {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+    /// Allocates a path for a new file without creating it. The file is removed when the result is
+    /// dropped.
+    pub(super) fn temp_file(&self, extension: &str) -> TempFile {
+        let number = self.next_file_number.fetch_add(1, Ordering::Relaxed);
         TempFile {
             path: self.dir.join(format!("{number}.{extension}")),
         }
     }
 }
 
-/// A file that goes soon after this has gone.
+/// A path whose file is removed shortly after this value is dropped.
 #[derive(Debug)]
 pub(super) struct TempFile {
     path: PathBuf,
@@ -98,37 +101,38 @@ impl TempFile {
 }
 
 impl Drop for TempFile {
-    /// Freeing a large file takes the disk's time.
+    /// Deleting a large file can be slow, so it runs on a blocking thread if there is a runtime.
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.path);
         let removal = move || {
             if let Err(error) = remove(&path) {
-                tracing::warn!(path = %path.display(), %error, "a snapshot's file stays behind");
+                tracing::warn!(path = %path.display(), %error, "failed to remove snapshot file");
             }
         };
         match Handle::try_current() {
-            Ok(_) => blocking::start(removal),
+            Ok(_) => blocking::spawn(removal),
             Err(_) => removal(),
         }
     }
 }
 
-/// Removes a file that may never have been made, or been taken by whoever installed it.
+/// Removes a file if it exists. It may never have been created, or the state machine may have
+/// consumed it.
 fn remove(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 
-/// The checksum of a whole file. Blocks.
+/// Computes the XXH3 checksum of a whole file. Performs blocking I/O.
 pub(super) fn checksum(file: &mut File) -> io::Result<u64> {
-    let mut hash = Xxh3::new();
-    let mut buffer = vec![0; READ_BYTES];
+    let mut hasher = Xxh3::new();
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hash.digest()),
-            read => hash.update(&buffer[..read]),
+            0 => return Ok(hasher.digest()),
+            len => hasher.update(&buffer[..len]),
         }
     }
 }
@@ -138,17 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftovers_are_removed_and_files_go_with_their_owners() {
+    fn leftover_and_dropped_files_are_removed() {
         let dir = tempfile::tempdir().expect("tempdir");
         fs::write(dir.path().join("7.spool"), b"left").expect("write");
-        let staging = Staging::open(dir.path(), SnapshotLimits::default()).expect("open");
+        let staging = SnapshotStaging::open(dir.path(), SnapshotLimits::default()).expect("open");
         let count = || fs::read_dir(dir.path()).expect("read").count();
         assert_eq!(count(), 0);
-        let file = staging.file("spool");
+        let file = staging.temp_file("spool");
         fs::write(file.path(), b"new").expect("write");
         assert_eq!(count(), 1);
         drop(file);
         assert_eq!(count(), 0);
-        drop(staging.file("spool"));
+        drop(staging.temp_file("spool"));
     }
 }

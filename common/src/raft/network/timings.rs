@@ -1,29 +1,32 @@
-//! Every time and bound that openraft and this network run by, in one place.
+//! Timeouts and limits for openraft and the Raft transport.
 
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
-use crate::types::limits::{LogEntries, log_entries};
+use crate::types::limits::{LogEntryCount, log_entries};
 
-/// How long things may take. The defaults are for stores in one region, with round trips well below 50 ms.
+/// Raft intervals and timeouts. The defaults suit stores in one region, with round-trip times well
+/// below 50 ms.
 #[derive(Clone, Debug)]
 pub struct RaftTimings {
-    /// How often a leader lets each follower hear from it. Failover can't be faster than a few of these.
+    /// Interval between a leader's heartbeats. Failover takes at least a few intervals.
     pub heartbeat: Duration,
-    /// A follower that hears nothing for a time between this and `election_max`, drawn anew each time, campaigns.
+    /// Minimum election timeout. A follower campaigns if it hears from no leader for a timeout
+    /// between this and `election_max`, chosen at random each time.
     pub election_min: Duration,
-    /// See `election_min`. Also the length of a leader's lease: openraft uses one value for both.
+    /// Maximum election timeout. Also the leader lease duration, because openraft uses one value
+    /// for both.
     pub election_max: Duration,
-    /// How long an append may stay without an answer before the sender starts over. Longer than openraft's own value
-    /// (the heartbeat interval), because an answer waits for the follower's disk, and sending everything again to a
-    /// disk that is slow makes it slower. A peer that is gone is noticed by its connection.
+    /// Time to wait for an append's response before resending. It is longer than openraft's own
+    /// value, the heartbeat interval, because the response waits for the follower's disk and
+    /// resending makes a slow disk slower. A dead peer is detected through its connection instead.
     pub append_timeout: Duration,
-    /// Longest time that heartbeats wait for those of other groups, to leave in one message.
-    pub heartbeat_gather: Duration,
-    /// How long one chunk of a snapshot may stay unacknowledged before the sender starts the connection over.
+    /// Maximum time for which a heartbeat waits to be batched with those of other groups.
+    pub heartbeat_batch_delay: Duration,
+    /// Time to wait for a snapshot chunk's acknowledgement before retrying the transfer.
     pub chunk_timeout: Duration,
-    /// How long the receiver may take to verify and install a snapshot that has arrived.
+    /// Time allowed for the receiver to verify and install a complete snapshot.
     pub install_timeout: Duration,
 }
 
@@ -35,59 +38,65 @@ impl Default for RaftTimings {
             election_min: ms(700),
             election_max: ms(1200),
             append_timeout: ms(2_000),
-            heartbeat_gather: ms(10),
+            heartbeat_batch_delay: ms(10),
             chunk_timeout: ms(10_000),
             install_timeout: ms(300_000),
         }
     }
 }
 
-/// Entries between two compactions of a log, for groups whose owner does not see to that itself: the placement driver's,
-/// whose entries are small and few.
-const COMPACT_EVERY: LogEntries = log_entries(10_000, 40);
+/// Entries between two log truncations, for groups whose owner does not truncate the log itself.
+/// This applies to the placement driver's group, whose entries are small and few.
+const TRUNCATE_INTERVAL_ENTRIES: LogEntryCount = log_entries(10_000, 40);
 
-/// Entries that a log keeps behind a compaction. openraft does not hold a purge back for a snapshot under way, so the
-/// entries written while one travels must still be there when it is installed, or the follower needs another, and
-/// under load never catches up. A group proposes a few thousand entries a second at most; this covers seconds.
-const KEEP_ENTRIES: LogEntries = log_entries(10_000, 40);
+/// Entries retained after a log truncation. openraft does not delay a purge for a snapshot in
+/// flight. The entries written during the transfer must still exist when it is installed, or the
+/// follower needs another snapshot and never catches up under load. A group proposes at most a few
+/// thousand entries per second, so this covers several seconds.
+const RETAINED_ENTRIES: LogEntryCount = log_entries(10_000, 40);
 
-/// A follower further behind than this is sent a snapshot even if the log still reaches back far enough. A log holds
-/// between [`KEEP_ENTRIES`] and this many: the sum of both.
-const SNAPSHOT_BEHIND: LogEntries = log_entries(20_000, 80);
+/// A follower that lags by more entries than this gets a snapshot, even if the log still has them.
+/// It is the sum of the two constants above, so a log holds between [`RETAINED_ENTRIES`] and this
+/// many entries.
+const SNAPSHOT_LAG_THRESHOLD: LogEntryCount = log_entries(20_000, 80);
 
 impl RaftTimings {
-    /// The configuration of a group.
+    /// Builds the openraft configuration for a group.
     ///
     /// # Errors
-    /// Timings that contradict each other, such as an election timeout below the heartbeat interval.
+    /// The timings are inconsistent, for example an election timeout below the heartbeat interval.
     pub fn config(&self) -> Result<Config, ConfigError> {
         Config {
             cluster_name: "holdfast".to_owned(),
             heartbeat_interval: millis(self.heartbeat),
-            // An append that was just acknowledged says what a heartbeat would: leave that one out.
+            // Skip a heartbeat if an append was just acknowledged, since that has the same effect.
             heartbeat_min_interval: Some(millis(self.heartbeat) / 2),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
-            // A replica that was cut off must not depose a healthy leader when it comes back.
+            // A replica that rejoins after a partition must not depose a healthy leader.
             enable_pre_vote: Some(true),
-            // After losing its majority a leader falls silent for this long at a time, so that followers that still
-            // hear it can elect another. At least the lease and one election timeout.
+            // A leader that has lost its quorum pauses its heartbeats for this long at a time, so
+            // that followers that can still hear it are able to elect another. Must be at least the
+            // lease plus one election timeout.
             quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
-            // Applied state is not synced, so a restarted leader may be behind what it acknowledged: it must be elected
-            // again, and apply its term's first entry, before it leads.
+            // Applied state is not synced, so a restarted leader may be behind what it
+            // acknowledged. It must win a new election and apply that term's first entry before it
+            // leads.
             enable_leader_restore: Some(false),
-            // A follower whose log went backwards has lost data that it acknowledged. Never paper over that.
+            // A follower whose log shrank has lost acknowledged data. That must never be hidden.
             allow_log_reversion: Some(false),
-            // Enough to fill a batch from many small entries; the log's reader bounds the bytes.
+            // Enough to fill a batch with small entries. The log reader limits the size in bytes.
             max_payload_entries: 512,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(COMPACT_EVERY.get()),
-            max_in_snapshot_log_to_keep: KEEP_ENTRIES.get(),
-            replication_lag_threshold: SNAPSHOT_BEHIND.get(),
-            // A purge is a write to the log's database: one for many entries.
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(TRUNCATE_INTERVAL_ENTRIES.get()),
+            max_in_snapshot_log_to_keep: RETAINED_ENTRIES.get(),
+            replication_lag_threshold: SNAPSHOT_LAG_THRESHOLD.get(),
+            // Each purge is a write to the log engine, so purge many entries together.
             purge_batch_size: 256,
-            // What the network gets as the time limit of a whole snapshot; the default of 200 ms fits no file.
+            // Time limit for a whole snapshot, as passed to the network. The default of 200 ms is
+            // too short for any file.
             install_snapshot_timeout: millis(self.install_timeout),
-            // Retries to an unreachable peer. The transport paces its own dialing, so short pauses cost nothing there.
+            // Backoff for an unreachable peer. The transport rate-limits its own dialing, so short
+            // delays are cheap.
             backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
             ..Config::default()
         }
@@ -104,19 +113,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_consistent() {
+    fn defaults_are_consistent() {
         let config = RaftTimings::default().config().expect("valid");
-        assert!(config.replication_lag_threshold > COMPACT_EVERY.get());
+        assert!(config.replication_lag_threshold > TRUNCATE_INTERVAL_ENTRIES.get());
         assert!(
             config.election_timeout_min > 2 * config.heartbeat_interval,
-            "one lost heartbeat is no reason to vote"
+            "one lost heartbeat must not trigger an election"
         );
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn inconsistent_timings_are_rejected() {
         let timings = RaftTimings {
             heartbeat: Duration::from_secs(1),
             ..RaftTimings::default()

@@ -1,4 +1,4 @@
-//! One connection of a client, from dialing to its end.
+//! The lifecycle of one client connection, from dialing to close.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,98 +8,104 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::dial::{Dialed, dial};
-use super::link::{Ending, Link};
-use super::pending::{Entry, NewCall, Pending, Waiter};
-use super::{Lane, Shared};
+use super::dial::{DialedConn, dial};
+use super::link::{ClosedConnInfo, PeerLink};
+use super::pending::{CallWaiter, NewCall, PendingCall, PendingCalls};
+use super::{ClientShared, Lane};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::rpc::conn::{Ends, FrameReader, Wire};
+use crate::rpc::conn::{CloseSignals, FrameReader, Wire};
 use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::{FrameHeader, FrameKind};
 use crate::rpc::handshake::PeerInfo;
 use crate::rpc::outbound::PushError;
-use crate::security::tls::socket::Reading;
+use crate::security::tls::socket::SocketReader;
 
-/// Cancels and credits may exceed the bound on requests by this much before the connection is closed.
-const CONTROL_BYTES: usize = 1 << 20;
+/// Bytes by which cancel and credit frames may exceed the send queue limit before the connection is
+/// closed.
+const CONTROL_FRAME_HEADROOM: usize = 1 << 20;
 
-/// The calling side of one connection.
+/// The client side of one connection.
 #[derive(Debug)]
 pub(super) struct ClientConn {
     pub(super) wire: Wire,
     addr: Arc<str>,
     lane: Lane,
-    pub(super) shared: Arc<Shared>,
-    pub(super) table: Mutex<Table>,
-    /// Tells the watch over deadlines that its alarm is earlier now.
-    alarm_moved: Notify,
+    pub(super) shared: Arc<ClientShared>,
+    pub(super) state: Mutex<ClientConnState>,
+    /// Notifies the deadline timer that its wakeup time has moved earlier.
+    timer_changed: Notify,
 }
 
-/// Its calls.
+/// The connection's phase and its pending calls.
 #[derive(Debug)]
-pub(super) struct Table {
-    pub(super) phase: Phase,
-    pub(super) pending: Pending,
-    /// Calls made before the connection stands, in order.
-    unsent: VecDeque<Unsent>,
+pub(super) struct ClientConnState {
+    pub(super) phase: ConnPhase,
+    pub(super) pending: PendingCalls,
+    /// Calls submitted before the connection was established, in order.
+    unsent: VecDeque<UnsentCall>,
     unsent_bytes: usize,
 }
 
-/// How far it is.
+/// The lifecycle phase of a client connection.
 #[derive(Debug)]
-pub(super) enum Phase {
-    /// Being dialed. The error is set when that failed.
-    Opening { failed: Option<Error> },
+pub(super) enum ConnPhase {
+    /// Dialing. `failed` is set if the attempt failed.
+    Connecting { failed: Option<Error> },
     /// Calls can be sent.
     Open { since: Instant, peer: Arc<PeerInfo> },
-    /// The peer said goodbye: no further calls, and the end when all are answered.
-    Leaving { since: Instant },
-    /// Over.
-    Ended,
+    /// The peer sent `Goodbye`. No new calls are accepted, and the connection closes once all
+    /// pending calls complete.
+    Draining { since: Instant },
+    /// The connection task has exited.
+    Closed,
 }
 
 #[derive(Debug)]
-struct Unsent {
+struct UnsentCall {
     id: u64,
     method: u16,
     body: Bytes,
 }
 
-/// A call was not sent.
+/// The reason a call was not sent.
 #[derive(Debug)]
-pub(super) enum Refused {
-    /// This connection is at its end; another may take the call.
-    Ended(NewCall),
-    /// The call fails.
-    Failed(Waiter, Error),
+pub(super) enum SubmitError {
+    /// This connection is closing. The call can be submitted to another one.
+    Closed(NewCall),
+    /// The call must fail with this error.
+    Failed(CallWaiter, Error),
 }
 
 impl ClientConn {
-    pub(super) fn new(addr: Arc<str>, lane: Lane, shared: Arc<Shared>) -> Self {
-        let bound = shared.config.max_queued_bytes;
+    pub(super) fn new(addr: Arc<str>, lane: Lane, shared: Arc<ClientShared>) -> Self {
+        let limit = shared.config.max_queued_bytes;
         Self {
-            wire: Wire::new(shared.cluster.clone(), bound, bound + CONTROL_BYTES),
+            wire: Wire::new(
+                shared.cluster.clone(),
+                limit,
+                limit + CONTROL_FRAME_HEADROOM,
+            ),
             addr,
             lane,
             shared,
-            table: Mutex::new(Table {
-                phase: Phase::Opening { failed: None },
-                pending: Pending::default(),
+            state: Mutex::new(ClientConnState {
+                phase: ConnPhase::Connecting { failed: None },
+                pending: PendingCalls::default(),
                 unsent: VecDeque::new(),
                 unsent_bytes: 0,
             }),
-            alarm_moved: Notify::new(),
+            timer_changed: Notify::new(),
         }
     }
 
-    /// Sends a call, or keeps it until the connection stands. The lock is held while the frame is appended, so that
-    /// ids, calls and frames have one order.
-    pub(super) fn submit(&self, call: NewCall, now: Instant) -> Result<u64, Refused> {
-        let (id, alarm_moved) = {
-            let mut table = self.table.lock();
-            if matches!(table.phase, Phase::Leaving { .. } | Phase::Ended) {
-                return Err(Refused::Ended(call));
+    /// Sends a call, or queues it until the connection is established. Holds the lock while
+    /// appending the frame, so that IDs are assigned and frames are sent in call order.
+    pub(super) fn submit(&self, call: NewCall, now: Instant) -> Result<u64, SubmitError> {
+        let (id, timer_changed) = {
+            let mut state = self.state.lock();
+            if matches!(state.phase, ConnPhase::Draining { .. } | ConnPhase::Closed) {
+                return Err(SubmitError::Closed(call));
             }
             let NewCall {
                 method,
@@ -107,17 +113,17 @@ impl ClientConn {
                 deadline,
                 waiter,
             } = call;
-            if table.pending.len() >= self.shared.config.max_calls {
-                return Err(Refused::Failed(waiter, self.queue_full()));
+            if state.pending.len() >= self.shared.config.max_calls {
+                return Err(SubmitError::Failed(waiter, self.queue_full()));
             }
-            let (id, alarm_moved) = table.pending.insert(waiter, deadline);
+            let (id, timer_changed) = state.pending.insert(waiter, deadline);
             let header = self.request_header(id, method, deadline, now);
-            if let Err(error) = self.enqueue(&mut table, &header, &body)
-                && let Some(Entry { waiter, .. }) = table.pending.remove(id)
+            if let Err(error) = self.enqueue(&mut state, &header, &body)
+                && let Some(PendingCall { waiter, .. }) = state.pending.remove(id)
             {
                 return Err(match error {
-                    PushError::Full => Refused::Failed(waiter, self.queue_full()),
-                    PushError::Closed => Refused::Ended(NewCall {
+                    PushError::Full => SubmitError::Failed(waiter, self.queue_full()),
+                    PushError::Closed => SubmitError::Closed(NewCall {
                         method,
                         body,
                         deadline,
@@ -125,25 +131,25 @@ impl ClientConn {
                     }),
                 });
             }
-            (id, alarm_moved)
+            (id, timer_changed)
         };
-        if alarm_moved {
-            self.alarm_moved.notify_one();
+        if timer_changed {
+            self.timer_changed.notify_one();
         }
         Ok(id)
     }
 
     /// Cancels a stream.
     pub(super) fn cancel(&self, id: u64) {
-        let waiting = self.table.lock().pending.remove(id).is_some();
-        // An unsent request goes with its entry.
-        if waiting && self.is_open() {
+        let was_pending = self.state.lock().pending.remove(id).is_some();
+        // An unsent request needs no cancel frame: it is skipped once its entry is gone.
+        if was_pending && self.is_open() {
             self.wire.push(FrameKind::Cancel, id, Bytes::new());
         }
-        self.leave_when_idle();
+        self.close_if_drained();
     }
 
-    /// Grants a stream `bytes` more.
+    /// Grants `bytes` of flow-control credit to a stream.
     pub(super) fn grant(&self, id: u64, bytes: u32) {
         let mut body = BytesMut::with_capacity(4);
         body.put_u32(bytes);
@@ -155,56 +161,72 @@ impl ClientConn {
         self.wire.outbound.close(reason);
     }
 
-    /// Who is at the other end, while calls can be sent.
+    /// Returns the peer's identity while the connection accepts calls.
     pub(super) fn peer_info(&self) -> Option<Arc<PeerInfo>> {
-        match &self.table.lock().phase {
-            Phase::Open { peer, .. } => Some(peer.clone()),
+        match &self.state.lock().phase {
+            ConnPhase::Open { peer, .. } => Some(peer.clone()),
             _ => None,
         }
     }
 
-    /// Dials, and carries the connection to its end.
-    pub(super) async fn run(self: Arc<Self>, link: Arc<Link>) {
-        let end = End { conn: self, link };
-        let conn = &end.conn;
-        let mut ends = conn.ends();
+    /// Dials, then runs the connection until it closes.
+    pub(super) async fn run(self: Arc<Self>, link: Arc<PeerLink>) {
+        let guard = CloseGuard { conn: self, link };
+        let conn = &guard.conn;
+        let mut close_signals = conn.close_signals();
         let dialed = tokio::select! {
             biased;
-            dialed = dial(&conn.addr, end.link.lookup(), &conn.shared) => dialed,
-            Some(reason) = ends.next() => return conn.close(reason),
+            dialed = dial(&conn.addr, guard.link.resolver(), &conn.shared) => dialed,
+            Some(reason) = close_signals.next() => return conn.close(reason),
         };
-        let Some(mut reader) = conn.begin(dialed) else {
+        let Some(mut reader) = conn.start_writer(dialed) else {
             return conn.close(CloseReason::Local);
         };
-        ends.push(Box::pin(conn.wire.keep_alive(conn.shared.config.keep_alive)));
-        let reason = conn.wire.carry(&mut reader, conn.as_ref(), ends).await;
+        close_signals.push(Box::pin(
+            conn.wire.keep_alive(conn.shared.config.keep_alive),
+        ));
+        let reason = conn
+            .wire
+            .read_until_closed(&mut reader, conn.as_ref(), close_signals)
+            .await;
         conn.close(reason);
     }
 
-    /// What may end the connection besides the peer, from the first attempt to dial on.
+    /// Returns the futures that can close the connection locally. They are polled from the start of
+    /// dialing.
     #[inline(never)]
-    fn ends(&self) -> Ends<'_> {
-        let ends = Ends::new();
-        ends.push(Box::pin(self.wire.closed()));
-        ends.push(Box::pin(async move {
-            self.watch_deadlines().await;
+    fn close_signals(&self) -> CloseSignals<'_> {
+        let close_signals = CloseSignals::new();
+        close_signals.push(Box::pin(self.wire.closed()));
+        close_signals.push(Box::pin(async move {
+            self.run_deadline_timer().await;
             CloseReason::Local
         }));
-        ends.push(Box::pin(async move {
+        close_signals.push(Box::pin(async move {
             self.shared.closed.cancelled().await;
             CloseReason::Local
         }));
-        ends
+        close_signals
     }
 
-    /// Begins to write once the connection stands, and tells what to read from. What happens once is out of line: see [`dial`].
+    /// Spawns the writer task and returns the reader, or records the error if dialing failed. This
+    /// runs once and is kept out of line; see [`dial`].
     #[inline(never)]
-    fn begin(self: &Arc<Self>, dialed: Result<Dialed, Error>) -> Option<FrameReader<Reading>> {
-        let Dialed { reader, writer, peer } = match dialed {
+    fn start_writer(
+        self: &Arc<Self>,
+        dialed: Result<DialedConn, Error>,
+    ) -> Option<FrameReader<SocketReader>> {
+        let DialedConn {
+            reader,
+            writer,
+            peer,
+        } = match dialed {
             Ok(dialed) => dialed,
             Err(error) => {
-                tracing::debug!(addr = %self.addr, lane = ?self.lane, %error, "no connection");
-                self.table.lock().phase = Phase::Opening { failed: Some(error) };
+                tracing::debug!(addr = %self.addr, lane = ?self.lane, %error, "failed to connect");
+                self.state.lock().phase = ConnPhase::Connecting {
+                    failed: Some(error),
+                };
                 return None;
             }
         };
@@ -215,42 +237,48 @@ impl ClientConn {
         Some(reader)
     }
 
-    /// The connection stands: sends what was called meanwhile.
+    /// Marks the connection open and sends the calls queued while dialing.
     fn open(&self, peer: PeerInfo) {
-        self.shared.leases.note(&peer);
+        self.shared.leases.record(&peer);
         let now = clock::now();
-        let mut table = self.table.lock();
-        table.phase = Phase::Open {
+        let mut state = self.state.lock();
+        state.phase = ConnPhase::Open {
             since: now,
             peer: Arc::new(peer),
         };
-        table.unsent_bytes = 0;
-        for Unsent { id, method, body } in std::mem::take(&mut table.unsent) {
+        state.unsent_bytes = 0;
+        for UnsentCall { id, method, body } in std::mem::take(&mut state.unsent) {
             // Calls whose deadline passed, and cancelled streams, are no longer pending.
-            let Some(Entry {
+            let Some(PendingCall {
                 deadline: Some(deadline),
                 ..
-            }) = table.pending.get_mut(id)
+            }) = state.pending.get_mut(id)
             else {
                 continue;
             };
             let header = self.request_header(id, method, *deadline, now);
-            // The bound held when the calls came; a connection that is closed already is torn down next.
+            // The limit was checked on submission. If the connection is already closed, teardown
+            // follows and fails the call.
             let _ = self.wire.outbound.push(&header, &body, usize::MAX);
         }
     }
 
-    fn enqueue(&self, table: &mut Table, header: &FrameHeader, body: &Bytes) -> Result<(), PushError> {
-        let bound = self.shared.config.max_queued_bytes;
-        if !matches!(table.phase, Phase::Opening { .. }) {
-            return self.wire.outbound.push(header, body, bound);
+    fn enqueue(
+        &self,
+        state: &mut ClientConnState,
+        header: &FrameHeader,
+        body: &Bytes,
+    ) -> Result<(), PushError> {
+        let limit = self.shared.config.max_queued_bytes;
+        if !matches!(state.phase, ConnPhase::Connecting { .. }) {
+            return self.wire.outbound.push(header, body, limit);
         }
-        // Calls that are given up stay among the unsent, so their number has a bound of its own.
-        if table.unsent_bytes >= bound || table.unsent.len() >= self.shared.config.max_calls {
+        // Expired and cancelled calls stay in `unsent`, so its length needs a separate limit.
+        if state.unsent_bytes >= limit || state.unsent.len() >= self.shared.config.max_calls {
             return Err(PushError::Full);
         }
-        table.unsent_bytes += body.len();
-        table.unsent.push_back(Unsent {
+        state.unsent_bytes += body.len();
+        state.unsent.push_back(UnsentCall {
             id: header.request_id,
             method: header.method,
             body: body.clone(),
@@ -259,9 +287,9 @@ impl ClientConn {
     }
 
     fn request_header(&self, id: u64, method: u16, deadline: Instant, now: Instant) -> FrameHeader {
-        let left = deadline.saturating_duration_since(now).as_millis();
-        // 0 would mean no deadline at all.
-        let deadline_ms = u32::try_from(left).unwrap_or(u32::MAX).max(1);
+        let remaining_ms = deadline.saturating_duration_since(now).as_millis();
+        // Send at least 1, because 0 means no deadline.
+        let deadline_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1);
         FrameHeader {
             method,
             deadline_ms,
@@ -271,8 +299,8 @@ impl ClientConn {
 
     fn is_open(&self) -> bool {
         matches!(
-            self.table.lock().phase,
-            Phase::Open { .. } | Phase::Leaving { .. }
+            self.state.lock().phase,
+            ConnPhase::Open { .. } | ConnPhase::Draining { .. }
         )
     }
 
@@ -282,16 +310,16 @@ impl ClientConn {
         }
     }
 
-    /// Fails calls at their deadlines, all by one timer.
-    async fn watch_deadlines(&self) {
+    /// Fails calls at their deadlines, using one timer for all of them.
+    async fn run_deadline_timer(&self) {
         loop {
-            let alarm = self.table.lock().pending.alarm();
-            let moved = self.alarm_moved.notified();
-            match alarm {
-                None => moved.await,
-                Some(alarm) => tokio::select! {
-                    () = clock::sleep_until(alarm) => self.expire(clock::now()),
-                    () = moved => {}
+            let wakeup = self.state.lock().pending.next_wakeup();
+            let changed = self.timer_changed.notified();
+            match wakeup {
+                None => changed.await,
+                Some(wakeup) => tokio::select! {
+                    () = clock::sleep_until(wakeup) => self.expire(clock::now()),
+                    () = changed => {}
                 },
             }
         }
@@ -299,76 +327,81 @@ impl ClientConn {
 
     fn expire(&self, now: Instant) {
         let (sent, expired) = {
-            let mut table = self.table.lock();
+            let mut state = self.state.lock();
             (
-                !matches!(table.phase, Phase::Opening { .. }),
-                table.pending.expire(now),
+                !matches!(state.phase, ConnPhase::Connecting { .. }),
+                state.pending.expire(now),
             )
         };
         for (id, entry) in expired {
-            if sent && matches!(entry.waiter, Waiter::Stream(_)) {
+            if sent && matches!(entry.waiter, CallWaiter::Stream(_)) {
                 self.wire.push(FrameKind::Cancel, id, Bytes::new());
             }
             entry.waiter.finish(Err(Error::DeadlineExceeded { sent }));
         }
-        self.leave_when_idle();
+        self.close_if_drained();
     }
 
-    /// Closes a connection that the peer said goodbye on when nothing waits for an answer any more.
-    pub(super) fn leave_when_idle(&self) {
+    /// Closes a draining connection once it has no pending calls.
+    pub(super) fn close_if_drained(&self) {
         let idle = {
-            let table = self.table.lock();
-            matches!(table.phase, Phase::Leaving { .. }) && table.pending.len() == 0
+            let state = self.state.lock();
+            matches!(state.phase, ConnPhase::Draining { .. }) && state.pending.len() == 0
         };
         if idle {
-            self.close(CloseReason::PeerLeft);
+            self.close(CloseReason::ClosedByPeer);
         }
     }
 }
 
-/// Fails what waits when the connection's task ends, be it because the runtime is torn down.
-struct End {
+/// Fails all pending calls when the connection task ends, even if the cause is a runtime shutdown.
+struct CloseGuard {
     conn: Arc<ClientConn>,
-    link: Arc<Link>,
+    link: Arc<PeerLink>,
 }
 
-impl Drop for End {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let conn = &self.conn;
         conn.close(CloseReason::Local);
-        let reason = conn.wire.outbound.close_reason().unwrap_or(CloseReason::Local);
+        let reason = conn
+            .wire
+            .outbound
+            .close_reason()
+            .unwrap_or(CloseReason::Local);
         let (phase, entries) = {
-            let mut table = conn.table.lock();
-            table.unsent.clear();
+            let mut state = conn.state.lock();
+            state.unsent.clear();
             (
-                std::mem::replace(&mut table.phase, Phase::Ended),
-                table.pending.drain(),
+                std::mem::replace(&mut state.phase, ConnPhase::Closed),
+                state.pending.drain(),
             )
         };
         let not_connected = || self.link.unreachable(&reason.to_string());
         let (opened_at, pending_error, later_error) = match phase {
-            Phase::Opening { failed } => {
+            ConnPhase::Connecting { failed } => {
                 let error = failed.unwrap_or_else(not_connected);
                 (None, error.clone(), error)
             }
-            Phase::Open { since, .. } | Phase::Leaving { since } => {
+            ConnPhase::Open { since, .. } | ConnPhase::Draining { since } => {
                 if reason.is_violation() {
                     tracing::warn!(addr = %conn.addr, lane = ?conn.lane, %reason, "connection closed");
                 } else {
                     tracing::debug!(addr = %conn.addr, lane = ?conn.lane, %reason, "connection closed");
                 }
-                let lost = Error::Lost {
+                let lost = Error::ConnectionLost {
                     addr: conn.addr.clone(),
                     reason: reason.clone(),
                 };
                 (Some(since), lost, not_connected())
             }
-            Phase::Ended => return,
+            ConnPhase::Closed => return,
         };
-        // First the link, so that a waiter that calls again at once finds the pause in force.
-        self.link.ended(
+        // Update the link first, so that a waiter that retries immediately is subject to the
+        // backoff.
+        self.link.on_closed(
             conn,
-            Ending {
+            ClosedConnInfo {
                 opened_at,
                 error: later_error,
             },

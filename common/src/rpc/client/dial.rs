@@ -1,5 +1,5 @@
-//! Making a connection: TCP, then hello and welcome. Until the welcome is in, nothing of a call is sent, so that
-//! whatever fails here has certainly not delivered it.
+//! Connection setup: TCP, optional TLS, then the `Hello`/`Welcome` handshake. No request is sent
+//! before the `Welcome` arrives, so any failure here means that the call was not delivered.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -8,43 +8,48 @@ use bytes::BytesMut;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
 
-use super::Shared;
-use super::resolver::Lookup;
+use super::ClientShared;
+use super::resolver::Resolver;
 use crate::env::clock;
 use crate::rpc::conn::FrameReader;
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
-use crate::rpc::handshake::{PeerInfo, Role, admit};
-use crate::security::tls::socket::{Reading, Socket, Writing};
+use crate::rpc::handshake::{PeerInfo, Role, check_cluster_id};
+use crate::security::tls::socket::{Socket, SocketReader, SocketWriter};
 
-/// A connection that the peer has accepted.
-pub(super) struct Dialed {
-    pub(super) reader: FrameReader<Reading>,
-    pub(super) writer: Writing,
+/// A connection that has completed the handshake.
+pub(super) struct DialedConn {
+    pub(super) reader: FrameReader<SocketReader>,
+    pub(super) writer: SocketWriter,
     pub(super) peer: PeerInfo,
 }
 
-/// Connects to `addr` and introduces this process, within the configured time. Boxed here, out of line: a handshake takes far more
-/// of the stack than a connection's frames, which would else lie below it.
+/// Connects to `addr` and performs the handshake within the connect timeout. Boxed and not inlined,
+/// because the handshake needs far more stack than frame handling, which would otherwise run below
+/// that large stack frame.
 #[inline(never)]
 pub(super) fn dial<'a>(
     addr: &'a Arc<str>,
-    lookup: &'a Lookup,
-    shared: &'a Shared,
-) -> BoxFuture<'a, Result<Dialed, Error>> {
+    lookup: &'a Resolver,
+    shared: &'a ClientShared,
+) -> BoxFuture<'a, Result<DialedConn, Error>> {
     Box::pin(async move {
         let timeout = shared.config.connect_timeout;
         match clock::timeout(timeout, connect(addr, lookup, shared)).await {
             Ok(dialed) => dialed,
             Err(_) => Err(unreachable(
                 addr,
-                format_args!("no connection within {timeout:?}"),
+                format_args!("connection timed out after {timeout:?}"),
             )),
         }
     })
 }
 
-async fn connect(addr: &Arc<str>, lookup: &Lookup, shared: &Shared) -> Result<Dialed, Error> {
+async fn connect(
+    addr: &Arc<str>,
+    lookup: &Resolver,
+    shared: &ClientShared,
+) -> Result<DialedConn, Error> {
     let socket = lookup
         .connect(addr)
         .await
@@ -53,9 +58,9 @@ async fn connect(addr: &Arc<str>, lookup: &Lookup, shared: &Shared) -> Result<Di
     socket
         .set_nodelay(true)
         .map_err(|error| unreachable(addr, error))?;
-    let (socket, proven) = Socket::connect(socket, shared.config.tls.as_ref())
+    let (socket, peer_identity) = Socket::connect(socket, shared.config.tls.as_ref())
         .await
-        .map_err(|error| unreachable(addr, warned(addr, error)))?;
+        .map_err(|error| unreachable(addr, warn_untrusted(addr, error)))?;
     let (reader, mut writer) = socket.split();
     let mut reader = FrameReader::new(reader);
 
@@ -74,41 +79,56 @@ async fn connect(addr: &Arc<str>, lookup: &Lookup, shared: &Shared) -> Result<Di
     let Frame { header, body } = reader
         .next()
         .await
-        .map_err(|reason| unreachable(addr, format_args!("no welcome: {reason}")))?;
+        .map_err(|reason| unreachable(addr, format_args!("handshake failed: {reason}")))?;
     let (ours, theirs) = (shared.cluster.get(), header.cluster_id);
     match header.kind {
         FrameKind::Welcome => {}
         FrameKind::Error => {
             return Err(match ErrorCode::decode(&body) {
                 (ErrorCode::WrongCluster, _) => Error::WrongCluster { ours, theirs },
-                (code, message) => Error::Refused {
+                (code, message) => Error::Rejected {
                     addr: addr.clone(),
                     code,
                     message,
                 },
             });
         }
-        _ => return Err(unreachable(addr, "protocol violation: no welcome")),
-    }
-    admit(ours, theirs, true).map_err(|_| Error::WrongCluster { ours, theirs })?;
-    let peer = PeerInfo::decode(&body, theirs, peer_addr).map_err(|error| unreachable(addr, error))?;
-    if let Some(identity) = &proven {
-        identity
-            .check_claim(peer.role, &peer.name, theirs)
-            .map_err(|error| unreachable(addr, warned(addr, error)))?;
-        // Their keys are with more people, and must not be good for taking a store's or a placement member's place.
-        if matches!(peer.role, Role::Router | Role::Admin) {
-            let why = format!("a {:?} answers, which serves nothing here", peer.role);
-            return Err(unreachable(addr, warned(addr, why)));
+        _ => {
+            return Err(unreachable(
+                addr,
+                "protocol violation: expected a Welcome frame",
+            ));
         }
     }
-    reader.trust();
-    Ok(Dialed { reader, writer, peer })
+    check_cluster_id(ours, theirs, true).map_err(|_| Error::WrongCluster { ours, theirs })?;
+    let peer =
+        PeerInfo::decode(&body, theirs, peer_addr).map_err(|error| unreachable(addr, error))?;
+    if let Some(identity) = &peer_identity {
+        identity
+            .check_claim(peer.role, &peer.name, theirs)
+            .map_err(|error| unreachable(addr, warn_untrusted(addr, error)))?;
+        // Router and admin keys are more widely distributed, so they must not be usable to
+        // impersonate a store or a placement member.
+        if matches!(peer.role, Role::Router | Role::Admin) {
+            let reason = format!(
+                "the peer has role {:?}, which may not serve RPCs",
+                peer.role
+            );
+            return Err(unreachable(addr, warn_untrusted(addr, reason)));
+        }
+    }
+    reader.allow_large_bodies();
+    Ok(DialedConn {
+        reader,
+        writer,
+        peer,
+    })
 }
 
-/// A peer that can't prove who it is may be an attack, or a mistake that somebody has to put right.
-fn warned<E: Display>(addr: &Arc<str>, error: E) -> E {
-    tracing::warn!(%addr, %error, "the peer is not trusted");
+/// Logs a failed peer authentication, which may be an attack or a misconfiguration that needs
+/// fixing.
+fn warn_untrusted<E: Display>(addr: &Arc<str>, error: E) -> E {
+    tracing::warn!(%addr, %error, "peer authentication failed");
     error
 }
 

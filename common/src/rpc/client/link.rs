@@ -1,54 +1,55 @@
-//! The way to one peer: the connection that stands, or when to try for the next.
+//! The link to one peer: its current connection and its reconnect backoff.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::backoff::Backoff;
-use super::conn::{ClientConn, Refused};
+use super::backoff::ReconnectBackoff;
+use super::conn::{ClientConn, SubmitError};
 use super::pending::NewCall;
-use super::resolver::Lookup;
-use super::{Lane, Shared};
+use super::resolver::Resolver;
+use super::{ClientShared, Lane};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::MAX_BODY_BYTES;
 use crate::rpc::handshake::PeerInfo;
 
-/// One address and lane. It outlives its connections, which are made by calls, never in advance.
+/// The link to one address and lane. It outlives its connections, which are opened on demand by
+/// calls and never in advance.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct PeerLink {
     addr: Arc<str>,
     lane: Lane,
-    shared: Arc<Shared>,
-    lookup: Lookup,
-    state: Mutex<State>,
+    shared: Arc<ClientShared>,
+    resolver: Resolver,
+    state: Mutex<PeerLinkState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PeerLinkState {
     current: Option<Arc<ClientConn>>,
-    backoff: Backoff,
-    /// Why the last connection failed: the answer to calls during the pause.
+    backoff: ReconnectBackoff,
+    /// The last connection's error, returned to calls during the backoff.
     last_error: Option<Error>,
 }
 
-/// How a connection came to its end.
+/// Details of a closed connection, used to decide on the backoff.
 #[derive(Debug)]
-pub(super) struct Ending {
-    /// When the peer had welcomed us, if it had.
+pub(super) struct ClosedConnInfo {
+    /// The time the handshake completed, if it did.
     pub(super) opened_at: Option<Instant>,
-    /// What to answer during the pause that follows.
+    /// The error to return during the following backoff.
     pub(super) error: Error,
 }
 
-impl Link {
-    pub(super) fn new(addr: Arc<str>, lane: Lane, shared: Arc<Shared>) -> Self {
+impl PeerLink {
+    pub(super) fn new(addr: Arc<str>, lane: Lane, shared: Arc<ClientShared>) -> Self {
         Self {
             addr,
             lane,
             shared,
-            lookup: Lookup::default(),
+            resolver: Resolver::default(),
             state: Mutex::default(),
         }
     }
@@ -57,31 +58,33 @@ impl Link {
         &self.addr
     }
 
-    /// Finds the peer; it outlives attempts to connect, too.
-    pub(super) fn lookup(&self) -> &Lookup {
-        &self.lookup
+    /// Returns the DNS resolver, which outlives individual connection attempts.
+    pub(super) fn resolver(&self) -> &Resolver {
+        &self.resolver
     }
 
     pub(super) fn peer_info(&self) -> Option<Arc<PeerInfo>> {
         self.state.lock().current.as_ref()?.peer_info()
     }
 
-    /// Sends a call, or fails it. Tells the connection and the id that it went by.
+    /// Sends a call and returns its connection and request ID. On failure, completes the call with
+    /// the error and returns `None`.
     pub(super) fn submit(self: &Arc<Self>, call: NewCall) -> Option<(Arc<ClientConn>, u64)> {
         self.submit_at(clock::now(), call)
     }
 
-    /// The same for who has just read the clock.
+    /// Like `submit`, for callers that have just read the clock.
     pub(super) fn submit_at(
         self: &Arc<Self>,
         now: Instant,
         mut call: NewCall,
     ) -> Option<(Arc<ClientConn>, u64)> {
-        if let Err(error) = check(&call, now) {
+        if let Err(error) = validate_call(&call, now) {
             call.waiter.finish(Err(error));
             return None;
         }
-        // A connection may turn out to be at its end, and is then replaced; its successor only if it failed at once.
+        // The current connection may be closing, and is then replaced. Its replacement can be
+        // closed too only if it failed immediately.
         for _ in 0..2 {
             let conn = match self.connection() {
                 Ok(conn) => conn,
@@ -92,11 +95,11 @@ impl Link {
             };
             match conn.submit(call, now) {
                 Ok(id) => return Some((conn, id)),
-                Err(Refused::Failed(waiter, error)) => {
+                Err(SubmitError::Failed(waiter, error)) => {
                     waiter.finish(Err(error));
                     return None;
                 }
-                Err(Refused::Ended(unsent)) => {
+                Err(SubmitError::Closed(unsent)) => {
                     self.detach(&conn);
                     call = unsent;
                 }
@@ -107,15 +110,15 @@ impl Link {
         None
     }
 
-    /// Closes the connection, if one stands.
+    /// Closes the current connection, if any.
     pub(super) fn disconnect(&self) {
         if let Some(conn) = self.state.lock().current.take() {
             conn.close(CloseReason::Local);
         }
     }
 
-    /// A connection has ended.
-    pub(super) fn ended(&self, conn: &Arc<ClientConn>, ending: Ending) {
+    /// Records that `conn` has closed and updates the backoff.
+    pub(super) fn on_closed(&self, conn: &Arc<ClientConn>, info: ClosedConnInfo) {
         let config = &self.shared.config;
         let mut state = self.state.lock();
         if !state
@@ -127,17 +130,19 @@ impl Link {
         }
         state.current = None;
         let now = clock::now();
-        // One that worked for a while says nothing against dialing again at once.
-        if ending
+        // A connection that stayed up for a while can be redialed immediately.
+        if info
             .opened_at
             .is_some_and(|opened_at| now - opened_at >= config.backoff_max)
         {
             state.backoff.reset();
             return;
         }
-        let pause = state.backoff.next_pause(config.backoff_min, config.backoff_max);
-        state.backoff.failed(now + clock::jittered(pause));
-        state.last_error = Some(ending.error);
+        let delay = state
+            .backoff
+            .next_delay(config.backoff_min, config.backoff_max);
+        state.backoff.record_failure(now + clock::jittered(delay));
+        state.last_error = Some(info.error);
     }
 
     pub(super) fn unreachable(&self, reason: &str) -> Error {
@@ -147,7 +152,8 @@ impl Link {
         }
     }
 
-    /// The connection that stands or is being made, else a new one, unless it is too early for that.
+    /// Returns the current connection, which may still be dialing, or opens a new one. Fails during
+    /// the backoff or if the client is closed.
     fn connection(self: &Arc<Self>) -> Result<Arc<ClientConn>, Error> {
         let mut state = self.state.lock();
         if let Some(conn) = &state.current {
@@ -156,11 +162,15 @@ impl Link {
         if self.shared.closed.is_cancelled() {
             return Err(Error::Closed);
         }
-        if !state.backoff.is_over(clock::now()) {
+        if !state.backoff.has_elapsed(clock::now()) {
             let last = state.last_error.clone();
-            return Err(last.unwrap_or_else(|| self.unreachable("the next attempt is not due")));
+            return Err(last.unwrap_or_else(|| self.unreachable("waiting to reconnect")));
         }
-        let conn = Arc::new(ClientConn::new(self.addr.clone(), self.lane, self.shared.clone()));
+        let conn = Arc::new(ClientConn::new(
+            self.addr.clone(),
+            self.lane,
+            self.shared.clone(),
+        ));
         self.shared.runtime.spawn(conn.clone().run(self.clone()));
         state.current = Some(conn.clone());
         Ok(conn)
@@ -178,9 +188,11 @@ impl Link {
     }
 }
 
-fn check(call: &NewCall, now: Instant) -> Result<(), Error> {
+fn validate_call(call: &NewCall, now: Instant) -> Result<(), Error> {
     if call.body.len() > MAX_BODY_BYTES {
-        return Err(Error::TooLarge { len: call.body.len() });
+        return Err(Error::TooLarge {
+            len: call.body.len(),
+        });
     }
     if call.deadline <= now {
         return Err(Error::DeadlineExceeded { sent: false });

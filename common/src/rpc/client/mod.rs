@@ -1,4 +1,4 @@
-//! The calling side: a pool of connections, one for each address and [`Lane`], made when first needed.
+//! The RPC client: a pool of lazily opened connections, one per address and [`Lane`].
 
 mod backoff;
 mod conn;
@@ -21,24 +21,24 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use self::link::Link;
-use self::pending::{NewCall, Outcome, Waiter};
+use self::link::PeerLink;
+use self::pending::{CallWaiter, NewCall, RpcResult};
 pub use self::stream::{OpenStream, ResponseStream};
 use super::conn::KeepAlive;
 use super::error::{CloseReason, Error};
 use super::handshake::{ClusterIdCell, PeerInfo};
-use super::peer_leases::Leases;
+use super::peer_leases::PeerLeases;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
 
-/// Which connection to a peer a call takes: each lane is a socket of its own, so that a snapshot on one does not
-/// stand before a heartbeat on the other.
+/// Selects which connection to a peer a call uses. Each lane has its own socket, so a snapshot on
+/// one lane cannot delay a heartbeat on the other (head-of-line blocking).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// For what is small and urgent.
+    /// Small, latency-sensitive messages.
     Fast,
-    /// For what is large: snapshots, large values, long scans.
+    /// Large transfers: snapshots, large values and long scans.
     Bulk,
 }
 
@@ -46,22 +46,22 @@ impl Lane {
     const ALL: [Self; 2] = [Self::Fast, Self::Bulk];
 }
 
-/// How a client treats its peers.
+/// Timeouts and limits of an RPC client.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Time to connect and to be welcomed.
+    /// Timeout for connecting and completing the handshake.
     pub connect_timeout: Duration,
-    /// Pause after a first failed attempt to connect; it doubles with each further one.
+    /// Backoff after the first failed connection attempt. It doubles with each further failure.
     pub backoff_min: Duration,
-    /// Longest such pause, before up to as much again is added at random.
+    /// Maximum backoff, before jitter of up to 100% is added.
     pub backoff_max: Duration,
-    /// Most calls and streams that wait for an answer on one connection.
+    /// Maximum number of pending calls and streams per connection.
     pub max_calls: usize,
-    /// Bytes that wait to be sent on one connection from which on calls fail.
+    /// Maximum size of a connection's send queue, in bytes. Calls fail while it is full.
     pub max_queued_bytes: usize,
-    /// How dead peers are noticed.
+    /// Keepalive settings for detecting dead peers.
     pub keep_alive: KeepAlive,
-    /// Encrypts, and proves who both sides are; none for plain text.
+    /// Mutual TLS certificates, or `None` for plaintext.
     pub tls: Option<Tls>,
 }
 
@@ -79,60 +79,63 @@ impl Default for ClientConfig {
     }
 }
 
-/// What the connections of a client share.
+/// State shared by all connections of a client.
 #[derive(Debug)]
-struct Shared {
+struct ClientShared {
     config: ClientConfig,
     cluster: ClusterIdCell,
     identity: PeerInfo,
-    leases: Leases,
+    leases: PeerLeases,
     runtime: Handle,
     /// Cancelled when the client is closed.
     closed: CancellationToken,
 }
 
-/// Calls other processes. Clones share their connections. These stay open while a clone or a [`Peer`] is there (a call
-/// or a stream alone does not keep them), until [`close`](Self::close).
+/// An RPC client. Clones share their connections. The connections stay open until
+/// [`close`](Self::close) is called or the last clone and [`Peer`] are dropped; a call or a stream
+/// alone does not keep them open.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pool: Arc<Pool>,
+    pool: Arc<ConnPool>,
 }
 
 #[derive(Debug)]
-struct Pool {
-    shared: Arc<Shared>,
-    links: RwLock<HashMap<Arc<str>, [Arc<Link>; 2]>>,
+struct ConnPool {
+    shared: Arc<ClientShared>,
+    links: RwLock<HashMap<Arc<str>, [Arc<PeerLink>; 2]>>,
 }
 
-impl Drop for Pool {
+impl Drop for ConnPool {
     fn drop(&mut self) {
         self.shared.closed.cancel();
     }
 }
 
 impl Client {
-    /// A client without connections. Must be called in a tokio runtime, which carries the connections; calls may then
-    /// come from any thread.
+    /// Creates a client with no connections. Must be called within a tokio runtime, which will run
+    /// the connection tasks. Calls can then be made from any thread.
     pub fn new(config: ClientConfig, cluster: ClusterIdCell, identity: PeerInfo) -> Self {
-        Self::with(Shared {
+        Self::from_shared(ClientShared {
             config,
             cluster,
             identity,
-            leases: Leases::default(),
+            leases: PeerLeases::default(),
             runtime: Handle::current(),
             closed: CancellationToken::new(),
         })
     }
 
-    /// What the processes that it is connected to say of their leases.
-    pub fn leases(&self) -> Leases {
+    /// Returns the lease durations and protocol versions that peer stores reported in their
+    /// handshakes.
+    pub fn leases(&self) -> PeerLeases {
         self.pool.shared.leases.clone()
     }
 
-    /// A client like this one, with connections of its own, which `runtime` carries. It is closed when this one is.
-    pub fn apart(&self, runtime: Handle) -> Self {
+    /// Returns a client with the same settings and its own connections, which run on `runtime`.
+    /// Closing this client also closes the new one.
+    pub fn on_runtime(&self, runtime: Handle) -> Self {
         let shared = &self.pool.shared;
-        Self::with(Shared {
+        Self::from_shared(ClientShared {
             config: shared.config.clone(),
             cluster: shared.cluster.clone(),
             identity: shared.identity.clone(),
@@ -142,11 +145,12 @@ impl Client {
         })
     }
 
-    /// A client like this one, with connections of its own, that says which of its role's processes it is: when it has just been told. It is
-    /// closed when this one is.
-    pub fn numbered(&self, node_id: u64) -> Self {
+    /// Returns a client with the same settings and its own connections, which identifies itself as
+    /// `node_id`. Used once the process has been assigned its ID. Closing this client also closes
+    /// the new one.
+    pub fn with_node_id(&self, node_id: u64) -> Self {
         let shared = &self.pool.shared;
-        Self::with(Shared {
+        Self::from_shared(ClientShared {
             config: shared.config.clone(),
             cluster: shared.cluster.clone(),
             identity: PeerInfo {
@@ -159,17 +163,24 @@ impl Client {
         })
     }
 
-    fn with(shared: Shared) -> Self {
+    fn from_shared(shared: ClientShared) -> Self {
         Self {
-            pool: Arc::new(Pool {
+            pool: Arc::new(ConnPool {
                 shared: Arc::new(shared),
                 links: RwLock::default(),
             }),
         }
     }
 
-    /// Sends a request and answers with its response. See [`Peer::call`].
-    pub fn call(&self, addr: &str, lane: Lane, method: u16, body: Bytes, deadline: Instant) -> Call {
+    /// Sends a request and returns a future for its response. See [`Peer::call`].
+    pub fn call(
+        &self,
+        addr: &str,
+        lane: Lane,
+        method: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Call {
         call_on(&self.link(addr, lane), clock::now(), method, body, deadline)
     }
 
@@ -185,7 +196,8 @@ impl Client {
         stream::open(&self.link(addr, lane), method, body, open_deadline)
     }
 
-    /// A handle on the connection to `addr`, which saves looking it up for every call. Nothing is dialed yet.
+    /// Returns a handle to the connection to `addr`, which avoids a pool lookup on every call. Does
+    /// not connect yet.
     pub fn peer(&self, addr: &str, lane: Lane) -> Peer {
         Peer {
             link: self.link(addr, lane),
@@ -193,67 +205,71 @@ impl Client {
         }
     }
 
-    /// Closes the connections to `addr` and forgets it. What is in flight there fails with [`Error::Lost`]. A [`Peer`]
-    /// that is still around dials anew when used.
-    pub fn forget(&self, addr: &str) {
+    /// Closes the connections to `addr` and removes them from the pool. In-flight calls fail with
+    /// [`Error::ConnectionLost`]. An existing [`Peer`] reconnects on its next use.
+    pub fn disconnect(&self, addr: &str) {
         let links = self.pool.links.write().remove(addr);
         for link in links.into_iter().flatten() {
             link.disconnect();
         }
     }
 
-    /// Closes all connections, for good. What is in flight fails with [`Error::Lost`], later calls with
-    /// [`Error::Closed`].
+    /// Closes all connections permanently. In-flight calls fail with [`Error::ConnectionLost`] and
+    /// later calls with [`Error::Closed`].
     pub fn close(&self) {
         self.pool.shared.closed.cancel();
     }
 
-    fn link(&self, addr: &str, lane: Lane) -> Arc<Link> {
+    fn link(&self, addr: &str, lane: Lane) -> Arc<PeerLink> {
         if let Some(links) = self.pool.links.read().get(addr) {
             return links[lane as usize].clone();
         }
         let mut links = self.pool.links.write();
         let addr: Arc<str> = addr.into();
-        let of_addr = links.entry(addr.clone()).or_insert_with(|| {
-            Lane::ALL.map(|lane| Arc::new(Link::new(addr.clone(), lane, self.pool.shared.clone())))
+        let lanes = links.entry(addr.clone()).or_insert_with(|| {
+            Lane::ALL
+                .map(|lane| Arc::new(PeerLink::new(addr.clone(), lane, self.pool.shared.clone())))
         });
-        of_addr[lane as usize].clone()
+        lanes[lane as usize].clone()
     }
 }
 
-/// A peer of a [`Client`], by one [`Lane`].
+/// A [`Client`]'s handle to one address and [`Lane`].
 #[derive(Clone, Debug)]
 pub struct Peer {
-    link: Arc<Link>,
+    link: Arc<PeerLink>,
     /// Keeps the connections open.
-    _pool: Arc<Pool>,
+    _pool: Arc<ConnPool>,
 }
 
 impl Peer {
-    /// The address dialed.
+    /// Returns the peer's address.
     pub fn addr(&self) -> &str {
         self.link.addr()
     }
 
-    /// Who answers there, while a connection stands.
+    /// Returns the identity from the peer's handshake, or `None` if there is no open connection.
     pub fn info(&self) -> Option<Arc<PeerInfo>> {
         self.link.peer_info()
     }
 
-    /// Sends a request and answers with its response. The request is queued now, before the future is first polled, so
-    /// the order of calls is the order on the wire. Dropping the future does not take the request back.
+    /// Sends a request and returns a future for its response. The request is queued immediately,
+    /// before the future is first polled, so requests are sent in call order. Dropping the future
+    /// does not cancel the request.
     pub fn call(&self, method: u16, body: Bytes, deadline: Instant) -> Call {
         self.call_at(clock::now(), method, body, deadline)
     }
 
-    /// Like [`call`](Self::call), for who has just read the clock: the peer is told how long it is from `now` to the deadline.
+    /// Like [`call`](Self::call), for callers that have just read the clock. The timeout sent to
+    /// the peer is the time from `now` to `deadline`.
     pub fn call_at(&self, now: Instant, method: u16, body: Bytes, deadline: Instant) -> Call {
         call_on(&self.link, now, method, body, deadline)
     }
 
-    /// Like [`call`](Self::call), with a function that takes the outcome, which saves waking a task. It runs on the
-    /// task that reads the connection and must not block; when the call fails at once, it runs before this returns.
-    pub fn call_with<F>(&self, method: u16, body: Bytes, deadline: Instant, done: F)
+    /// Like [`call`](Self::call), but passes the result to `callback`, which avoids waking a task.
+    /// The callback runs on the connection's reader task and must not block. If the call fails
+    /// immediately, the callback runs before this method returns.
+    pub fn call_with<F>(&self, method: u16, body: Bytes, deadline: Instant, callback: F)
     where
         F: FnOnce(Result<Bytes, Error>) + Send + 'static,
     {
@@ -261,37 +277,44 @@ impl Peer {
             method,
             body,
             deadline,
-            waiter: Waiter::Callback(Box::new(done)),
+            waiter: CallWaiter::Callback(Box::new(callback)),
         });
     }
 
-    /// Opens a stream, which the peer must have begun by `open_deadline`; after that it may take any time. The request
-    /// is queued now. Dropping the future or the stream cancels it at the peer.
+    /// Opens a stream. The peer must start it by `open_deadline`; after that there is no time
+    /// limit. The request is queued immediately. Dropping the future or the stream cancels it on
+    /// the peer.
     pub fn stream(&self, method: u16, body: Bytes, open_deadline: Instant) -> OpenStream {
         stream::open(&self.link, method, body, open_deadline)
     }
 }
 
-fn call_on(link: &Arc<Link>, now: Instant, method: u16, body: Bytes, deadline: Instant) -> Call {
-    let (sender, answer) = oneshot::channel();
+fn call_on(
+    link: &Arc<PeerLink>,
+    now: Instant,
+    method: u16,
+    body: Bytes,
+    deadline: Instant,
+) -> Call {
+    let (sender, response) = oneshot::channel();
     let call = NewCall {
         method,
         body,
         deadline,
-        waiter: Waiter::Call(sender),
+        waiter: CallWaiter::Call(sender),
     };
     link.submit_at(now, call);
     Call {
-        answer,
+        answer: response,
         addr: link.addr().clone(),
     }
 }
 
-/// A call under way.
-#[must_use = "the outcome of a call matters"]
+/// A future for the response to an in-flight call.
+#[must_use = "the result of a call must be checked"]
 #[derive(Debug)]
 pub struct Call {
-    answer: oneshot::Receiver<Outcome>,
+    answer: oneshot::Receiver<RpcResult>,
     addr: Arc<str>,
 }
 
@@ -299,14 +322,14 @@ impl Future for Call {
     type Output = Result<Bytes, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(context));
-        // Every waiter is told its outcome; a runtime that is torn down may drop it instead.
+        let response = ready!(Pin::new(&mut self.answer).poll(context));
+        // Every waiter is sent a result, unless a runtime that is shutting down drops it first.
         let lost = |_| {
-            Err(Error::Lost {
+            Err(Error::ConnectionLost {
                 addr: self.addr.clone(),
                 reason: CloseReason::Local,
             })
         };
-        Poll::Ready(answer.unwrap_or_else(lost))
+        Poll::Ready(response.unwrap_or_else(lost))
     }
 }

@@ -1,9 +1,11 @@
-//! The calls of one connection that wait for an answer: a slab, pure but for telling the waiters.
+//! A slab of the calls on one connection that are waiting for a response. Performs no I/O apart
+//! from notifying waiters.
 //!
-//! An id is the index of a slot and the generation of its use, so that a late answer to a call that was given up never
-//! meets the call that has its slot now. Deadlines cost nothing per call: the table keeps one alarm, no later than
-//! the earliest deadline, and looks at all waiting calls when it rings. With deadlines far longer than answers take,
-//! that is once a deadline's length.
+//! A request ID combines a slot index with the slot's generation, so a late response to an
+//! abandoned call never matches the call that now uses the slot. Calls have no timers of their own.
+//! The slab keeps one wakeup time, no later than the earliest deadline, and scans all pending calls
+//! at that time. When timeouts are much longer than response times, that is one scan per timeout
+//! period.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,51 +14,52 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::stream::Inbox;
+use super::stream::StreamInbox;
 use crate::env::clock::Instant;
 use crate::rpc::error::{Error, ErrorCode};
 
-/// How a call ends.
-pub(super) type Outcome = Result<Bytes, Error>;
+/// The result of a call.
+pub(super) type RpcResult = Result<Bytes, Error>;
 
-/// The alarm rings at most this often, so that many calls with scattered deadlines don't make it look all the time.
-/// A call may outlast its deadline by as much.
-const ALARM_GRAIN: Duration = Duration::from_millis(5);
+/// Minimum interval between deadline scans, so that many calls with scattered deadlines do not
+/// cause constant scanning. A call may exceed its deadline by this much.
+const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
-/// Who waits for an answer.
-pub(super) enum Waiter {
-    /// A [`Call`](super::Call).
-    Call(oneshot::Sender<Outcome>),
-    /// A function.
-    Callback(Box<dyn FnOnce(Outcome) + Send>),
-    /// A stream: an answer is its only item, an error its end.
-    Stream(Arc<Inbox>),
+/// The receiver of a call's result.
+pub(super) enum CallWaiter {
+    /// A [`Call`](super::Call) future.
+    Call(oneshot::Sender<RpcResult>),
+    /// A callback.
+    Callback(Box<dyn FnOnce(RpcResult) + Send>),
+    /// A stream. A unary response becomes its only item, and an error ends it.
+    Stream(Arc<StreamInbox>),
 }
 
-impl Waiter {
-    /// Tells the outcome. Runs code of the caller: hold no lock.
-    pub(super) fn finish(self, outcome: Outcome) {
+impl CallWaiter {
+    /// Delivers the result. This runs the caller's code, so no lock may be held.
+    pub(super) fn finish(self, result: RpcResult) {
         match self {
-            // The caller may have lost interest.
-            Self::Call(sender) => drop(sender.send(outcome)),
-            Self::Callback(done) => done(outcome),
-            Self::Stream(inbox) => inbox.finish(outcome),
+            // The caller may have dropped the future.
+            Self::Call(sender) => drop(sender.send(result)),
+            Self::Callback(callback) => callback(result),
+            Self::Stream(inbox) => inbox.finish(result),
         }
     }
 
-    /// The peer answered with a stream, and that is complete.
-    pub(super) fn complete(self) {
+    /// Delivers the successful end of a stream. A unary call fails, because it cannot accept a
+    /// stream.
+    pub(super) fn finish_stream(self) {
         match self {
             Self::Stream(inbox) => inbox.complete(),
             call => call.finish(Err(Error::Remote {
                 code: ErrorCode::Internal,
-                message: "a call was answered with a stream".into(),
+                message: "received a stream in response to a unary call".into(),
             })),
         }
     }
 }
 
-impl fmt::Debug for Waiter {
+impl fmt::Debug for CallWaiter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Call(_) => "Call",
@@ -66,53 +69,54 @@ impl fmt::Debug for Waiter {
     }
 }
 
-/// A call to be made.
+/// A call to submit.
 #[derive(Debug)]
 pub(super) struct NewCall {
     pub(super) method: u16,
     pub(super) body: Bytes,
     pub(super) deadline: Instant,
-    pub(super) waiter: Waiter,
+    pub(super) waiter: CallWaiter,
 }
 
-/// A call that was made.
+/// A submitted call that is waiting for its response.
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) waiter: Waiter,
-    /// None for a stream that has begun.
+pub(super) struct PendingCall {
+    pub(super) waiter: CallWaiter,
+    /// `None` for a stream that has started.
     pub(super) deadline: Option<Instant>,
 }
 
-/// The table. Invariants: `len` slots are taken and all others are in `free`; `alarm` is set and no later than any
-/// deadline while one is pending.
+/// The slab of pending calls. Invariants: `len` slots are occupied and all others are in `free`.
+/// While any deadline is pending, `next_wakeup` is set and is no later than the earliest deadline,
+/// to within `TIMER_GRANULARITY`.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    slots: Vec<Slot>,
+pub(super) struct PendingCalls {
+    slots: Vec<CallSlot>,
     free: Vec<u32>,
-    alarm: Option<Instant>,
+    next_wakeup: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Slot {
-    /// Counts the uses, from 1, so that no id is 0.
+struct CallSlot {
+    /// Incremented on each reuse. Starts at 1, so that no request ID is 0.
     generation: u32,
-    entry: Option<Entry>,
+    entry: Option<PendingCall>,
 }
 
-impl Pending {
-    /// Calls waiting.
+impl PendingCalls {
+    /// Returns the number of pending calls.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// When to call [`expire`](Self::expire) next.
-    pub(super) fn alarm(&self) -> Option<Instant> {
-        self.alarm
+    /// Returns the time at which to call [`expire`](Self::expire) next.
+    pub(super) fn next_wakeup(&self) -> Option<Instant> {
+        self.next_wakeup
     }
 
-    /// Takes a call in; tells its id, and whether the alarm is earlier for it.
-    pub(super) fn insert(&mut self, waiter: Waiter, deadline: Instant) -> (u64, bool) {
-        let entry = Some(Entry {
+    /// Inserts a call. Returns its request ID and whether the next wakeup moved earlier.
+    pub(super) fn insert(&mut self, waiter: CallWaiter, deadline: Instant) -> (u64, bool) {
+        let entry = Some(PendingCall {
             waiter,
             deadline: Some(deadline),
         });
@@ -122,25 +126,30 @@ impl Pending {
                 index
             }
             None => {
-                self.slots.push(Slot { generation: 1, entry });
+                self.slots.push(CallSlot {
+                    generation: 1,
+                    entry,
+                });
                 (self.slots.len() - 1) as u32
             }
         };
-        let earlier = self.alarm.is_none_or(|alarm| deadline < alarm);
+        let earlier = self
+            .next_wakeup
+            .is_none_or(|next_wakeup| deadline < next_wakeup);
         if earlier {
-            self.alarm = Some(deadline);
+            self.next_wakeup = Some(deadline);
         }
         let generation = self.slots[index as usize].generation;
         (u64::from(generation) << 32 | u64::from(index), earlier)
     }
 
-    /// The call with this id, if it still waits.
-    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Entry> {
+    /// Returns the call with this ID, if it is still pending.
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut PendingCall> {
         self.slot(id)?.entry.as_mut()
     }
 
-    /// Takes the call with this id out, if it still waits.
-    pub(super) fn remove(&mut self, id: u64) -> Option<Entry> {
+    /// Removes and returns the call with this ID, if it is still pending.
+    pub(super) fn remove(&mut self, id: u64) -> Option<PendingCall> {
         let slot = self.slot(id)?;
         let entry = slot.entry.take()?;
         slot.generation = slot.generation.wrapping_add(1).max(1);
@@ -148,12 +157,12 @@ impl Pending {
         Some(entry)
     }
 
-    /// Takes all calls out whose deadline has passed, and sets the alarm for the others.
-    pub(super) fn expire(&mut self, now: Instant) -> Vec<(u64, Entry)> {
+    /// Removes and returns all expired calls, and sets the next wakeup for the rest.
+    pub(super) fn expire(&mut self, now: Instant) -> Vec<(u64, PendingCall)> {
         let mut due = Vec::new();
         let mut earliest: Option<Instant> = None;
         for (index, slot) in self.slots.iter().enumerate() {
-            let Some(Entry {
+            let Some(PendingCall {
                 deadline: Some(deadline),
                 ..
             }) = &slot.entry
@@ -166,15 +175,15 @@ impl Pending {
                 earliest = Some(*deadline);
             }
         }
-        self.alarm = earliest.map(|deadline| deadline.max(now + ALARM_GRAIN));
+        self.next_wakeup = earliest.map(|deadline| deadline.max(now + TIMER_GRANULARITY));
         due.into_iter()
             .filter_map(|id| Some((id, self.remove(id)?)))
             .collect()
     }
 
-    /// Takes all calls out.
-    pub(super) fn drain(&mut self) -> Vec<Entry> {
-        self.alarm = None;
+    /// Removes and returns all calls.
+    pub(super) fn drain(&mut self) -> Vec<PendingCall> {
+        self.next_wakeup = None;
         self.free.clear();
         std::mem::take(&mut self.slots)
             .into_iter()
@@ -182,7 +191,7 @@ impl Pending {
             .collect()
     }
 
-    fn slot(&mut self, id: u64) -> Option<&mut Slot> {
+    fn slot(&mut self, id: u64) -> Option<&mut CallSlot> {
         let (generation, index) = ((id >> 32) as u32, id as u32);
         self.slots
             .get_mut(index as usize)
@@ -199,56 +208,57 @@ mod tests {
     use super::*;
     use crate::env::clock;
 
-    fn waiter() -> Waiter {
-        Waiter::Callback(Box::new(|_| {}))
+    fn waiter() -> CallWaiter {
+        CallWaiter::Callback(Box::new(|_| {}))
     }
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum ModelOp {
         Insert { deadline_ms: u64 },
         Remove(prop::sample::Index),
         Expire { at_ms: u64 },
     }
 
-    fn steps() -> impl Strategy<Value = Step> {
+    fn steps() -> impl Strategy<Value = ModelOp> {
         prop_oneof![
-            (1u64..1_000).prop_map(|deadline_ms| Step::Insert { deadline_ms }),
-            any::<prop::sample::Index>().prop_map(Step::Remove),
-            (0u64..1_000).prop_map(|at_ms| Step::Expire { at_ms }),
+            (1u64..1_000).prop_map(|deadline_ms| ModelOp::Insert { deadline_ms }),
+            any::<prop::sample::Index>().prop_map(ModelOp::Remove),
+            (0u64..1_000).prop_map(|at_ms| ModelOp::Expire { at_ms }),
         ]
     }
 
     proptest! {
-        /// Against a plain map: every id is answered once, none is used twice, no deadline is slept through.
+        /// Compares the slab with a plain map: each ID completes once, no ID is reused and no
+        /// deadline is missed.
         #[test]
         fn behaves_like_a_map_of_deadlines(steps in prop::collection::vec(steps(), 0..200)) {
             let start = clock::now();
             let at = |ms: u64| start + Duration::from_millis(ms);
-            let mut pending = Pending::default();
+            let mut pending = PendingCalls::default();
             let mut model: HashMap<u64, u64> = HashMap::new();
             let mut used = Vec::new();
             for step in steps {
                 match step {
-                    Step::Insert { deadline_ms } => {
+                    ModelOp::Insert { deadline_ms } => {
                         let (id, _) = pending.insert(waiter(), at(deadline_ms));
                         prop_assert!(id != 0 && !used.contains(&id));
                         used.push(id);
                         model.insert(id, deadline_ms);
                     }
-                    Step::Remove(which) if !used.is_empty() => {
+                    ModelOp::Remove(which) if !used.is_empty() => {
                         let id = *which.get(&used);
                         prop_assert_eq!(pending.remove(id).is_some(), model.remove(&id).is_some());
                     }
-                    Step::Remove(_) => {}
-                    Step::Expire { at_ms } => {
+                    ModelOp::Remove(_) => {}
+                    ModelOp::Expire { at_ms } => {
                         let expired = pending.expire(at(at_ms));
                         let before = model.len();
                         model.retain(|_, deadline_ms| *deadline_ms > at_ms);
                         prop_assert_eq!(expired.len(), before - model.len());
                         prop_assert!(expired.iter().all(|(id, _)| !model.contains_key(id)));
-                        let grain = at(at_ms) + ALARM_GRAIN;
-                        let earliest = model.values().min().map(|ms| at(*ms).max(grain));
-                        prop_assert_eq!(pending.alarm(), earliest);
+                        let min_wakeup = at(at_ms) + TIMER_GRANULARITY;
+                        let earliest = model.values().min().map(|ms| at(*ms).max(min_wakeup));
+                        prop_assert_eq!(pending.next_wakeup(), earliest);
                     }
                 }
                 prop_assert_eq!(pending.len(), model.len());
@@ -259,10 +269,10 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_does_not_meet_the_next_user_of_the_slot() {
-        let mut pending = Pending::default();
+    fn late_response_does_not_match_a_reused_slot() {
+        let mut pending = PendingCalls::default();
         let (first, _) = pending.insert(waiter(), clock::now());
-        pending.remove(first).expect("waiting");
+        pending.remove(first).expect("call is pending");
         let (second, _) = pending.insert(waiter(), clock::now());
         assert_eq!(first as u32, second as u32);
         assert!(pending.remove(first).is_none());
@@ -270,12 +280,12 @@ mod tests {
     }
 
     #[test]
-    fn the_alarm_is_told_only_when_it_moves_forward() {
+    fn insert_reports_only_an_earlier_wakeup() {
         let now = clock::now();
-        let mut pending = Pending::default();
-        let mut moves = |ms| pending.insert(waiter(), now + Duration::from_millis(ms)).1;
-        assert!(moves(50));
-        assert!(!moves(60));
-        assert!(moves(40));
+        let mut pending = PendingCalls::default();
+        let mut moves_earlier = |ms| pending.insert(waiter(), now + Duration::from_millis(ms)).1;
+        assert!(moves_earlier(50));
+        assert!(!moves_earlier(60));
+        assert!(moves_earlier(40));
     }
 }

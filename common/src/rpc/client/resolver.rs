@@ -1,8 +1,9 @@
-//! Where a name leads.
+//! DNS resolution that outlives connection attempts.
 //!
-//! A resolver whose first server is down answers after five seconds, far later than a connection may take to be made. So a lookup goes on when
-//! whoever dialed has given up, and its answer waits for the next who dials: else no connection would be made for as long as that server is
-//! down. There is one lookup at a time for a way to a peer, however often it is dialed, since each keeps a thread.
+//! If the first DNS server is down, a lookup takes five seconds, far longer than the connect
+//! timeout. The lookup therefore continues after the dial times out, and the next dial uses its
+//! result. Otherwise no connection could be made while that server is down. Each link runs at most
+//! one lookup at a time, however often it dials, because each lookup occupies a thread.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,63 +17,66 @@ use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::tcp::TcpStream;
 
-/// How old an answer may be that nobody waited for. Longer than the pause between attempts.
-const FRESH: Duration = Duration::from_secs(5);
+/// Maximum age of an unclaimed lookup result. Longer than the reconnect backoff.
+const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
 
-/// How long an address may take when there are others. One of two may lead nowhere (IPv6 where that is not routed), and would be tried first, and
-/// alone, in all the time that a connection has.
-const FAIR_TIME: Duration = Duration::from_millis(250);
+/// Connect timeout for each address but the last. Without it, an unroutable first address (such as
+/// IPv6 without a route) would use up the whole connect timeout.
+const PER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(250);
 
-type Found = io::Result<Vec<SocketAddr>>;
+type ResolveResult = io::Result<Vec<SocketAddr>>;
 
-/// The lookup under way, or the last, if nobody has taken its answer.
+/// Holds the running lookup, or the last one if its result has not been claimed.
 #[derive(Debug, Default)]
-pub(super) struct Lookup(Mutex<Option<JoinHandle<(Found, Instant)>>>);
+pub(super) struct Resolver(Mutex<Option<JoinHandle<(ResolveResult, Instant)>>>);
 
-impl Lookup {
-    /// Connects to `addr`, an address or a name with a port: to the first of its addresses where that works.
+impl Resolver {
+    /// Connects to `addr`, which is an IP address or a host name with a port. Tries the resolved
+    /// addresses in order.
     pub(super) async fn connect(&self, addr: &str) -> io::Result<TcpStream> {
         if let Ok(address) = addr.parse::<SocketAddr>() {
             return TcpStream::connect(address).await;
         }
-        let addresses = self.answer(|| look_up(addr.to_owned())).await?;
-        first_of(&addresses).await
+        let addresses = self.resolve(|| look_up(addr.to_owned())).await?;
+        connect_to_any(&addresses).await
     }
 
-    async fn answer<F>(&self, look_up: impl Fn() -> F) -> Found
+    async fn resolve<F>(&self, look_up: impl Fn() -> F) -> ResolveResult
     where
-        F: Future<Output = Found> + Send + 'static,
+        F: Future<Output = ResolveResult> + Send + 'static,
     {
-        let mut lookup = self.0.lock().await;
+        let mut in_flight = self.0.lock().await;
         loop {
-            let under_way = lookup.get_or_insert_with(|| {
-                let answer = look_up();
-                tokio::spawn(async move { (answer.await, clock::now()) })
+            let task = in_flight.get_or_insert_with(|| {
+                let lookup = look_up();
+                tokio::spawn(async move { (lookup.await, clock::now()) })
             });
-            let ended = under_way.await;
-            *lookup = None;
-            let (found, at) = ended.map_err(io::Error::other)?;
-            if clock::now().saturating_duration_since(at) < FRESH {
-                return found;
+            let joined = task.await;
+            *in_flight = None;
+            let (result, resolved_at) = joined.map_err(io::Error::other)?;
+            if clock::now().saturating_duration_since(resolved_at) < MAX_RESULT_AGE {
+                return result;
             }
         }
     }
 }
 
-/// Connects to the first of these addresses that answers.
-async fn first_of(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+/// Tries the addresses in order and returns the first successful connection.
+async fn connect_to_any(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let Some((last, others)) = addresses.split_last() else {
-        return Err(io::Error::other("the name has no address"));
+        return Err(io::Error::other("the host name resolved to no addresses"));
     };
     for address in others {
-        if let Ok(Ok(socket)) = clock::timeout(FAIR_TIME, TcpStream::connect(*address)).await {
+        if let Ok(Ok(socket)) =
+            clock::timeout(PER_ADDRESS_TIMEOUT, TcpStream::connect(*address)).await
+        {
             return Ok(socket);
         }
     }
     TcpStream::connect(*last).await
 }
 
-async fn look_up(name: String) -> Found {
+async fn look_up(name: String) -> ResolveResult {
     Ok(lookup_host(name).await?.collect())
 }
 
@@ -80,55 +84,67 @@ async fn look_up(name: String) -> Found {
 mod tests {
     use super::*;
 
-    /// The answer of a lookup that takes as long.
-    async fn slow(takes: Duration, port: u16) -> Found {
-        clock::sleep(takes).await;
+    /// Simulates a lookup that takes `delay`.
+    async fn slow_lookup(delay: Duration, port: u16) -> ResolveResult {
+        clock::sleep(delay).await;
         Ok(vec![SocketAddr::from(([127, 0, 0, 1], port))])
     }
 
-    async fn port(lookup: &Lookup, takes: Duration, next: u16) -> u16 {
-        let found = lookup.answer(|| slow(takes, next)).await;
-        found.expect("an answer")[0].port()
+    async fn resolve_port(resolver: &Resolver, delay: Duration, next: u16) -> u16 {
+        let result = resolver.resolve(|| slow_lookup(delay, next)).await;
+        result.expect("resolve the name")[0].port()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_comes_too_late_for_one_is_there_for_the_next() {
-        let lookup = Lookup::default();
-        let (second, takes) = (Duration::from_secs(1), Duration::from_millis(4_500));
+    async fn late_result_is_used_by_the_next_dial() {
+        let resolver = Resolver::default();
+        let (second, delay) = (Duration::from_secs(1), Duration::from_millis(4_500));
         for attempt in 1..=4 {
-            let answer = clock::timeout(second, port(&lookup, takes, attempt)).await;
-            assert!(answer.is_err(), "attempt {attempt} has no time for it");
+            let result = clock::timeout(second, resolve_port(&resolver, delay, attempt)).await;
+            assert!(result.is_err(), "attempt {attempt} must time out");
         }
-        // It comes while nobody dials.
+        // The lookup completes while no dial is waiting.
         clock::sleep(second).await;
-        assert_eq!(port(&lookup, takes, 5).await, 1, "the first lookup's");
-        assert_eq!(port(&lookup, takes, 6).await, 6, "each answer is used once");
+        assert_eq!(
+            resolve_port(&resolver, delay, 5).await,
+            1,
+            "result of the first lookup"
+        );
+        assert_eq!(
+            resolve_port(&resolver, delay, 6).await,
+            6,
+            "each result is used once"
+        );
     }
 
     #[tokio::test]
-    async fn an_address_that_does_not_answer_is_not_waited_for_when_there_is_another() {
-        let listen = |most| {
-            let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+    async fn unresponsive_address_is_skipped() {
+        let listen = |backlog| {
+            let socket = tokio::net::TcpSocket::new_v4().expect("create a socket");
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            socket.bind(any).expect("a port");
-            let listener = socket.listen(most).expect("a listener");
-            let address = listener.local_addr().expect("an address");
+            socket.bind(any).expect("bind a port");
+            let listener = socket.listen(backlog).expect("listen on the socket");
+            let address = listener.local_addr().expect("get the address");
             (listener, address)
         };
-        // Who has not been accepted fills it; nobody else is answered.
-        let ((_full, silent), (_open, answers)) = (listen(0), listen(16));
-        let _first = TcpStream::connect(silent).await.expect("there is room for one");
-        let socket = first_of(&[silent, answers]).await.expect("a connection");
-        assert_eq!(socket.peer_addr().expect("an address"), answers);
+        // One unaccepted connection fills the backlog, so further attempts get no response.
+        let ((_full, unresponsive), (_open, responsive)) = (listen(0), listen(16));
+        let _first = TcpStream::connect(unresponsive)
+            .await
+            .expect("fill the backlog");
+        let socket = connect_to_any(&[unresponsive, responsive])
+            .await
+            .expect("connect to the second address");
+        assert_eq!(socket.peer_addr().expect("get the address"), responsive);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_old_answer_is_not_used() {
-        let lookup = Lookup::default();
-        let takes = Duration::from_secs(2);
-        let answer = clock::timeout(takes / 2, port(&lookup, takes, 1)).await;
-        assert!(answer.is_err());
-        clock::sleep(takes + FRESH).await;
-        assert_eq!(port(&lookup, takes, 2).await, 2);
+    async fn stale_result_is_discarded() {
+        let resolver = Resolver::default();
+        let delay = Duration::from_secs(2);
+        let result = clock::timeout(delay / 2, resolve_port(&resolver, delay, 1)).await;
+        assert!(result.is_err());
+        clock::sleep(delay + MAX_RESULT_AGE).await;
+        assert_eq!(resolve_port(&resolver, delay, 2).await, 2);
     }
 }

@@ -1,57 +1,57 @@
-//! What a connection of a client does with the frames it receives.
+//! Client-side dispatch of incoming frames to pending calls and streams.
 
 use bytes::Bytes;
 
-use super::conn::{ClientConn, Phase};
-use super::pending::{Entry, Waiter};
+use super::conn::{ClientConn, ConnPhase};
+use super::pending::{CallWaiter, PendingCall};
 use crate::env::clock::Instant;
-use crate::rpc::conn::Endpoint;
+use crate::rpc::conn::FrameHandler;
 use crate::rpc::error::{CloseReason, Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 
-impl Endpoint for ClientConn {
-    fn frame(&self, frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
+impl FrameHandler for ClientConn {
+    fn handle_frame(&self, frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
         let Frame { header, body } = &frame;
         let id = header.request_id;
         match header.kind {
-            FrameKind::Response => self.answered(id, |waiter| waiter.finish(Ok(frame.body))),
+            FrameKind::Response => self.complete_call(id, |waiter| waiter.finish(Ok(frame.body))),
             FrameKind::Error => {
                 let error = self.remote_error(header, body);
-                self.answered(id, |waiter| waiter.finish(Err(error)));
+                self.complete_call(id, |waiter| waiter.finish(Err(error)));
             }
-            FrameKind::StreamStart => self.stream_begins(id),
-            FrameKind::StreamItem => self.stream_item(id, frame.body)?,
-            FrameKind::StreamEnd => self.answered(id, Waiter::complete),
-            FrameKind::Goodbye => self.goodbye(),
-            _ => self.wire.common_frame(&frame)?,
+            FrameKind::StreamStart => self.on_stream_start(id),
+            FrameKind::StreamItem => self.on_stream_item(id, frame.body)?,
+            FrameKind::StreamEnd => self.complete_call(id, CallWaiter::finish_stream),
+            FrameKind::Goodbye => self.on_goodbye(),
+            _ => self.wire.handle_common_frame(&frame)?,
         }
         Ok(())
     }
 }
 
 impl ClientConn {
-    /// The peer answered: a response, an error, or the end of a stream.
-    fn answered(&self, id: u64, tell: impl FnOnce(Waiter)) {
-        let (entry, leaving) = {
-            let mut table = self.table.lock();
+    /// Completes a pending call after a response, an error or the end of a stream.
+    fn complete_call(&self, id: u64, notify: impl FnOnce(CallWaiter)) {
+        let (entry, draining) = {
+            let mut table = self.state.lock();
             (
                 table.pending.remove(id),
-                matches!(table.phase, Phase::Leaving { .. }),
+                matches!(table.phase, ConnPhase::Draining { .. }),
             )
         };
-        // A call that was given up at its deadline is gone: its answer is late.
+        // A call that has timed out has no entry, and its late response is dropped.
         if let Some(entry) = entry {
-            tell(entry.waiter);
+            notify(entry.waiter);
         }
-        if leaving {
-            self.leave_when_idle();
+        if draining {
+            self.close_if_drained();
         }
     }
 
-    fn stream_begins(&self, id: u64) {
-        let inbox = match self.table.lock().pending.get_mut(id) {
-            Some(Entry {
-                waiter: Waiter::Stream(inbox),
+    fn on_stream_start(&self, id: u64) {
+        let inbox = match self.state.lock().pending.get_mut(id) {
+            Some(PendingCall {
+                waiter: CallWaiter::Stream(inbox),
                 deadline,
             }) => {
                 *deadline = None;
@@ -60,29 +60,33 @@ impl ClientConn {
             _ => None,
         };
         match inbox {
-            Some(inbox) => inbox.begin(),
-            // Given up before it began (a cancel may have come too early to be understood), or a call, which has no
-            // use for a stream.
+            Some(inbox) => inbox.start(),
+            // Either the stream was cancelled before it started (the server may have ignored the
+            // early cancel), or this is a unary call, which cannot accept a stream.
             None => {
                 self.wire.push(FrameKind::Cancel, id, Bytes::new());
-                self.answered(id, Waiter::complete);
+                self.complete_call(id, CallWaiter::finish_stream);
             }
         }
     }
 
-    fn stream_item(&self, id: u64, body: Bytes) -> Result<(), CloseReason> {
-        let inbox = match self.table.lock().pending.get_mut(id) {
-            Some(Entry {
-                waiter: Waiter::Stream(inbox),
+    fn on_stream_item(&self, id: u64, body: Bytes) -> Result<(), CloseReason> {
+        let inbox = match self.state.lock().pending.get_mut(id) {
+            Some(PendingCall {
+                waiter: CallWaiter::Stream(inbox),
                 deadline: None,
             }) => inbox.clone(),
-            Some(_) => return Err(CloseReason::Unexpected("an item of what is no stream")),
-            // Cancelled; the peer will know soon.
+            Some(_) => {
+                return Err(CloseReason::Unexpected(
+                    "stream item for a request that is not an open stream",
+                ));
+            }
+            // The stream was cancelled, and the peer has not seen the cancel yet.
             None => return Ok(()),
         };
         inbox
-            .item(body)
-            .map_err(|_| CloseReason::Unexpected("more of a stream than was granted"))
+            .push_item(body)
+            .map_err(|_| CloseReason::Unexpected("stream exceeded its flow-control window"))
     }
 
     fn remote_error(&self, header: &FrameHeader, body: &[u8]) -> Error {
@@ -95,13 +99,13 @@ impl ClientConn {
         }
     }
 
-    fn goodbye(&self) {
+    fn on_goodbye(&self) {
         {
-            let mut table = self.table.lock();
-            if let Phase::Open { since, .. } = table.phase {
-                table.phase = Phase::Leaving { since };
+            let mut table = self.state.lock();
+            if let ConnPhase::Open { since, .. } = table.phase {
+                table.phase = ConnPhase::Draining { since };
             }
         }
-        self.leave_when_idle();
+        self.close_if_drained();
     }
 }

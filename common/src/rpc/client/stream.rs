@@ -1,7 +1,8 @@
-//! Reading a stream.
+//! The client side of a response stream, with credit-based flow control.
 //!
-//! Items wait in an [`Inbox`] until they are polled for. It never holds more than the window and one item: the peer
-//! may send only what was granted, and more is granted as items are taken out.
+//! Items are buffered in a [`StreamInbox`] until they are polled. It never holds more than the
+//! window plus one item, because the peer may send only as much as it has credit for, and credit is
+//! granted as items are consumed.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,67 +14,68 @@ use futures::Stream;
 use parking_lot::Mutex;
 
 use super::conn::ClientConn;
-use super::link::Link;
-use super::pending::{NewCall, Outcome, Waiter};
+use super::link::PeerLink;
+use super::pending::{CallWaiter, NewCall, RpcResult};
 use crate::env::clock::Instant;
 use crate::rpc::error::Error;
 use crate::rpc::frame::{HEADER_LEN, STREAM_WINDOW};
 
-/// Consumed bytes are granted back when they are this many.
-const GRANT_BYTES: usize = STREAM_WINDOW / 2;
+/// Credit is returned to the peer once this many bytes have been consumed.
+const GRANT_THRESHOLD_BYTES: usize = STREAM_WINDOW / 2;
 
-/// An item shorter than this is copied. What waits would keep all of the buffer it was read with (64 KiB), and counts for its own length alone.
-const COPIED_BYTES: usize = 16 * 1024;
+/// Items shorter than this are copied. Otherwise a buffered item would pin its whole read buffer
+/// (64 KiB) while counting only its own length against the window.
+const COPY_THRESHOLD_BYTES: usize = 16 * 1024;
 
-/// Where the task that reads the connection leaves what belongs to a stream.
+/// The receive buffer of one stream, filled by the connection's reader task.
 #[derive(Debug)]
-pub(super) struct Inbox(Mutex<State>);
+pub(super) struct StreamInbox(Mutex<StreamInboxState>);
 
 #[derive(Debug)]
-struct State {
-    begun: bool,
+struct StreamInboxState {
+    started: bool,
     items: VecDeque<Bytes>,
-    /// How the stream ended, once it did; reported after the items.
+    /// The stream's final status, once it has ended. Reported after the buffered items.
     end: Option<Result<(), Error>>,
-    /// Bytes that the peer may still send; the last item may overdraw it.
-    granted: i64,
-    /// Bytes consumed and not granted back yet.
+    /// Bytes that the peer may still send. The last item may make this negative.
+    credit: i64,
+    /// Bytes consumed but not yet returned as credit.
     consumed: usize,
     waker: Option<Waker>,
 }
 
-/// The next item, and how many bytes to grant for what was consumed.
-type Taken = (Result<Bytes, Error>, Option<u32>);
+/// The next item, and the credit in bytes to grant to the peer, if any.
+type ItemAndCredit = (Result<Bytes, Error>, Option<u32>);
 
-/// The peer sent more of a stream than it was granted.
+/// The peer exceeded the stream's flow-control window.
 #[derive(Debug)]
-pub(super) struct Overrun;
+pub(super) struct WindowExceeded;
 
-impl Inbox {
+impl StreamInbox {
     fn new() -> Self {
-        Self(Mutex::new(State {
-            begun: false,
+        Self(Mutex::new(StreamInboxState {
+            started: false,
             items: VecDeque::new(),
             end: None,
-            granted: STREAM_WINDOW as i64,
+            credit: STREAM_WINDOW as i64,
             consumed: 0,
             waker: None,
         }))
     }
 
-    /// The peer begins the stream.
-    pub(super) fn begin(&self) {
-        self.change(|state| state.begun = true);
+    /// Marks the stream as started by the peer.
+    pub(super) fn start(&self) {
+        self.update(|state| state.started = true);
     }
 
-    /// An item arrived.
-    pub(super) fn item(&self, body: Bytes) -> Result<(), Overrun> {
-        self.change(|state| {
-            if state.granted <= 0 {
-                return Err(Overrun);
+    /// Buffers an item. Fails if the peer has no credit left.
+    pub(super) fn push_item(&self, body: Bytes) -> Result<(), WindowExceeded> {
+        self.update(|state| {
+            if state.credit <= 0 {
+                return Err(WindowExceeded);
             }
-            state.granted -= cost(&body) as i64;
-            state.items.push_back(if body.len() < COPIED_BYTES {
+            state.credit -= window_cost(&body) as i64;
+            state.items.push_back(if body.len() < COPY_THRESHOLD_BYTES {
                 Bytes::copy_from_slice(&body)
             } else {
                 body
@@ -82,37 +84,37 @@ impl Inbox {
         })
     }
 
-    /// The peer ended the stream, and it is complete.
+    /// Marks the stream as successfully completed.
     pub(super) fn complete(&self) {
-        self.change(|state| state.end = Some(Ok(())));
+        self.update(|state| state.end = Some(Ok(())));
     }
 
-    /// The stream ends with an error, or is one answer.
-    pub(super) fn finish(&self, outcome: Outcome) {
-        self.change(|state| {
-            state.begun |= outcome.is_ok();
-            state.end = Some(outcome.map(|body| state.items.push_back(body)));
+    /// Ends the stream with an error, or with a unary response as its only item.
+    pub(super) fn finish(&self, result: RpcResult) {
+        self.update(|state| {
+            state.started |= result.is_ok();
+            state.end = Some(result.map(|body| state.items.push_back(body)));
         });
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let (changed, waker) = {
+    fn update<T>(&self, mutate: impl FnOnce(&mut StreamInboxState) -> T) -> T {
+        let (result, waker) = {
             let mut state = self.0.lock();
-            (change(&mut state), state.waker.take())
+            (mutate(&mut state), state.waker.take())
         };
         if let Some(waker) = waker {
             waker.wake();
         }
-        changed
+        result
     }
 
     fn is_ended(&self) -> bool {
         self.0.lock().end.is_some()
     }
 
-    fn poll_begun(&self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_started(&self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         let mut state = self.0.lock();
-        if state.begun {
+        if state.started {
             return Poll::Ready(Ok(()));
         }
         match state.end.clone() {
@@ -121,15 +123,16 @@ impl Inbox {
         }
     }
 
-    fn poll_item(&self, context: &mut Context<'_>) -> Poll<Option<Taken>> {
+    fn poll_item(&self, context: &mut Context<'_>) -> Poll<Option<ItemAndCredit>> {
         let mut state = self.0.lock();
         if let Some(body) = state.items.pop_front() {
-            state.consumed += cost(&body);
-            let grant = (state.consumed >= GRANT_BYTES && state.end.is_none()).then(|| {
-                let bytes = std::mem::take(&mut state.consumed);
-                state.granted += bytes as i64;
-                bytes as u32
-            });
+            state.consumed += window_cost(&body);
+            let grant =
+                (state.consumed >= GRANT_THRESHOLD_BYTES && state.end.is_none()).then(|| {
+                    let bytes = std::mem::take(&mut state.consumed);
+                    state.credit += bytes as i64;
+                    bytes as u32
+                });
             return Poll::Ready(Some((Ok(body), grant)));
         }
         match &mut state.end {
@@ -142,7 +145,7 @@ impl Inbox {
     }
 }
 
-impl State {
+impl StreamInboxState {
     fn wait<T>(&mut self, context: &mut Context<'_>) -> Poll<T> {
         match &mut self.waker {
             Some(waker) => waker.clone_from(context.waker()),
@@ -152,24 +155,30 @@ impl State {
     }
 }
 
-/// What an item takes of the window. Its header counts, so that empty items are bounded too.
-fn cost(body: &Bytes) -> usize {
+/// Returns the bytes that an item counts against the window. The header is included, so that empty
+/// items are limited too.
+fn window_cost(body: &Bytes) -> usize {
     HEADER_LEN + body.len()
 }
 
-/// Sends the request for a stream.
-pub(super) fn open(link: &Arc<Link>, method: u16, body: Bytes, deadline: Instant) -> OpenStream {
-    let inbox = Arc::new(Inbox::new());
-    let origin = link.submit(NewCall {
+/// Sends the request that opens a stream.
+pub(super) fn open(
+    link: &Arc<PeerLink>,
+    method: u16,
+    body: Bytes,
+    deadline: Instant,
+) -> OpenStream {
+    let inbox = Arc::new(StreamInbox::new());
+    let request = link.submit(NewCall {
         method,
         body,
         deadline,
-        waiter: Waiter::Stream(inbox.clone()),
+        waiter: CallWaiter::Stream(inbox.clone()),
     });
-    OpenStream(Some(ResponseStream { inbox, origin }))
+    OpenStream(Some(ResponseStream { inbox, request }))
 }
 
-/// A stream that is being opened: answers when the peer has begun it, or with the reason why not.
+/// A future that resolves when the peer starts the stream or opening it fails.
 #[must_use = "dropping it cancels the stream"]
 #[derive(Debug)]
 pub struct OpenStream(Option<ResponseStream>);
@@ -181,8 +190,8 @@ impl Future for OpenStream {
         let Some(stream) = self.0.as_ref() else {
             return Poll::Pending;
         };
-        let begun = std::task::ready!(stream.inbox.poll_begun(context));
-        match (begun, self.0.take()) {
+        let started = std::task::ready!(stream.inbox.poll_started(context));
+        match (started, self.0.take()) {
             (Ok(()), Some(stream)) => Poll::Ready(Ok(stream)),
             (Err(error), _) => Poll::Ready(Err(error)),
             (Ok(()), None) => Poll::Pending,
@@ -190,14 +199,15 @@ impl Future for OpenStream {
     }
 }
 
-/// The items of a stream, in order. It ends after the last one, or with an error: an end without error means that
-/// nothing is missing. Dropping it tells the peer to stop.
+/// The items of a streaming response, in order. The stream ends after the last item or with an
+/// error; an end without an error means that no item is missing. Dropping it cancels the stream on
+/// the peer.
 #[must_use = "dropping it cancels the stream"]
 #[derive(Debug)]
 pub struct ResponseStream {
-    inbox: Arc<Inbox>,
-    /// The connection and the request, if it was sent.
-    origin: Option<(Arc<ClientConn>, u64)>,
+    inbox: Arc<StreamInbox>,
+    /// The connection and request ID, if the request was submitted.
+    request: Option<(Arc<ClientConn>, u64)>,
 }
 
 impl Stream for ResponseStream {
@@ -206,7 +216,7 @@ impl Stream for ResponseStream {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let next = std::task::ready!(self.inbox.poll_item(context));
         Poll::Ready(next.map(|(item, grant)| {
-            if let (Some(bytes), Some((conn, id))) = (grant, &self.origin) {
+            if let (Some(bytes), Some((conn, id))) = (grant, &self.request) {
                 conn.grant(*id, bytes);
             }
             item
@@ -216,7 +226,7 @@ impl Stream for ResponseStream {
 
 impl Drop for ResponseStream {
     fn drop(&mut self) {
-        if let Some((conn, id)) = &self.origin
+        if let Some((conn, id)) = &self.request
             && !self.inbox.is_ended()
         {
             conn.cancel(*id);
@@ -233,52 +243,58 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_sends_more_than_granted_is_found_out() {
-        let inbox = Inbox::new();
+    fn exceeding_the_window_is_detected() {
+        let inbox = StreamInbox::new();
         let item = Bytes::from(vec![0; STREAM_WINDOW]);
-        assert!(inbox.item(item.clone()).is_ok());
-        assert!(inbox.item(item).is_err());
+        assert!(inbox.push_item(item.clone()).is_ok());
+        assert!(inbox.push_item(item).is_err());
     }
 
     #[test]
-    fn a_small_item_that_waits_does_not_keep_what_was_read_with_it() {
-        let (inbox, buffer) = (Inbox::new(), Bytes::from(vec![0; 64 * 1024]));
-        inbox.item(buffer.slice(..100)).expect("within the window");
+    fn small_item_does_not_pin_the_read_buffer() {
+        let (inbox, buffer) = (StreamInbox::new(), Bytes::from(vec![0; 64 * 1024]));
+        inbox
+            .push_item(buffer.slice(..100))
+            .expect("within the window");
         assert!(buffer.is_unique());
     }
 
     #[test]
-    fn what_is_consumed_is_granted_back_in_lots() {
-        let inbox = Inbox::new();
+    fn credit_is_granted_in_batches() {
+        let inbox = StreamInbox::new();
         let third = Bytes::from(vec![0; STREAM_WINDOW / 3]);
         for _ in 0..3 {
-            inbox.item(third.clone()).expect("within the window");
+            inbox.push_item(third.clone()).expect("within the window");
         }
         let mut granted = Vec::new();
         for _ in 0..3 {
             let Poll::Ready(Some((Ok(_), grant))) = inbox.poll_item(&mut context()) else {
-                panic!("an item")
+                panic!("expected an item")
             };
             granted.push(grant);
         }
         assert_eq!(
             granted,
-            [None, Some(2 * (HEADER_LEN + STREAM_WINDOW / 3) as u32), None]
+            [
+                None,
+                Some(2 * (HEADER_LEN + STREAM_WINDOW / 3) as u32),
+                None
+            ]
         );
         assert!(inbox.poll_item(&mut context()).is_pending());
     }
 
     #[test]
-    fn the_error_comes_after_the_items_and_once() {
-        let inbox = Inbox::new();
-        inbox.begin();
+    fn error_is_reported_once_after_the_items() {
+        let inbox = StreamInbox::new();
+        inbox.start();
         inbox
-            .item(Bytes::from_static(b"item"))
+            .push_item(Bytes::from_static(b"item"))
             .expect("within the window");
         inbox.finish(Err(Error::Closed));
         let next = || match inbox.poll_item(&mut context()) {
             Poll::Ready(next) => next.map(|(item, _)| item),
-            Poll::Pending => panic!("the stream has ended"),
+            Poll::Pending => panic!("the stream must have ended"),
         };
         assert_eq!(next(), Some(Ok(Bytes::from_static(b"item"))));
         assert_eq!(next(), Some(Err(Error::Closed)));

@@ -1,4 +1,4 @@
-//! One connection of a server, from hello to goodbye.
+//! The lifecycle of one server connection, from handshake to close.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,218 +14,249 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-use super::reply::{Flow, Reply};
-use super::{Arrival, ConnId, Context, Request};
+use super::reply::{Reply, StreamCredit};
+use super::{ConnId, PendingConn, Request, ServerContext};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::rpc::conn::{Endpoint, Ends, FrameReader, Wire};
+use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire};
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
-use crate::rpc::handshake::{PeerInfo, Role, admit};
+use crate::rpc::handshake::{PeerInfo, Role, check_cluster_id};
 use crate::rpc::tcp::TcpStream;
 use crate::security::tls::identity::Error as IdentityError;
-use crate::security::tls::socket::{Reading, Side, Socket, Writing};
-use crate::security::tls::{Identity, socket};
+use crate::security::tls::socket::{ListenerKind, Socket, SocketReader, SocketWriter};
+use crate::security::tls::{CertIdentity, socket};
 
 /// Serves one accepted socket until either side closes it.
 pub(super) async fn run(
-    context: Arc<Context>,
+    context: Arc<ServerContext>,
     id: ConnId,
-    Arrival { socket, addr, place }: Arrival,
+    PendingConn { socket, addr, slot }: PendingConn,
     stopping: CancellationToken,
 ) {
-    let entry = tokio::select! {
+    let handshake_result = tokio::select! {
         biased;
         () = stopping.cancelled() => return,
-        entry = clock::timeout(context.config.hello_timeout, enter(&context, socket, addr)) => entry,
-        () = place.lost().cancelled() => {
-            return tracing::debug!(%addr, "connection closed: others came before the hello did");
+        handshake_result = clock::timeout(context.config.hello_timeout, establish(&context, socket, addr)) => handshake_result,
+        () = slot.evicted().cancelled() => {
+            return tracing::debug!(%addr, "connection closed: evicted by newer connections before \
+                the handshake");
         }
     };
-    // No stranger any more, or gone.
-    drop(place);
-    let Entered {
+    // The handshake has succeeded or failed, so release its slot.
+    drop(slot);
+    let EstablishedConn {
         reader,
         writer,
         peer,
-        proven,
-        seat: _seat,
-    } = match entry {
-        Ok(Ok(entered)) => entered,
-        Ok(Err(GreetError::Closed(CloseReason::PeerLeft | CloseReason::Io(_)))) => {
-            return tracing::debug!(%addr, "connection closed before the hello");
+        authenticated,
+        permit: _permit,
+    } = match handshake_result {
+        Ok(Ok(established)) => established,
+        Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
+            return tracing::debug!(%addr, "connection closed before the handshake");
         }
-        Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection refused"),
-        Err(_) => return tracing::debug!(%addr, "connection closed: no hello came"),
+        Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection rejected"),
+        Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };
-    let session = Session::begin(ServerConn::new(context, id, peer, proven), writer);
+    let session = ServerSession::start(ServerConn::new(context, id, peer, authenticated), writer);
     session.serve(reader, stopping).await;
 }
 
-/// A connection whose peer was let in.
-struct Entered {
-    reader: FrameReader<Reading>,
-    writer: Writing,
+/// A connection that has completed the handshake.
+struct EstablishedConn {
+    reader: FrameReader<SocketReader>,
+    writer: SocketWriter,
     peer: Arc<PeerInfo>,
-    /// Whether the peer has proved its role.
-    proven: bool,
-    /// Its place, as long as the connection lasts.
-    seat: OwnedSemaphorePermit,
+    /// True if a certificate authenticated the peer's role.
+    authenticated: bool,
+    /// The connection slot, held until the connection closes.
+    permit: OwnedSemaphorePermit,
 }
 
-/// Secures the connection and exchanges hellos. Boxed here, out of line: a handshake takes far more of the stack than a connection's
-/// requests, which would else lie below it.
+/// Performs the TLS and RPC handshakes. Boxed and not inlined, because a handshake needs far more
+/// stack than request handling, which would otherwise run below that large stack frame.
 #[inline(never)]
-fn enter(
-    context: &Context,
+fn establish(
+    context: &ServerContext,
     socket: TcpStream,
     addr: SocketAddr,
-) -> BoxFuture<'_, Result<Entered, GreetError>> {
+) -> BoxFuture<'_, Result<EstablishedConn, HandshakeError>> {
     Box::pin(async move {
         socket.set_nodelay(true).map_err(CloseReason::from)?;
-        let (socket, identity) = Socket::accept(socket, context.config.tls.as_ref(), Side::Rpc).await?;
+        let (socket, identity) =
+            Socket::accept(socket, context.config.tls.as_ref(), ListenerKind::Rpc).await?;
         let (reader, mut writer) = socket.split();
         let mut reader = FrameReader::new(reader);
-        let (peer, seat) = greet(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
-        Ok(Entered {
+        let (peer, permit) =
+            exchange_hellos(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
+        Ok(EstablishedConn {
             reader,
             writer,
             peer: Arc::new(peer),
-            proven: identity.is_some(),
-            seat,
+            authenticated: identity.is_some(),
+            permit,
         })
     })
 }
 
-/// Why a peer was not let in.
+/// The reason a handshake failed.
 #[derive(Debug, thiserror::Error)]
-enum GreetError {
+enum HandshakeError {
     #[error(transparent)]
     Closed(#[from] CloseReason),
     #[error(transparent)]
-    Insecure(#[from] socket::Error),
+    Tls(#[from] socket::Error),
     #[error("{message} ({code:?})")]
-    Refused { code: ErrorCode, message: String },
+    Rejected { code: ErrorCode, message: String },
 }
 
-/// Reads the hello and answers it: with a welcome, or with the reason for refusing.
-async fn greet<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
-    context: &Context,
+/// Reads the `Hello` and responds with a `Welcome` or with the reason for rejecting it.
+async fn exchange_hellos<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    context: &ServerContext,
     reader: &mut FrameReader<R>,
     writer: &mut W,
-    (addr, identity): (SocketAddr, Option<&Identity>),
-) -> Result<(PeerInfo, OwnedSemaphorePermit), GreetError> {
+    (addr, identity): (SocketAddr, Option<&CertIdentity>),
+) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
     let hello = reader.next().await?;
-    let verdict = judge(context, &hello, addr)
-        .and_then(|peer| prove(peer, identity))
-        .and_then(|peer| seat(context, peer));
-    let (kind, body) = match &verdict {
+    let result = validate_hello(context, &hello, addr)
+        .and_then(|peer| verify_certificate(peer, identity))
+        .and_then(|peer| acquire_conn_slot(context, peer));
+    let (kind, body) = match &result {
         Ok(_) => (FrameKind::Welcome, context.config.identity.encode()),
-        Err(GreetError::Refused { code, message }) => (FrameKind::Error, code.encode(message)),
-        Err(GreetError::Closed(_) | GreetError::Insecure(_)) => return verdict,
+        Err(HandshakeError::Rejected { code, message }) => (FrameKind::Error, code.encode(message)),
+        Err(HandshakeError::Closed(_) | HandshakeError::Tls(_)) => return result,
     };
     let header = FrameHeader::new(kind, 0, context.config.cluster.get());
-    let mut answer = BytesMut::new();
-    Frame { header, body }.encode_into(&mut answer);
-    writer.write_all(&answer).await.map_err(CloseReason::from)?;
-    reader.trust();
-    verdict
+    let mut response = BytesMut::new();
+    Frame { header, body }.encode_into(&mut response);
+    writer
+        .write_all(&response)
+        .await
+        .map_err(CloseReason::from)?;
+    reader.allow_large_bodies();
+    result
 }
 
-fn judge(context: &Context, hello: &Frame, addr: SocketAddr) -> Result<PeerInfo, GreetError> {
+fn validate_hello(
+    context: &ServerContext,
+    hello: &Frame,
+    addr: SocketAddr,
+) -> Result<PeerInfo, HandshakeError> {
     if hello.header.kind != FrameKind::Hello {
-        return Err(CloseReason::Unexpected("the first frame is no hello").into());
+        return Err(CloseReason::Unexpected("expected a Hello as the first frame").into());
     }
     let (ours, theirs) = (context.config.cluster.get(), hello.header.cluster_id);
-    let peer = PeerInfo::decode(&hello.body, theirs, Some(addr)).map_err(|error| GreetError::Refused {
-        code: ErrorCode::BadHello,
-        message: error.to_string(),
+    let peer = PeerInfo::decode(&hello.body, theirs, Some(addr)).map_err(|error| {
+        HandshakeError::Rejected {
+            code: ErrorCode::BadHello,
+            message: error.to_string(),
+        }
     })?;
-    admit(ours, theirs, context.config.accept_unknown_cluster).map_err(|code| GreetError::Refused {
-        code,
-        message: format!(
-            "{:?} {:?} is of cluster {theirs}, this process of {ours}",
-            peer.role, peer.name
-        ),
+    check_cluster_id(ours, theirs, context.config.accept_unknown_cluster).map_err(|code| {
+        HandshakeError::Rejected {
+            code,
+            message: format!(
+                "{:?} {:?} belongs to cluster {theirs}, but this process belongs to cluster {ours}",
+                peer.role, peer.name
+            ),
+        }
     })?;
     Ok(peer)
 }
 
-/// Holds a peer to its certificate, where it has shown one.
-fn prove(peer: PeerInfo, identity: Option<&Identity>) -> Result<PeerInfo, GreetError> {
-    let refused = |error: IdentityError| GreetError::Refused {
+/// Checks the peer's claimed identity against its certificate, if it presented one.
+fn verify_certificate(
+    peer: PeerInfo,
+    identity: Option<&CertIdentity>,
+) -> Result<PeerInfo, HandshakeError> {
+    let forbidden = |error: IdentityError| HandshakeError::Rejected {
         code: ErrorCode::Forbidden,
         message: error.to_string(),
     };
     if let Some(identity) = identity {
         identity
             .check_claim(peer.role, &peer.name, peer.cluster_id)
-            .map_err(refused)?;
+            .map_err(forbidden)?;
     }
     Ok(peer)
 }
 
-/// Gives a peer a place among its like: however many routers there are, they keep no store away from the others of its ranges.
-fn seat(context: &Context, peer: PeerInfo) -> Result<(PeerInfo, OwnedSemaphorePermit), GreetError> {
-    let places = match peer.role {
-        Role::Placement | Role::Store => &context.members,
-        Role::Router | Role::Admin => &context.callers,
+/// Acquires a connection slot for the peer's class. The classes are separate so that no number of
+/// routers can prevent stores from connecting to each other.
+fn acquire_conn_slot(
+    context: &ServerContext,
+    peer: PeerInfo,
+) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
+    let slots = match peer.role {
+        Role::Placement | Role::Store => &context.member_slots,
+        Role::Router | Role::Admin => &context.client_slots,
     };
-    match places.clone().try_acquire_owned() {
-        Ok(place) => Ok((peer, place)),
-        Err(_) => Err(GreetError::Refused {
+    match slots.clone().try_acquire_owned() {
+        Ok(permit) => Ok((peer, permit)),
+        Err(_) => Err(HandshakeError::Rejected {
             code: ErrorCode::Overloaded,
-            message: format!("there are too many connections for another {:?}'s", peer.role),
+            message: format!("connection limit reached for role {:?}", peer.role),
         }),
     }
 }
 
-/// The serving side of one connection.
+/// The server side of one connection.
 pub(super) struct ServerConn {
     pub(super) wire: Wire,
     id: ConnId,
     peer: Arc<PeerInfo>,
-    context: Arc<Context>,
-    /// Requests without an answer yet, and the bytes of their bodies.
+    context: Arc<ServerContext>,
+    /// Number of in-flight requests. `request_bytes` is the total size of their bodies.
     requests: AtomicUsize,
     request_bytes: AtomicUsize,
-    streams: Mutex<HashMap<u64, Arc<Flow>>>,
-    /// Set when the server shuts down: no new requests.
-    leaving: AtomicBool,
-    proven: bool,
+    streams: Mutex<HashMap<u64, Arc<StreamCredit>>>,
+    /// Set when the server shuts down. New requests are then rejected.
+    draining: AtomicBool,
+    authenticated: bool,
 }
 
 impl ServerConn {
-    fn new(context: Arc<Context>, id: ConnId, peer: Arc<PeerInfo>, proven: bool) -> Self {
+    fn new(
+        context: Arc<ServerContext>,
+        id: ConnId,
+        peer: Arc<PeerInfo>,
+        authenticated: bool,
+    ) -> Self {
         let config = &context.config;
         Self {
-            wire: Wire::new(config.cluster.clone(), config.stream_bound, config.outbound_bound),
+            wire: Wire::new(
+                config.cluster.clone(),
+                config.outbound_soft_limit,
+                config.outbound_hard_limit,
+            ),
             id,
             peer,
             requests: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             streams: Mutex::default(),
-            leaving: AtomicBool::new(false),
-            proven,
+            draining: AtomicBool::new(false),
+            authenticated,
             context,
         }
     }
 
-    /// A request of `bytes` was answered.
+    /// Removes a completed request with a body of `bytes` from the in-flight counts.
     pub(super) fn request_done(&self, bytes: usize) {
         self.requests.fetch_sub(1, Ordering::Relaxed);
         self.request_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Makes a stream known, so that its reader can grant and cancel.
+    /// Registers a stream, so that the client's credit and cancel frames reach it.
     pub(super) fn open_stream(
         &self,
         request_id: u64,
-        flow: &Arc<Flow>,
+        flow: &Arc<StreamCredit>,
     ) -> Result<(), (ErrorCode, &'static str)> {
         let mut streams = self.streams.lock();
-        // Both are checked under the lock that whoever ends all streams takes after setting them.
-        if self.leaving.load(Ordering::Acquire) || self.wire.outbound.closed().is_cancelled() {
+        // Shutdown and close set these flags before they take this lock to end all streams, so
+        // checking under the lock cannot leak a stream.
+        if self.draining.load(Ordering::Acquire) || self.wire.outbound.closed().is_cancelled() {
             return Err((ErrorCode::Abandoned, "the server is shutting down"));
         }
         if streams.len() >= self.context.config.max_streams {
@@ -237,41 +268,57 @@ impl ServerConn {
         Ok(())
     }
 
-    /// The stream has ended on this side.
-    pub(super) fn forget_stream(&self, request_id: u64) {
+    /// Unregisters a stream that the server has ended.
+    pub(super) fn remove_stream(&self, request_id: u64) {
         self.streams.lock().remove(&request_id);
     }
 
-    /// Whether a request may be handed to the service.
-    fn admit_request(&self, header: &FrameHeader, body_len: usize) -> Result<(), (ErrorCode, String)> {
+    /// Checks that a request may be passed to the service.
+    fn admit_request(
+        &self,
+        header: &FrameHeader,
+        body_len: usize,
+    ) -> Result<(), (ErrorCode, String)> {
         let config = &self.context.config;
         let ours = config.cluster.get();
-        admit(ours, header.cluster_id, config.accept_unknown_cluster).map_err(|code| {
-            (
-                code,
-                format!("request of cluster {} at one of {ours}", header.cluster_id),
-            )
-        })?;
-        if self.leaving.load(Ordering::Acquire) {
-            return Err((ErrorCode::ShuttingDown, "the server is shutting down".to_owned()));
+        check_cluster_id(ours, header.cluster_id, config.accept_unknown_cluster).map_err(
+            |code| {
+                (
+                    code,
+                    format!(
+                        "request is from cluster {}, but this process belongs to cluster {ours}",
+                        header.cluster_id
+                    ),
+                )
+            },
+        )?;
+        if self.draining.load(Ordering::Acquire) {
+            return Err((
+                ErrorCode::ShuttingDown,
+                "the server is shutting down".to_owned(),
+            ));
         }
-        if self.proven && !(config.permits)(self.peer.role, header.method) {
+        if self.authenticated && !(config.is_method_allowed)(self.peer.role, header.method) {
             let (role, name, method) = (self.peer.role, &self.peer.name, header.method);
-            tracing::warn!(?role, name, method, addr = ?self.peer.addr, "request refused: the role may not make it");
-            let message = format!("a {role:?} may not call method {method:#06x} here");
+            tracing::warn!(?role, name, method, addr = ?self.peer.addr, "request rejected: role \
+                may not call this method");
+            let message = format!("role {role:?} may not call method {method:#06x} on this server");
             return Err((ErrorCode::Forbidden, message));
         }
         let requests = self.requests.load(Ordering::Relaxed);
         let bytes = self.request_bytes.load(Ordering::Relaxed);
         let fits = requests == 0 || bytes + body_len <= config.max_request_bytes;
         if requests >= config.max_requests || !fits {
-            let message = format!("{requests} requests of {bytes} bytes are in flight on this connection");
+            let message = format!(
+                "too many in-flight requests on this connection: {requests} requests totalling \
+                 {bytes} bytes"
+            );
             return Err((ErrorCode::Overloaded, message));
         }
         Ok(())
     }
 
-    fn request(self: &Arc<Self>, frame: Frame, arrived: Instant) {
+    fn on_request(self: &Arc<Self>, frame: Frame, arrived: Instant) {
         let Frame { header, body } = frame;
         if let Err((code, message)) = self.admit_request(&header, body.len()) {
             return self
@@ -280,32 +327,32 @@ impl ServerConn {
         }
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.request_bytes.fetch_add(body.len(), Ordering::Relaxed);
-        let left = Duration::from_millis(u64::from(header.deadline_ms));
+        let timeout = Duration::from_millis(u64::from(header.deadline_ms));
         let reply = Reply::new(self.clone(), header.request_id, body.len());
         let request = Request {
             conn: self.id,
             peer: self.peer.clone(),
             method: header.method,
             arrived,
-            deadline: (!left.is_zero()).then(|| arrived + left),
+            deadline: (!timeout.is_zero()).then(|| arrived + timeout),
             body,
         };
         self.context.service.call(request, reply);
     }
 
-    fn credit(&self, request_id: u64, mut body: &[u8]) -> Result<(), CloseReason> {
+    fn on_credit(&self, request_id: u64, mut body: &[u8]) -> Result<(), CloseReason> {
         let bytes = body
             .try_get_u32()
-            .map_err(|_| CloseReason::Unexpected("a credit without an amount"))?;
+            .map_err(|_| CloseReason::Unexpected("credit frame has no amount"))?;
         if let Some(flow) = self.streams.lock().get(&request_id) {
             flow.grant(bytes);
         }
         Ok(())
     }
 
-    /// Tells the peer that the server is leaving and ends its streams. Requests in flight go on.
-    fn say_goodbye(&self) {
-        self.leaving.store(true, Ordering::Release);
+    /// Ends all streams and sends `Goodbye`. In-flight requests continue.
+    fn start_drain(&self) {
+        self.draining.store(true, Ordering::Release);
         let streams = std::mem::take(&mut *self.streams.lock());
         for (request_id, flow) in streams {
             if flow.close() {
@@ -326,42 +373,50 @@ impl fmt::Debug for ServerConn {
     }
 }
 
-/// A connection being served. Dropped, it ends the connection's streams and tells the service, however it came to
-/// its end.
-struct Session(Arc<ServerConn>);
+/// A connection being served. On drop, it ends the connection's streams and notifies the service,
+/// regardless of why the connection closed.
+struct ServerSession(Arc<ServerConn>);
 
-impl Session {
-    /// Begins to write to the peer. What happens once is out of line: see [`enter`].
+impl ServerSession {
+    /// Spawns the writer task. This runs once and is kept out of line; see [`establish`].
     #[inline(never)]
-    fn begin(conn: ServerConn, writer: Writing) -> Self {
+    fn start(conn: ServerConn, writer: SocketWriter) -> Self {
         let conn = Arc::new(conn);
         let session = Self(conn.clone());
         tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
         session
     }
 
-    /// What may end the connection besides the peer.
+    /// Returns the futures that can close the connection locally.
     #[inline(never)]
-    fn ends(&self, stopping: CancellationToken) -> Ends<'_> {
+    fn close_signals(&self, stopping: CancellationToken) -> CloseSignals<'_> {
         let conn = &self.0;
         let config = &conn.context.config;
-        let ends = Ends::new();
-        ends.push(Box::pin(conn.wire.closed()));
-        ends.push(Box::pin(conn.wire.keep_alive(config.keep_alive)));
-        ends.push(Box::pin(async move {
+        let close_signals = CloseSignals::new();
+        close_signals.push(Box::pin(conn.wire.closed()));
+        close_signals.push(Box::pin(conn.wire.keep_alive(config.keep_alive)));
+        close_signals.push(Box::pin(async move {
             stopping.cancelled().await;
-            conn.say_goodbye();
-            // The peer closes when it has all its answers.
-            clock::sleep(config.grace).await;
+            conn.start_drain();
+            // The peer closes the connection once it has received all its responses.
+            clock::sleep(config.shutdown_grace).await;
             CloseReason::Local
         }));
-        ends
+        close_signals
     }
 
-    /// Reads until the peer leaves, breaks the protocol or falls silent, or until the server has shut down.
-    async fn serve<R: AsyncRead + Unpin>(&self, mut reader: FrameReader<R>, stopping: CancellationToken) {
+    /// Reads frames until the peer disconnects, violates the protocol or stops responding, or the
+    /// server has shut down.
+    async fn serve<R: AsyncRead + Unpin>(
+        &self,
+        mut reader: FrameReader<R>,
+        stopping: CancellationToken,
+    ) {
         let conn = &self.0;
-        let reason = conn.wire.carry(&mut reader, self, self.ends(stopping)).await;
+        let reason = conn
+            .wire
+            .read_until_closed(&mut reader, self, self.close_signals(stopping))
+            .await;
         let peer = &conn.peer;
         if reason.is_violation() {
             tracing::warn!(role = ?peer.role, name = peer.name, addr = ?peer.addr, %reason, "connection closed");
@@ -372,30 +427,30 @@ impl Session {
     }
 }
 
-impl Endpoint for Session {
-    fn frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason> {
+impl FrameHandler for ServerSession {
+    fn handle_frame(&self, frame: Frame, arrived: Instant) -> Result<(), CloseReason> {
         let request_id = frame.header.request_id;
         match frame.header.kind {
-            FrameKind::Request => self.0.request(frame, arrived),
-            FrameKind::Credit => self.0.credit(request_id, &frame.body)?,
+            FrameKind::Request => self.0.on_request(frame, arrived),
+            FrameKind::Credit => self.0.on_credit(request_id, &frame.body)?,
             FrameKind::Cancel => {
                 if let Some(flow) = self.0.streams.lock().remove(&request_id) {
                     flow.close();
                 }
             }
-            _ => self.0.wire.common_frame(&frame)?,
+            _ => self.0.wire.handle_common_frame(&frame)?,
         }
         Ok(())
     }
 
-    fn read_done(&self) {
+    fn on_read_complete(&self) {
         self.0.context.service.flush(self.0.id);
     }
 }
 
-impl Drop for Session {
+impl Drop for ServerSession {
     fn drop(&mut self) {
-        // Whoever opens a stream from here on finds the connection closed.
+        // Close first, so that any later attempt to open a stream fails.
         self.0.wire.outbound.close(CloseReason::Local);
         let streams = std::mem::take(&mut *self.0.streams.lock());
         for flow in streams.into_values() {

@@ -1,4 +1,5 @@
-//! The serving side: a listener, a task that reads for each connection, and a [`Service`] that answers.
+//! The RPC server: a listener, one reader task per connection, and a [`Service`] that handles
+//! requests.
 
 mod conn;
 mod reply;
@@ -15,155 +16,170 @@ use tokio_util::task::TaskTracker;
 
 pub use self::reply::{Closed, Reply, StreamReply, TrySendError};
 use super::conn::KeepAlive;
-use super::conn_limiter::{Place, Places};
+use super::conn_limiter::{ConnLimiter, ConnSlot};
 use super::handshake::{ClusterIdCell, PeerInfo, Role};
 use super::tcp::{TcpListener, TcpStream};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
 
-/// Most streams open on one connection, unless a server is told otherwise. A router's watches follow no more ranges together, for it may
-/// have all of them from one store.
+/// Default limit on open streams per connection. A router's watches subscribe to at most this many
+/// ranges in total, because all of them may be on one store.
 pub const MAX_STREAMS: usize = 16_384;
 
-/// Names a connection of a server; never reused by that server.
+/// Identifies a connection within a server. Never reused by that server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId(pub u64);
 
-/// One request.
+/// An incoming RPC request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The connection it came by.
+    /// The connection that the request arrived on.
     pub conn: ConnId,
-    /// Who is at the other end.
+    /// The sender's identity.
     pub peer: Arc<PeerInfo>,
-    /// Which operation.
+    /// The RPC method.
     pub method: u16,
-    /// When it was read.
+    /// The time the request was read from the socket.
     pub arrived: Instant,
-    /// When the caller stops waiting. For a stream: until it must have begun.
+    /// The caller's deadline. For a stream, the time by which it must have started.
     pub deadline: Option<Instant>,
-    /// The operation's arguments. A slice of a read buffer: copy what is kept for long.
+    /// The encoded arguments. This is a slice of the read buffer, so copy any data that is
+    /// retained.
     pub body: Bytes,
 }
 
-/// What a server answers with. The methods are called on the task that reads the connection, in the order of the
-/// frames, and must not block: what takes time goes elsewhere with the [`Reply`].
+/// A server's request handler. The methods run on the connection's reader task, in frame order, and
+/// must not block. Hand slow work to another task together with the [`Reply`].
 pub trait Service: Send + Sync + 'static {
-    /// Takes a request, and answers through `reply`, now or later, from any thread.
+    /// Handles a request. The response can be sent through `reply` now or later, from any thread.
     fn call(&self, request: Request, reply: Reply);
 
-    /// All requests of one socket read were handed to [`call`](Self::call): the place to do at once what arrived
-    /// together.
+    /// Called after all requests from one socket read have been passed to [`call`](Self::call). Use
+    /// it to process those requests as a batch.
     fn flush(&self, conn: ConnId) {
         let _ = conn;
     }
 
-    /// The connection is gone; nothing more comes of it, and answers on it go nowhere. Called once.
+    /// Called once when the connection closes. No more requests arrive on it, and responses to it
+    /// are discarded.
     fn closed(&self, conn: ConnId) {
         let _ = conn;
     }
 }
 
-/// How a server treats its peers. [`ServerConfig::new`] gives the usual bounds.
+/// Timeouts and limits of an RPC server. [`ServerConfig::new`] sets the defaults.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// How this process introduces itself.
+    /// The identity that this process sends in handshakes.
     pub identity: PeerInfo,
-    /// This process's cluster.
+    /// This process's cluster ID.
     pub cluster: ClusterIdCell,
-    /// Whether peers that don't know their cluster yet may connect, as joining processes must at the placement driver.
+    /// Accepts peers that have no cluster ID yet. The placement driver needs this for joining
+    /// processes.
     pub accept_unknown_cluster: bool,
-    /// Most connections of routers and tools, and as many again of stores and placement members, which the former take no places from;
-    /// more are refused.
+    /// Maximum number of connections from routers and admin tools. Stores and placement members
+    /// have a separate limit of the same size, so the former cannot lock them out. Further
+    /// connections are rejected.
     pub max_connections: usize,
-    /// Most connections of whoever has not introduced himself yet, not zero; one more takes the place of the oldest.
-    pub max_strangers: usize,
-    /// Time a new connection has to introduce itself.
+    /// Maximum number of connections that have not completed the handshake. Must not be zero. At
+    /// the limit, a new connection evicts the oldest.
+    pub max_pending_handshakes: usize,
+    /// Time allowed for a new connection to complete the handshake.
     pub hello_timeout: Duration,
-    /// Most requests of one connection that wait for an answer; more are refused as overload.
+    /// Maximum number of in-flight requests per connection. Further requests are rejected as
+    /// overloaded.
     pub max_requests: usize,
-    /// Most bytes of such requests' bodies; one request is taken however large.
+    /// Maximum total body size of a connection's in-flight requests, in bytes. A request of any
+    /// size is accepted if no other is in flight.
     pub max_request_bytes: usize,
-    /// Most streams open on one connection; more are refused as overload.
+    /// Maximum number of open streams per connection. Further streams are rejected as overloaded.
     pub max_streams: usize,
-    /// Bytes waiting for the socket from which on streams wait.
-    pub stream_bound: usize,
-    /// Bytes waiting for the socket at which the peer is disconnected for not reading.
-    pub outbound_bound: usize,
-    /// How dead peers are noticed.
+    /// Send buffer size, in bytes, at which streams wait (backpressure).
+    pub outbound_soft_limit: usize,
+    /// Send buffer size, in bytes, at which the peer is disconnected for not reading.
+    pub outbound_hard_limit: usize,
+    /// Keepalive settings for detecting dead peers.
     pub keep_alive: KeepAlive,
-    /// Time that requests in flight have to finish when the server shuts down.
-    pub grace: Duration,
-    /// Encrypts, and proves who both sides are; none for plain text.
+    /// Time allowed for in-flight requests to finish during shutdown.
+    pub shutdown_grace: Duration,
+    /// Mutual TLS certificates, or `None` for plaintext.
     pub tls: Option<Tls>,
-    /// Which methods a peer of a role may call, once it has proved its role: in plain text roles are claims, and nothing is
-    /// gained by holding somebody to a claim.
-    pub permits: fn(Role, u16) -> bool,
+    /// Decides whether a role may call a method. Applied only to peers authenticated by a
+    /// certificate: on a plaintext connection a peer can claim any role, so the check would be
+    /// useless.
+    pub is_method_allowed: fn(Role, u16) -> bool,
 }
 
 impl ServerConfig {
-    /// The usual bounds: 4,096 connections of either kind and 1,024 strangers, each connection with 65,536 requests of 64 MiB and
-    /// [`MAX_STREAMS`] in flight; 1 MiB waiting for the socket stops streams, 64 MiB ends the connection.
+    /// Creates a configuration with the default limits: 4,096 connections of each class and 1,024
+    /// pending handshakes. Each connection may have 65,536 requests totalling 64 MiB and
+    /// [`MAX_STREAMS`] streams in flight. A send buffer of 1 MiB pauses streams, and one of 64 MiB
+    /// closes the connection.
     pub fn new(identity: PeerInfo, cluster: ClusterIdCell) -> Self {
         Self {
             identity,
             cluster,
             accept_unknown_cluster: false,
             max_connections: 4_096,
-            max_strangers: 1_024,
+            max_pending_handshakes: 1_024,
             hello_timeout: Duration::from_secs(5),
             max_requests: 65_536,
             max_request_bytes: 64 << 20,
             max_streams: MAX_STREAMS,
-            stream_bound: 1 << 20,
-            outbound_bound: 64 << 20,
+            outbound_soft_limit: 1 << 20,
+            outbound_hard_limit: 64 << 20,
             keep_alive: KeepAlive::default(),
-            grace: Duration::from_secs(5),
+            shutdown_grace: Duration::from_secs(5),
             tls: None,
-            permits: |_, _| true,
+            is_method_allowed: |_, _| true,
         }
     }
 }
 
-/// A bound server. [`Server::serve`] makes it answer.
+/// An RPC server bound to its port. Call [`Server::serve`] to run it.
 pub struct Server {
     listener: TcpListener,
-    context: Arc<Context>,
+    context: Arc<ServerContext>,
 }
 
-/// What all connections of a server share.
-struct Context {
+/// State shared by all connections of a server.
+struct ServerContext {
     config: ServerConfig,
     service: Arc<dyn Service>,
-    /// Places for stores and placement members.
-    members: Arc<Semaphore>,
-    /// Places for everybody else who is known.
-    callers: Arc<Semaphore>,
+    /// Connection slots for stores and placement members.
+    member_slots: Arc<Semaphore>,
+    /// Connection slots for routers and admin tools.
+    client_slots: Arc<Semaphore>,
 }
 
-/// Somebody who has connected and has yet to say who he is.
-struct Arrival {
+/// An accepted connection that has not completed the handshake.
+struct PendingConn {
     socket: TcpStream,
     addr: SocketAddr,
-    /// Among the strangers.
-    place: Place,
+    /// Its slot among the pending handshakes.
+    slot: ConnSlot,
 }
 
 impl Server {
-    /// Takes the port. Peers can connect from here on; they are answered once [`serve`](Self::serve) runs.
+    /// Binds the port. Peers can connect from now on, but are served only once
+    /// [`serve`](Self::serve) runs.
     ///
     /// # Errors
-    /// The address can't be bound.
-    pub async fn bind(addr: &str, config: ServerConfig, service: Arc<dyn Service>) -> io::Result<Self> {
+    /// Fails if the address cannot be bound.
+    pub async fn bind(
+        addr: &str,
+        config: ServerConfig,
+        service: Arc<dyn Service>,
+    ) -> io::Result<Self> {
         let listener = TcpListener::bind(addr).await?;
-        let places = || Arc::new(Semaphore::new(config.max_connections));
-        let (members, callers) = (places(), places());
-        let context = Context {
+        let new_slots = || Arc::new(Semaphore::new(config.max_connections));
+        let (member_slots, client_slots) = (new_slots(), new_slots());
+        let context = ServerContext {
             config,
             service,
-            members,
-            callers,
+            member_slots,
+            client_slots,
         };
         Ok(Self {
             listener,
@@ -171,22 +187,24 @@ impl Server {
         })
     }
 
-    /// Where the server listens; tells the port when it was bound to port 0.
+    /// Returns the listening address, including the assigned port if the server was bound to
+    /// port 0.
     ///
     /// # Errors
-    /// The operating system doesn't say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Accepts connections until `shutdown`. Then it stops listening, tells the peers goodbye, refuses new requests,
-    /// gives those in flight [`ServerConfig::grace`] to finish, and returns when every connection is closed. Dropping
-    /// the future does the same, unattended.
+    /// Accepts connections until `shutdown` is cancelled, then shuts down gracefully: stops
+    /// listening, sends `Goodbye` to peers, rejects new requests and gives in-flight requests
+    /// [`ServerConfig::shutdown_grace`] to finish. Returns when every connection is closed.
+    /// Dropping the future starts the same shutdown in the background.
     pub async fn serve(self, shutdown: CancellationToken) {
         let stopping = shutdown.child_token();
         let _stop_when_dropped = stopping.clone().drop_guard();
         let connections = TaskTracker::new();
-        let strangers = Places::new(self.context.config.max_strangers);
+        let handshakes = ConnLimiter::new(self.context.config.max_pending_handshakes);
         let mut next_id = 0;
         loop {
             let accepted = tokio::select! {
@@ -197,16 +215,16 @@ impl Server {
             match accepted {
                 Ok((socket, addr)) => {
                     next_id += 1;
-                    let arrival = Arrival {
+                    let pending = PendingConn {
                         socket,
                         addr,
-                        place: strangers.take(),
+                        slot: handshakes.acquire(),
                     };
                     let context = self.context.clone();
                     let stopping = stopping.clone();
-                    connections.spawn(conn::run(context, ConnId(next_id), arrival, stopping));
+                    connections.spawn(conn::run(context, ConnId(next_id), pending, stopping));
                 }
-                Err(error) => pause_after(&error).await,
+                Err(error) => back_off_after(&error).await,
             }
         }
         drop(self.listener);
@@ -215,10 +233,10 @@ impl Server {
     }
 }
 
-/// Most errors of `accept` concern the one connection that failed. Running out of descriptors does not pass by
-/// itself, and accepting again at once would spin.
-async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "a connection could not be accepted");
+/// Logs an `accept` error and backs off if necessary. Most errors affect only the failed
+/// connection, but file descriptor exhaustion persists, and retrying immediately would spin.
+async fn back_off_after(error: &io::Error) {
+    tracing::warn!(%error, "failed to accept a connection");
     if !matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset

@@ -1,7 +1,8 @@
-//! Answering a request: once, or with a stream.
+//! Unary and streaming responses.
 //!
-//! A stream is sent no faster than it is read: the requester grants bytes as it consumes items
-//! ([`STREAM_WINDOW`] to begin with), so a slow reader holds up its own stream and no other traffic on the connection.
+//! Streams use credit-based flow control. The client starts with a window of [`STREAM_WINDOW`]
+//! bytes and grants more as it consumes items, so a slow reader delays only its own stream and no
+//! other traffic on the connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -13,16 +14,16 @@ use super::conn::ServerConn;
 use crate::rpc::error::ErrorCode;
 use crate::rpc::frame::{FrameKind, HEADER_LEN, MAX_BODY_BYTES, STREAM_WINDOW};
 
-/// The right, and the duty, to answer one request. Dropped unused, it answers [`ErrorCode::Abandoned`], so that no
-/// caller waits in vain.
-#[must_use = "dropping a reply answers with an error"]
+/// The handle for responding to one request. If it is dropped unused, it responds with
+/// [`ErrorCode::Abandoned`], so that the caller does not wait in vain.
+#[must_use = "dropping a reply responds with an error"]
 #[derive(Debug)]
 pub struct Reply {
     conn: Arc<ServerConn>,
     request_id: u64,
-    /// Bytes that the request counts for among those in flight.
+    /// The request's contribution to the connection's in-flight bytes.
     request_bytes: usize,
-    answered: bool,
+    responded: bool,
 }
 
 impl Reply {
@@ -31,60 +32,65 @@ impl Reply {
             conn,
             request_id,
             request_bytes,
-            answered: false,
+            responded: false,
         }
     }
 
-    /// Answers. From any thread, without waiting; if the requester is gone, the answer goes nowhere. A body longer
-    /// than [`MAX_BODY_BYTES`] is a bug of the service and is answered as [`ErrorCode::Internal`].
+    /// Sends the response. Can be called from any thread and never waits. The response is discarded
+    /// if the client has disconnected. A body longer than [`MAX_BODY_BYTES`] is a bug in the
+    /// service and becomes an [`ErrorCode::Internal`] error.
     pub fn send(mut self, body: Bytes) {
         if body.len() > MAX_BODY_BYTES {
-            return self.fail(ErrorCode::Internal, "the answer is too large for a frame");
+            return self.fail(
+                ErrorCode::Internal,
+                "response exceeds the maximum frame size",
+            );
         }
-        self.answer(FrameKind::Response, body);
+        self.respond(FrameKind::Response, body);
     }
 
-    /// Answers with an error. `message` is for people and is cut after 1 KiB.
+    /// Responds with an error. `message` is human-readable and is truncated to 1 KiB.
     pub fn fail(mut self, code: ErrorCode, message: &str) {
-        self.answer(FrameKind::Error, code.encode(message));
+        self.respond(FrameKind::Error, code.encode(message));
     }
 
-    /// Whether the requester has read most of what it was sent. One that leaves too much unread is disconnected: answers that may be large
-    /// wait for [`room`](Self::room), and are not made before.
-    pub fn has_room(&self) -> bool {
-        self.conn.wire.outbound.has_room()
+    /// Returns true if the connection's send buffer is below its soft limit. A client that leaves
+    /// too much unread is disconnected, so call [`wait_for_capacity`](Self::wait_for_capacity)
+    /// before building a response that may be large.
+    pub fn has_capacity(&self) -> bool {
+        self.conn.wire.outbound.has_capacity()
     }
 
-    /// Returns when it has, or is gone.
-    pub async fn room(&self) {
+    /// Waits until the send buffer is below its soft limit or the connection closes.
+    pub async fn wait_for_capacity(&self) {
         let outbound = &self.conn.wire.outbound;
         loop {
-            let mut room = std::pin::pin!(outbound.room().notified());
-            // Listens before it looks, so that what changes after that is not missed.
-            room.as_mut().enable();
-            if outbound.has_room() || outbound.closed().is_cancelled() {
+            let mut capacity = std::pin::pin!(outbound.capacity_available().notified());
+            // Register before checking, to avoid a lost wakeup.
+            capacity.as_mut().enable();
+            if outbound.has_capacity() || outbound.closed().is_cancelled() {
                 return;
             }
-            room.await;
+            capacity.await;
         }
     }
 
-    /// Never answers, as if the network had lost it: the requester waits until its time is over.
+    /// Discards the response as if the network had lost it. The client waits until its deadline.
     #[cfg(feature = "failpoints")]
-    pub fn lose(mut self) {
-        self.answered = true;
+    pub fn drop_silently(mut self) {
+        self.responded = true;
         self.conn.request_done(self.request_bytes);
     }
 
-    /// Begins a stream, before the service acts on the request. Where too many are open already, the requester is
-    /// refused, and the stream is closed from the start.
+    /// Starts a streaming response. Call this before acting on the request: if too many streams are
+    /// open, the request is rejected and the returned stream is already closed.
     pub fn into_stream(mut self) -> StreamReply {
-        let flow = Arc::new(Flow::default());
+        let flow = Arc::new(StreamCredit::default());
         match self.conn.open_stream(self.request_id, &flow) {
-            Ok(()) => self.answer(FrameKind::StreamStart, Bytes::new()),
+            Ok(()) => self.respond(FrameKind::StreamStart, Bytes::new()),
             Err((code, message)) => {
                 flow.close();
-                self.answer(FrameKind::Error, code.encode(message));
+                self.respond(FrameKind::Error, code.encode(message));
             }
         }
         StreamReply {
@@ -94,8 +100,8 @@ impl Reply {
         }
     }
 
-    fn answer(&mut self, kind: FrameKind, body: Bytes) {
-        self.answered = true;
+    fn respond(&mut self, kind: FrameKind, body: Bytes) {
+        self.responded = true;
         self.conn.request_done(self.request_bytes);
         self.conn.wire.push(kind, self.request_id, body);
     }
@@ -103,44 +109,46 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        if !self.answered {
-            let body = ErrorCode::Abandoned.encode("the service let go of the request without an answer");
-            self.answer(FrameKind::Error, body);
+        if !self.responded {
+            let body =
+                ErrorCode::Abandoned.encode("the service dropped the request without responding");
+            self.respond(FrameKind::Error, body);
         }
     }
 }
 
-/// The stream has no reader any more: the peer cancelled it or left, or the server shuts down.
+/// The stream has no reader: the peer cancelled it or disconnected, or the server is shutting down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stream is closed")]
 pub struct Closed;
 
-/// Why an item was not taken.
+/// The reason an item could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrySendError {
-    /// The reader has as much unread as it may have; the item comes back.
-    #[error("the reader of the stream is behind")]
+    /// The flow-control window or the send buffer is full. Contains the unsent item.
+    #[error("the stream's flow-control window or send buffer is full")]
     Full(Bytes),
-    /// There is no reader any more.
+    /// The stream is closed.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
 
-/// An answer in pieces. Dropped without [`finish`](Self::finish) or [`fail`](Self::fail) it ends with
-/// [`ErrorCode::Abandoned`], so that a cut stream never passes for a whole one.
+/// A streaming response. If it is dropped without [`finish`](Self::finish) or [`fail`](Self::fail),
+/// it ends with [`ErrorCode::Abandoned`], so that a truncated stream is never mistaken for a
+/// complete one.
 #[must_use = "dropping a stream ends it with an error"]
 #[derive(Debug)]
 pub struct StreamReply {
     conn: Arc<ServerConn>,
     request_id: u64,
-    flow: Arc<Flow>,
+    flow: Arc<StreamCredit>,
 }
 
 impl StreamReply {
-    /// Sends an item, at most [`MAX_BODY_BYTES`] long, when the reader has consumed enough of the earlier ones.
+    /// Sends an item of at most [`MAX_BODY_BYTES`], waiting until flow control allows it.
     ///
     /// # Errors
-    /// There is no reader any more.
+    /// Fails if the stream is closed.
     pub async fn send(&mut self, mut body: Bytes) -> Result<(), Closed> {
         loop {
             match self.try_send(body) {
@@ -152,72 +160,76 @@ impl StreamReply {
         }
     }
 
-    /// Returns when an item may be sent: for items that are large, and are better not made before.
+    /// Waits until an item can be sent. Use it to avoid building a large item too early.
     ///
     /// # Errors
-    /// There is no reader any more.
+    /// Fails if the stream is closed.
     pub async fn ready(&self) -> Result<(), Closed> {
         loop {
             let mut credit = std::pin::pin!(self.flow.changed.notified());
-            let mut room = std::pin::pin!(self.conn.wire.outbound.room().notified());
-            // Both listen before the check, so that what changes after it is not missed.
+            let mut capacity =
+                std::pin::pin!(self.conn.wire.outbound.capacity_available().notified());
+            // Register both before checking, to avoid a lost wakeup.
             credit.as_mut().enable();
-            room.as_mut().enable();
+            capacity.as_mut().enable();
             if self.is_closed() {
                 return Err(Closed);
             }
-            if self.may_send() {
+            if self.can_send() {
                 return Ok(());
             }
             tokio::select! {
                 () = credit => {}
-                () = room => {}
+                () = capacity => {}
             }
         }
     }
 
-    /// Sends an item if that is possible at once. Never waits.
+    /// Sends an item if flow control allows it now. Never waits.
     ///
     /// # Errors
-    /// The reader is behind, or gone. An item longer than [`MAX_BODY_BYTES`] closes the stream.
+    /// Fails if the reader is behind or the stream is closed. An item longer than
+    /// [`MAX_BODY_BYTES`] closes the stream.
     pub fn try_send(&mut self, body: Bytes) -> Result<(), TrySendError> {
         if body.len() > MAX_BODY_BYTES {
             self.end(
                 FrameKind::Error,
-                ErrorCode::Internal.encode("the item is too large for a frame"),
+                ErrorCode::Internal.encode("stream item exceeds the maximum frame size"),
             );
         }
         if self.is_closed() {
             return Err(Closed.into());
         }
-        if !self.may_send() {
+        if !self.can_send() {
             return Err(TrySendError::Full(body));
         }
         self.flow.spend(HEADER_LEN + body.len());
-        self.conn.wire.push(FrameKind::StreamItem, self.request_id, body);
+        self.conn
+            .wire
+            .push(FrameKind::StreamItem, self.request_id, body);
         Ok(())
     }
 
-    fn may_send(&self) -> bool {
-        self.flow.has_credit() && self.conn.wire.outbound.has_room()
+    fn can_send(&self) -> bool {
+        self.flow.has_credit() && self.conn.wire.outbound.has_capacity()
     }
 
-    /// Ends the stream: it is complete.
+    /// Ends the stream successfully.
     pub fn finish(self) {
         self.end(FrameKind::StreamEnd, Bytes::new());
     }
 
-    /// Ends the stream with an error. `message` is for people and is cut after 1 KiB.
+    /// Ends the stream with an error. `message` is human-readable and is truncated to 1 KiB.
     pub fn fail(self, code: ErrorCode, message: &str) {
         self.end(FrameKind::Error, code.encode(message));
     }
 
-    /// Whether there is no reader any more.
+    /// Returns true if the stream is closed.
     pub fn is_closed(&self) -> bool {
         self.flow.closed.load(Ordering::Acquire)
     }
 
-    /// Returns when there is no reader any more.
+    /// Waits until the stream is closed.
     pub async fn closed(&self) {
         loop {
             let mut changed = std::pin::pin!(self.flow.changed.notified());
@@ -232,7 +244,7 @@ impl StreamReply {
     /// Sends the last frame, if the stream is still open.
     fn end(&self, kind: FrameKind, body: Bytes) {
         if self.flow.close() {
-            self.conn.forget_stream(self.request_id);
+            self.conn.remove_stream(self.request_id);
             self.conn.wire.push(kind, self.request_id, body);
         }
     }
@@ -242,22 +254,22 @@ impl Drop for StreamReply {
     fn drop(&mut self) {
         self.end(
             FrameKind::Error,
-            ErrorCode::Abandoned.encode("the service let go of the stream"),
+            ErrorCode::Abandoned.encode("the service dropped the stream"),
         );
     }
 }
 
-/// What the reader of a stream allows.
+/// Flow-control state of one stream.
 #[derive(Debug)]
-pub(super) struct Flow {
-    /// Bytes that may be sent; the last item may overdraw it.
+pub(super) struct StreamCredit {
+    /// Bytes that may still be sent. The last item may make this negative.
     credit: AtomicI64,
     closed: AtomicBool,
-    /// Notified, all waiters at once, when either changes.
+    /// Wakes all waiters when `credit` increases or `closed` is set.
     changed: Notify,
 }
 
-impl Default for Flow {
+impl Default for StreamCredit {
     fn default() -> Self {
         Self {
             credit: AtomicI64::new(STREAM_WINDOW as i64),
@@ -267,14 +279,14 @@ impl Default for Flow {
     }
 }
 
-impl Flow {
-    /// The reader consumed `bytes` more.
+impl StreamCredit {
+    /// Adds `bytes` of credit granted by the reader.
     pub(super) fn grant(&self, bytes: u32) {
         self.credit.fetch_add(i64::from(bytes), Ordering::AcqRel);
         self.changed.notify_waiters();
     }
 
-    /// Closes the stream; false if it was closed already.
+    /// Closes the stream. Returns false if it was already closed.
     pub(super) fn close(&self) -> bool {
         let first = !self.closed.swap(true, Ordering::AcqRel);
         self.changed.notify_waiters();

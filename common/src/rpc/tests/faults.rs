@@ -1,64 +1,78 @@
 use super::*;
 
 #[tokio::test]
-async fn a_restarted_server_is_found_again() {
-    let port = crate::rpc::KeptPort::new().expect("a port");
-    let server = Running::start_at(&port.address(), |_| {}).await;
+async fn client_reconnects_to_a_restarted_server() {
+    let port = crate::rpc::ReservedPort::new().expect("bind a port");
+    let server = TestServer::start_at(&port.address(), |_| {}).await;
     let peer = client().peer(&server.addr, Lane::Fast);
-    peer.call(ECHO, number(1), soon()).await.expect("an answer");
+    peer.call(ECHO, number(1), far_deadline())
+        .await
+        .expect("receive a response");
     let addr = server.stop().await;
     let error = peer
-        .call(ECHO, number(2), soon())
+        .call(ECHO, number(2), far_deadline())
         .await
-        .expect_err("nobody is there");
+        .expect_err("the server is stopped");
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     assert!(error.certainly_not_delivered());
 
-    let server = Running::start_at(&addr, |_| {}).await;
-    let answer = loop {
-        match peer.call(ECHO, number(3), soon()).await {
-            // Fails at once while the next attempt is not due.
+    let server = TestServer::start_at(&addr, |_| {}).await;
+    let response = loop {
+        match peer.call(ECHO, number(3), far_deadline()).await {
+            // Calls fail immediately during the reconnect backoff.
             Err(Error::Unreachable { .. }) => clock::sleep(Duration::from_millis(5)).await,
-            outcome => break outcome,
+            result => break result,
         }
     };
-    assert_eq!(answer, Ok(number(3)));
+    assert_eq!(response, Ok(number(3)));
     assert_eq!(server.calls(), [number(3)]);
 }
 
 #[tokio::test]
-async fn calls_in_flight_are_lost_with_their_connection() {
+async fn in_flight_calls_fail_when_the_connection_is_lost() {
     let (listener, addr) = raw_listener().await;
     let client = client();
-    let call = client.call(&addr.to_string(), Lane::Fast, ECHO, number(1), soon());
-    let mut server = welcome(&listener).await;
-    server.receive().await.expect("the request");
+    let call = client.call(
+        &addr.to_string(),
+        Lane::Fast,
+        ECHO,
+        number(1),
+        far_deadline(),
+    );
+    let mut server = accept_and_handshake(&listener).await;
+    server.receive().await.expect("receive the request");
     drop(server);
-    let error = call.await.expect_err("no answer came");
-    assert!(matches!(error, Error::Lost { .. }), "{error}");
+    let error = call.await.expect_err("must fail without a response");
+    assert!(matches!(error, Error::ConnectionLost { .. }), "{error}");
     assert!(!error.certainly_not_delivered());
 }
 
 #[tokio::test]
-async fn a_peer_that_hangs_up_before_the_welcome_got_nothing() {
+async fn disconnect_before_welcome_means_not_delivered() {
     let (listener, addr) = raw_listener().await;
     let client = client();
-    let call = client.call(&addr.to_string(), Lane::Fast, ECHO, number(1), soon());
-    drop(listener.accept().await.expect("a client"));
-    let error = call.await.expect_err("no welcome");
+    let call = client.call(
+        &addr.to_string(),
+        Lane::Fast,
+        ECHO,
+        number(1),
+        far_deadline(),
+    );
+    drop(listener.accept().await.expect("accept a client"));
+    let error = call.await.expect_err("the handshake must fail");
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     assert!(error.certainly_not_delivered());
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused_by_name_and_not_asked_again_at_once() {
-    let server = Running::start().await;
-    let client = client_of(OTHER_CLUSTER);
+async fn wrong_cluster_error_is_repeated_during_backoff() {
+    let server = TestServer::start().await;
+    let client = client_in_cluster(OTHER_CLUSTER);
     for _ in 0..2 {
         let error = client
-            .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+            .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
             .await
-            .expect_err("refused");
+            .expect_err("must be rejected");
         assert_eq!(
             error,
             Error::WrongCluster {
@@ -72,44 +86,52 @@ async fn another_cluster_is_refused_by_name_and_not_asked_again_at_once() {
 }
 
 #[tokio::test]
-async fn an_unknown_cluster_is_let_in_where_processes_join() {
-    let strict = Running::start().await;
-    let open = Running::start_with(|config| config.accept_unknown_cluster = true).await;
+async fn peer_without_cluster_id_is_accepted_only_if_enabled() {
+    let strict = TestServer::start().await;
+    let open = TestServer::start_with(|config| config.accept_unknown_cluster = true).await;
     let cluster = ClusterIdCell::default();
-    let joining = Client::new(ClientConfig::default(), cluster.clone(), identity(Role::Store));
-    let refused = joining
-        .call(&strict.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+    let joining = Client::new(
+        ClientConfig::default(),
+        cluster.clone(),
+        identity(Role::Store),
+    );
+    let rejected = joining
+        .call(&strict.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await;
     assert!(matches!(
-        refused,
-        Err(Error::Refused {
+        rejected,
+        Err(Error::Rejected {
             code: ErrorCode::UnknownCluster,
             ..
         })
     ));
     joining
-        .call(&open.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&open.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await
-        .expect("let in");
-    cluster.set(CLUSTER).expect("not known yet");
+        .expect("peer is accepted");
+    cluster.set(CLUSTER).expect("cluster ID is unset");
     joining
-        .call(&open.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&open.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await
-        .expect("the same connection serves on");
+        .expect("the connection remains usable");
 }
 
 #[tokio::test]
-async fn every_request_is_checked_for_its_cluster() {
-    let server = Running::start_with(|config| config.accept_unknown_cluster = true).await;
+async fn cluster_id_is_checked_on_every_request() {
+    let server = TestServer::start_with(|config| config.accept_unknown_cluster = true).await;
     let cluster = ClusterIdCell::default();
-    let client = Client::new(ClientConfig::default(), cluster.clone(), identity(Role::Store));
+    let client = Client::new(
+        ClientConfig::default(),
+        cluster.clone(),
+        identity(Role::Store),
+    );
     client
-        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await
-        .expect("let in as unknown");
-    cluster.set(OTHER_CLUSTER).expect("not known yet");
+        .expect("peer is accepted without a cluster ID");
+    cluster.set(OTHER_CLUSTER).expect("cluster ID is unset");
     let error = client
-        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await;
     assert_eq!(
         error,
@@ -122,46 +144,47 @@ async fn every_request_is_checked_for_its_cluster() {
 }
 
 #[tokio::test]
-async fn garbage_closes_the_connection_and_harms_nobody() {
-    let server = Running::start().await;
+async fn garbage_closes_only_the_offending_connection() {
+    let server = TestServer::start().await;
     for garbage in [
         &b"GET / HTTP/1.1\r\nHost: here\r\n\r\n"[..],
         &[0; 100],
         &[1, 200, 0, 0],
         &[255; 3],
     ] {
-        let mut raw = Raw::connect(&server.addr).await;
+        let mut raw = RawPeer::connect(&server.addr).await;
         raw.send_bytes(garbage).await;
-        raw.socket.shutdown().await.expect("open until here");
+        raw.socket.shutdown().await.expect("shut down the socket");
         assert_eq!(raw.receive().await, None);
     }
-    let mut raw = Raw::greet(&server.addr).await;
+    let mut raw = RawPeer::handshake(&server.addr).await;
     raw.send_bytes(b"no frame").await;
     assert_eq!(raw.receive().await, None);
     client()
-        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await
-        .expect("an answer");
+        .expect("receive a response");
 }
 
 #[tokio::test]
-async fn a_first_frame_that_is_no_hello_is_refused() {
-    let server = Running::start().await;
-    let mut raw = Raw::connect(&server.addr).await;
+async fn invalid_first_frame_is_rejected() {
+    let server = TestServer::start().await;
+    let mut raw = RawPeer::connect(&server.addr).await;
     raw.send(FrameKind::Request, 1, ECHO, Bytes::new()).await;
     assert_eq!(raw.receive().await, None);
-    let mut raw = Raw::connect(&server.addr).await;
-    raw.send(FrameKind::Hello, 0, 0, Bytes::from_static(b"cut")).await;
-    let answer = raw.receive().await.expect("the reason");
-    assert_eq!(answer.header.kind, FrameKind::Error);
+    let mut raw = RawPeer::connect(&server.addr).await;
+    raw.send(FrameKind::Hello, 0, 0, Bytes::from_static(b"cut"))
+        .await;
+    let response = raw.receive().await.expect("receive the error frame");
+    assert_eq!(response.header.kind, FrameKind::Error);
     assert_eq!(raw.receive().await, None);
     assert!(server.calls().is_empty());
 }
 
 #[tokio::test]
-async fn an_oversized_frame_closes_the_connection() {
-    let mut server = Running::start().await;
-    let mut raw = Raw::greet(&server.addr).await;
+async fn oversized_frame_closes_the_connection() {
+    let mut server = TestServer::start().await;
+    let mut raw = RawPeer::handshake(&server.addr).await;
     let mut bytes = BytesMut::new();
     FrameHeader::new(FrameKind::Request, 1, CLUSTER).encode_into(0, &mut bytes);
     bytes[4..8].copy_from_slice(&(MAX_BODY_BYTES as u32 + 1).to_be_bytes());
@@ -171,9 +194,9 @@ async fn an_oversized_frame_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn a_stranger_may_not_send_more_than_a_hello() {
-    let server = Running::start().await;
-    let mut raw = Raw::connect(&server.addr).await;
+async fn frame_size_is_limited_before_the_handshake() {
+    let server = TestServer::start().await;
+    let mut raw = RawPeer::connect(&server.addr).await;
     let mut bytes = BytesMut::new();
     FrameHeader::new(FrameKind::Hello, 0, CLUSTER).encode_into(2_000, &mut bytes);
     raw.send_bytes(&bytes).await;
@@ -181,18 +204,24 @@ async fn a_stranger_may_not_send_more_than_a_hello() {
 }
 
 #[tokio::test]
-async fn a_server_that_sends_garbage_loses_its_client() {
+async fn client_disconnects_a_server_that_sends_garbage() {
     let (listener, addr) = raw_listener().await;
     let client = client();
-    let call = client.call(&addr.to_string(), Lane::Fast, ECHO, Bytes::new(), soon());
-    let mut server = welcome(&listener).await;
-    server.receive().await.expect("the request");
+    let call = client.call(
+        &addr.to_string(),
+        Lane::Fast,
+        ECHO,
+        Bytes::new(),
+        far_deadline(),
+    );
+    let mut server = accept_and_handshake(&listener).await;
+    server.receive().await.expect("receive the request");
     server.send_bytes(b"garbage").await;
-    let error = call.await.expect_err("no answer");
+    let error = call.await.expect_err("must fail without a response");
     assert!(
         matches!(
             error,
-            Error::Lost {
+            Error::ConnectionLost {
                 reason: CloseReason::Frame(_),
                 ..
             }
@@ -202,11 +231,11 @@ async fn a_server_that_sends_garbage_loses_its_client() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_is_disconnected() {
+async fn peer_that_does_not_read_is_disconnected() {
     let bound = 4 << 20;
-    let mut server = Running::start_with(|config| config.outbound_bound = bound).await;
-    let mut raw = Raw::greet(&server.addr).await;
-    // It asks for far more than sockets buffer, and reads nothing.
+    let mut server = TestServer::start_with(|config| config.outbound_hard_limit = bound).await;
+    let mut raw = RawPeer::handshake(&server.addr).await;
+    // Request far more data than the socket buffers hold, and read nothing.
     let mut request = BytesMut::new();
     let header = FrameHeader {
         method: ECHO,
@@ -223,29 +252,42 @@ async fn a_peer_that_does_not_read_is_disconnected() {
         }
     }
     server.next_closed().await;
-    assert!(server.calls().len() < 200, "disconnected on the way");
+    assert!(
+        server.calls().len() < 200,
+        "must be disconnected before the last request"
+    );
 }
 
 #[tokio::test]
-async fn a_silent_peer_is_given_up() {
+async fn unresponsive_peer_is_disconnected() {
     let (listener, addr) = raw_listener().await;
     let keep_alive = KeepAlive {
         interval: Duration::from_millis(20),
-        misses: 2,
+        max_misses: 2,
     };
     let config = ClientConfig {
         keep_alive,
         ..ClientConfig::default()
     };
-    let client = Client::new(config, ClusterIdCell::known(CLUSTER), identity(Role::Router));
-    let call = client.call(&addr.to_string(), Lane::Fast, ECHO, Bytes::new(), soon());
-    let _silent = welcome(&listener).await;
-    let error = call.await.expect_err("the peer is silent");
+    let client = Client::new(
+        config,
+        ClusterIdCell::known(CLUSTER),
+        identity(Role::Router),
+    );
+    let call = client.call(
+        &addr.to_string(),
+        Lane::Fast,
+        ECHO,
+        Bytes::new(),
+        far_deadline(),
+    );
+    let _silent = accept_and_handshake(&listener).await;
+    let error = call.await.expect_err("keepalive must time out");
     assert!(
         matches!(
             error,
-            Error::Lost {
-                reason: CloseReason::Silent,
+            Error::ConnectionLost {
+                reason: CloseReason::KeepAliveTimeout,
                 ..
             }
         ),
@@ -254,55 +296,60 @@ async fn a_silent_peer_is_given_up() {
 }
 
 #[tokio::test]
-async fn an_idle_peer_that_answers_pings_is_kept() {
+async fn idle_peer_that_responds_to_pings_stays_connected() {
     let keep_alive = KeepAlive {
         interval: Duration::from_millis(10),
-        misses: 50,
+        max_misses: 50,
     };
-    let mut server = Running::start_with(|config| config.keep_alive = keep_alive).await;
+    let mut server = TestServer::start_with(|config| config.keep_alive = keep_alive).await;
     let config = ClientConfig {
         keep_alive,
         ..ClientConfig::default()
     };
-    let client = Client::new(config, ClusterIdCell::known(CLUSTER), identity(Role::Router));
-    let call = client.call(&server.addr, Lane::Fast, KEEP, Bytes::new(), soon());
-    let reply = server.next_kept().await;
-    // Twice the time after which a silent peer would have been given up.
+    let client = Client::new(
+        config,
+        ClusterIdCell::known(CLUSTER),
+        identity(Role::Router),
+    );
+    let call = client.call(&server.addr, Lane::Fast, HOLD, Bytes::new(), far_deadline());
+    let reply = server.next_held().await;
+    // Wait for twice the keepalive timeout.
     clock::sleep(Duration::from_secs(1)).await;
     reply.send(number(1));
     assert_eq!(call.await, Ok(number(1)));
 }
 
 #[tokio::test]
-async fn pings_are_answered() {
-    let server = Running::start().await;
-    let mut raw = Raw::greet(&server.addr).await;
+async fn ping_gets_a_pong() {
+    let server = TestServer::start().await;
+    let mut raw = RawPeer::handshake(&server.addr).await;
     raw.send(FrameKind::Ping, 0, 0, Bytes::new()).await;
     assert_eq!(
-        raw.receive().await.expect("an answer").header.kind,
+        raw.receive().await.expect("receive a response").header.kind,
         FrameKind::Pong
     );
 }
 
 #[tokio::test]
-async fn a_hello_that_does_not_come_is_not_waited_for() {
-    let server = Running::start_with(|config| config.hello_timeout = Duration::from_millis(20)).await;
-    let mut raw = Raw::connect(&server.addr).await;
+async fn handshake_times_out_without_a_hello() {
+    let server =
+        TestServer::start_with(|config| config.hello_timeout = Duration::from_millis(20)).await;
+    let mut raw = RawPeer::connect(&server.addr).await;
     assert_eq!(raw.receive().await, None);
 }
 
 #[tokio::test]
-async fn routers_beyond_the_bound_are_refused_and_stores_are_not() {
-    let mut server = Running::start_with(|config| config.max_connections = 1).await;
-    let first = Raw::greet(&server.addr).await;
+async fn routers_and_stores_have_separate_connection_limits() {
+    let mut server = TestServer::start_with(|config| config.max_connections = 1).await;
+    let first = RawPeer::handshake(&server.addr).await;
     let error = client()
-        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+        .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await
-        .expect_err("there is no place for another router");
+        .expect_err("must exceed the router connection limit");
     let overloaded = |error: &Error| {
         matches!(
             error,
-            Error::Refused {
+            Error::Rejected {
                 code: ErrorCode::Overloaded,
                 ..
             }
@@ -317,34 +364,40 @@ async fn routers_beyond_the_bound_are_refused_and_stores_are_not() {
         )
     };
     let (one, another) = (store(), store());
-    let ask = async |client: &Client| {
+    let echo = async |client: &Client| {
         client
-            .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), soon())
+            .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
             .await
     };
-    assert_eq!(ask(&one).await, Ok(Bytes::new()));
-    let error = ask(&another).await.expect_err("stores have a bound, too");
+    assert_eq!(echo(&one).await, Ok(Bytes::new()));
+    let error = echo(&another)
+        .await
+        .expect_err("must exceed the store connection limit");
     assert!(overloaded(&error), "{error}");
 
     drop(first);
     server.next_closed().await;
-    Raw::greet(&server.addr).await;
+    RawPeer::handshake(&server.addr).await;
 }
 
 #[tokio::test]
-async fn who_says_nothing_makes_way_for_others() {
-    let server = Running::start_with(|config| {
-        config.max_strangers = 1;
+async fn stalled_handshake_is_evicted_by_a_new_connection() {
+    let server = TestServer::start_with(|config| {
+        config.max_pending_handshakes = 1;
         config.hello_timeout = Duration::from_secs(3_600);
     })
     .await;
-    let mut silent = Raw::connect(&server.addr).await;
+    let mut silent = RawPeer::connect(&server.addr).await;
     let client = client();
-    let call = client.call(&server.addr, Lane::Fast, ECHO, number(1), soon());
+    let call = client.call(&server.addr, Lane::Fast, ECHO, number(1), far_deadline());
     assert_eq!(call.await, Ok(number(1)));
     assert_eq!(silent.receive().await, None);
-    let _silent = Raw::connect(&server.addr).await;
-    let _silent_too = Raw::connect(&server.addr).await;
-    let call = client.call(&server.addr, Lane::Fast, ECHO, number(2), soon());
-    assert_eq!(call.await, Ok(number(2)), "who is known keeps his place");
+    let _silent = RawPeer::connect(&server.addr).await;
+    let _silent_too = RawPeer::connect(&server.addr).await;
+    let call = client.call(&server.addr, Lane::Fast, ECHO, number(2), far_deadline());
+    assert_eq!(
+        call.await,
+        Ok(number(2)),
+        "an established connection must not be evicted"
+    );
 }

@@ -1,4 +1,4 @@
-//! Clients and servers over real sockets, and raw sockets where one side misbehaves.
+//! Transport tests over real sockets. Raw sockets stand in for a misbehaving peer.
 
 mod calls;
 mod faults;
@@ -27,19 +27,19 @@ use crate::types::ids::ClusterId;
 const CLUSTER: ClusterId = ClusterId(7);
 const OTHER_CLUSTER: ClusterId = ClusterId(8);
 
-/// Answers with the body.
+/// Responds with the request body.
 const ECHO: u16 = 1;
-/// Hands the reply to the test.
-const KEEP: u16 = 2;
-/// Drops the reply.
+/// Passes the reply handle to the test.
+const HOLD: u16 = 2;
+/// Drops the reply handle.
 const DROP: u16 = 3;
-/// Fails with the code whose number is the body's first byte.
+/// Fails with [`ErrorCode::BadRequest`].
 const FAIL: u16 = 4;
-/// Opens a stream and hands it to the test.
+/// Opens a stream and passes it to the test.
 const STREAM: u16 = 5;
 
-/// Far enough away to be reached only by a test that hangs.
-fn soon() -> Instant {
+/// Returns a deadline that only a hung test would reach.
+fn far_deadline() -> Instant {
     clock::now() + Duration::from_secs(20)
 }
 
@@ -47,61 +47,61 @@ fn identity(role: Role) -> PeerInfo {
     PeerInfo::new(role, 1, format!("{role:?}-1"))
 }
 
-/// What a [`Scripted`] service saw.
+/// An event recorded by [`TestService`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Seen {
+enum ServiceEvent {
     Call(ConnId, Bytes),
     Flush(ConnId),
     Closed(ConnId),
 }
 
-/// A service that does as the method says.
-struct Scripted {
-    seen: Mutex<Vec<Seen>>,
+/// A service whose behaviour is selected by the method number.
+struct TestService {
+    events: Mutex<Vec<ServiceEvent>>,
     requests: Mutex<Vec<Request>>,
-    kept: mpsc::UnboundedSender<Reply>,
+    held: mpsc::UnboundedSender<Reply>,
     streams: mpsc::UnboundedSender<StreamReply>,
     closed: mpsc::UnboundedSender<ConnId>,
 }
 
-impl Service for Scripted {
+impl Service for TestService {
     fn call(&self, request: Request, reply: Reply) {
-        self.seen
+        self.events
             .lock()
-            .push(Seen::Call(request.conn, request.body.clone()));
+            .push(ServiceEvent::Call(request.conn, request.body.clone()));
         self.requests.lock().push(request.clone());
         match request.method {
             ECHO => reply.send(request.body),
-            KEEP => drop(self.kept.send(reply)),
+            HOLD => drop(self.held.send(reply)),
             DROP => drop(reply),
-            FAIL => reply.fail(ErrorCode::BadRequest, "as asked"),
+            FAIL => reply.fail(ErrorCode::BadRequest, "requested failure"),
             STREAM => drop(self.streams.send(reply.into_stream())),
             _ => reply.fail(ErrorCode::UnknownMethod, "no such method"),
         }
     }
 
     fn flush(&self, conn: ConnId) {
-        self.seen.lock().push(Seen::Flush(conn));
+        self.events.lock().push(ServiceEvent::Flush(conn));
     }
 
     fn closed(&self, conn: ConnId) {
-        self.seen.lock().push(Seen::Closed(conn));
+        self.events.lock().push(ServiceEvent::Closed(conn));
         let _ = self.closed.send(conn);
     }
 }
 
-/// A server that runs, and the ends of its service that a test holds.
-struct Running {
+/// A running server and the channels through which a test observes its service.
+struct TestServer {
     addr: String,
-    service: Arc<Scripted>,
-    kept: mpsc::UnboundedReceiver<Reply>,
+    service: Arc<TestService>,
+    held: mpsc::UnboundedReceiver<Reply>,
     streams: mpsc::UnboundedReceiver<StreamReply>,
     closed: mpsc::UnboundedReceiver<ConnId>,
     shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Running {
+impl TestServer {
     async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
@@ -111,26 +111,28 @@ impl Running {
     }
 
     async fn start_at(addr: &str, configure: impl FnOnce(&mut ServerConfig)) -> Self {
-        let (kept_sender, kept) = mpsc::unbounded_channel();
+        let (held_sender, held) = mpsc::unbounded_channel();
         let (streams_sender, streams) = mpsc::unbounded_channel();
         let (closed_sender, closed) = mpsc::unbounded_channel();
-        let service = Arc::new(Scripted {
-            seen: Mutex::default(),
+        let service = Arc::new(TestService {
+            events: Mutex::default(),
             requests: Mutex::default(),
-            kept: kept_sender,
+            held: held_sender,
             streams: streams_sender,
             closed: closed_sender,
         });
         let mut config = ServerConfig::new(identity(Role::Store), ClusterIdCell::known(CLUSTER));
         configure(&mut config);
-        let server = Server::bind(addr, config, service.clone()).await.expect("a port");
-        let addr = server.local_addr().expect("an address").to_string();
+        let server = Server::bind(addr, config, service.clone())
+            .await
+            .expect("bind a port");
+        let addr = server.local_addr().expect("get the address").to_string();
         let shutdown = CancellationToken::new();
         let task = tokio::spawn(server.serve(shutdown.clone()));
         Self {
             addr,
             service,
-            kept,
+            held,
             streams,
             closed,
             shutdown,
@@ -140,28 +142,32 @@ impl Running {
 
     async fn stop(self) -> String {
         self.shutdown.cancel();
-        self.task.await.expect("the server ends in order");
+        self.task.await.expect("server shuts down cleanly");
         self.addr
     }
 
-    async fn next_kept(&mut self) -> Reply {
-        self.kept.recv().await.expect("a kept reply")
+    async fn next_held(&mut self) -> Reply {
+        self.held.recv().await.expect("receive a held reply")
     }
 
     async fn next_stream(&mut self) -> StreamReply {
-        self.streams.recv().await.expect("a stream")
+        self.streams.recv().await.expect("receive a stream")
     }
 
     async fn next_closed(&mut self) -> ConnId {
-        self.closed.recv().await.expect("a closed connection")
+        self.closed
+            .recv()
+            .await
+            .expect("receive a close notification")
     }
 
-    /// Bodies of the calls, in the order in which the service saw them.
+    /// Returns the request bodies in the order in which the service received them.
     fn calls(&self) -> Vec<Bytes> {
-        let seen = self.service.seen.lock();
-        seen.iter()
-            .filter_map(|seen| {
-                if let Seen::Call(_, body) = seen {
+        let events = self.service.events.lock();
+        events
+            .iter()
+            .filter_map(|events| {
+                if let ServiceEvent::Call(_, body) = events {
                     Some(body.clone())
                 } else {
                     None
@@ -172,10 +178,10 @@ impl Running {
 }
 
 fn client() -> Client {
-    client_of(CLUSTER)
+    client_in_cluster(CLUSTER)
 }
 
-fn client_of(cluster: ClusterId) -> Client {
+fn client_in_cluster(cluster: ClusterId) -> Client {
     Client::new(
         ClientConfig::default(),
         ClusterIdCell::known(cluster),
@@ -187,28 +193,30 @@ fn number(n: u32) -> Bytes {
     Bytes::copy_from_slice(&n.to_be_bytes())
 }
 
-/// A peer that speaks bytes.
-struct Raw {
+/// A peer that sends and receives raw bytes and frames.
+struct RawPeer {
     socket: TcpStream,
     buffer: BytesMut,
 }
 
-impl Raw {
+impl RawPeer {
     async fn connect(addr: &str) -> Self {
-        let socket = TcpStream::connect(addr).await.expect("the server listens");
+        let socket = TcpStream::connect(addr)
+            .await
+            .expect("connect to the server");
         Self {
             socket,
             buffer: BytesMut::new(),
         }
     }
 
-    /// Connects and introduces itself as a router.
-    async fn greet(addr: &str) -> Self {
+    /// Connects and completes the handshake as a router.
+    async fn handshake(addr: &str) -> Self {
         let mut raw = Self::connect(addr).await;
         raw.send(FrameKind::Hello, 0, 0, identity(Role::Router).encode())
             .await;
         assert_eq!(
-            raw.receive().await.expect("an answer").header.kind,
+            raw.receive().await.expect("receive a response").header.kind,
             FrameKind::Welcome
         );
         raw
@@ -225,15 +233,18 @@ impl Raw {
     }
 
     async fn send_bytes(&mut self, bytes: &[u8]) {
-        self.socket.write_all(bytes).await.expect("the peer takes bytes");
+        self.socket
+            .write_all(bytes)
+            .await
+            .expect("write to the socket");
     }
 
-    /// The next frame, or none when the peer closed the connection.
+    /// Returns the next frame, or `None` if the peer closed the connection.
     async fn receive(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = Decoder::new(MAX_BODY_BYTES)
                 .decode(&mut self.buffer)
-                .expect("frames")
+                .expect("decode a frame")
             {
                 return Some(frame);
             }
@@ -244,24 +255,24 @@ impl Raw {
     }
 }
 
-/// A listener that answers nothing by itself.
+/// Binds a plain TCP listener that the test drives by hand.
 async fn raw_listener() -> (tokio::net::TcpListener, SocketAddr) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
         .await
-        .expect("a port");
-    let addr = listener.local_addr().expect("an address");
+        .expect("bind a port");
+    let addr = listener.local_addr().expect("get the address");
     (listener, addr)
 }
 
-/// Accepts a client and welcomes it.
-async fn welcome(listener: &tokio::net::TcpListener) -> Raw {
-    let (socket, _) = listener.accept().await.expect("a client");
-    let mut raw = Raw {
+/// Accepts a client and completes the handshake as a store.
+async fn accept_and_handshake(listener: &tokio::net::TcpListener) -> RawPeer {
+    let (socket, _) = listener.accept().await.expect("accept a client");
+    let mut raw = RawPeer {
         socket,
         buffer: BytesMut::new(),
     };
     assert_eq!(
-        raw.receive().await.expect("a hello").header.kind,
+        raw.receive().await.expect("receive the hello").header.kind,
         FrameKind::Hello
     );
     raw.send(FrameKind::Welcome, 0, 0, identity(Role::Store).encode())

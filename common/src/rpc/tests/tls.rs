@@ -1,24 +1,25 @@
-//! Certificates, good and bad: who is let in, and that nobody else reaches the service.
+//! Mutual TLS tests: peers with valid certificates can connect, and no other peer reaches the
+//! service.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, SanType, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
 
 use super::*;
-use crate::proto::permitted;
-use crate::security::tls::{Files, Tls};
+use crate::proto::is_permitted;
+use crate::security::tls::{Tls, TlsFiles};
 
-/// An authority that signs whatever it is asked to.
-struct Authority {
+/// A certificate authority that signs any request.
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -26,28 +27,36 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, "a test's authority");
-        let key = KeyPair::generate().expect("a key");
-        let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
+        let key = KeyPair::generate().expect("generate a key");
+        let issuer = CertifiedIssuer::self_signed(params, key).expect("self-sign the CA");
         Self { issuer }
     }
 
     /// Writes `ca.pem`, `cert.pem` and `key.pem` to a directory.
-    fn issue_to(&self, dir: &Path, uri: &str, change: impl FnOnce(&mut CertificateParams)) -> Files {
+    fn issue_to(
+        &self,
+        dir: &Path,
+        uri: &str,
+        customize: impl FnOnce(&mut CertificateParams),
+    ) -> TlsFiles {
         let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("an URI"))];
+        params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("valid URI"))];
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        change(&mut params);
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        let [ca, cert, key_file] = ["ca.pem", "cert.pem", "key.pem"].map(|name| dir.join(name));
-        std::fs::write(&ca, self.issuer.pem()).expect("a file");
-        std::fs::write(&cert, certificate.pem()).expect("a file");
-        std::fs::write(&key_file, key.serialize_pem()).expect("a file");
-        Files {
-            ca,
+        customize(&mut params);
+        let key = KeyPair::generate().expect("generate a key");
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .expect("sign the certificate");
+        let [ca_file, cert, key_file] =
+            ["ca.pem", "cert.pem", "key.pem"].map(|name| dir.join(name));
+        std::fs::write(&ca_file, self.issuer.pem()).expect("write the file");
+        std::fs::write(&cert, certificate.pem()).expect("write the file");
+        std::fs::write(&key_file, key.serialize_pem()).expect("write the file");
+        TlsFiles {
+            ca: ca_file,
             cert,
             key: key_file,
         }
@@ -57,23 +66,23 @@ impl Authority {
         self.tls_with(uri, |_| ())
     }
 
-    fn tls_with(&self, uri: &str, change: impl FnOnce(&mut CertificateParams)) -> Tls {
-        let dir = TempDir::new().expect("a directory");
-        Tls::load(self.issue_to(dir.path(), uri, change)).expect("certificates")
+    fn tls_with(&self, uri: &str, customize: impl FnOnce(&mut CertificateParams)) -> Tls {
+        let dir = TempDir::new().expect("create a temporary directory");
+        Tls::load(self.issue_to(dir.path(), uri, customize)).expect("load the certificates")
     }
 }
 
-/// What is logged.
+/// Captures log output.
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-impl Log {
+impl LogCapture {
     fn text(&self) -> String {
         String::from_utf8_lossy(&self.0.lock()).into_owned()
     }
 }
 
-impl std::io::Write for Log {
+impl std::io::Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -84,11 +93,12 @@ impl std::io::Write for Log {
     }
 }
 
-async fn server(tls: Tls) -> Running {
-    Running::start_with(|config| {
+async fn server(tls: Tls) -> TestServer {
+    TestServer::start_with(|config| {
         config.identity = PeerInfo::new(Role::Store, 1, "s1");
         config.tls = Some(tls);
-        config.permits = |caller, method| permitted(Role::Store, caller, method | 0x0100);
+        config.is_method_allowed =
+            |caller, method| is_permitted(Role::Store, caller, method | 0x0100);
     })
     .await
 }
@@ -106,132 +116,147 @@ fn caller(role: Role, name: &str, tls: Option<Tls>) -> Client {
 }
 
 async fn echo(client: &Client, addr: &str) -> Result<Bytes, Error> {
-    client.call(addr, Lane::Fast, ECHO, number(1), soon()).await
+    client
+        .call(addr, Lane::Fast, ECHO, number(1), far_deadline())
+        .await
 }
 
 #[tokio::test]
-async fn two_processes_that_show_good_certificates_talk() {
-    let authority = Authority::new();
-    let server = server(authority.tls("holdfast://7/store/s1")).await;
-    let router = authority.tls("holdfast://7/router/r1");
+async fn peers_with_valid_certificates_connect() {
+    let ca = TestCa::new();
+    let server = server(ca.tls("holdfast://7/store/s1")).await;
+    let router = ca.tls("holdfast://7/router/r1");
     let client = caller(Role::Router, "r1", Some(router));
     assert_eq!(echo(&client, &server.addr).await, Ok(number(1)));
     let large = Bytes::from(vec![7; 3 << 20]);
-    let answer = client.call(&server.addr, Lane::Bulk, ECHO, large.clone(), soon());
-    assert_eq!(answer.await, Ok(large));
+    let response = client.call(
+        &server.addr,
+        Lane::Bulk,
+        ECHO,
+        large.clone(),
+        far_deadline(),
+    );
+    assert_eq!(response.await, Ok(large));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn nobody_with_a_bad_certificate_reaches_the_service() {
-    let log = Log::default();
+async fn invalid_client_certificates_are_rejected() {
+    let log = LogCapture::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_ansi(false)
         .with_writer(move || writer.clone());
-    // While there is only one, tracing asks whichever thread first comes to a line whether anybody wants it, and remembers that for all.
+    // With a single dispatcher, tracing caches each call site's interest from whichever thread
+    // reaches it first. A second dispatcher prevents that.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    // For this thread, on which everything here runs.
-    let _told = tracing::subscriber::set_default(subscriber.finish());
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let server = server(authority.tls("holdfast://7/store/s1")).await;
-    let with = |tls: Tls| caller(Role::Router, "r1", Some(tls));
-    let own = "holdfast://7/router/r1";
-    // Believes the right authority, and is signed by another.
-    let dir = TempDir::new().expect("a directory");
-    let mut forged = stranger.issue_to(dir.path(), own, |_| ());
+    // Applies to this thread, which runs the whole test.
+    let _guard = tracing::subscriber::set_default(subscriber.finish());
+    let (ca, other_ca) = (TestCa::new(), TestCa::new());
+    let server = server(ca.tls("holdfast://7/store/s1")).await;
+    let router_with = |tls: Tls| caller(Role::Router, "r1", Some(tls));
+    let router_uri = "holdfast://7/router/r1";
+    // This client trusts the right CA but has a certificate signed by another.
+    let dir = TempDir::new().expect("create a temporary directory");
+    let mut forged = other_ca.issue_to(dir.path(), router_uri, |_| ());
     forged.ca = dir.path().join("right-ca.pem");
-    std::fs::write(&forged.ca, authority.issuer.pem()).expect("a file");
-    let expired = authority.tls_with(own, |params| {
+    std::fs::write(&forged.ca, ca.issuer.pem()).expect("write the file");
+    let expired = ca.tls_with(router_uri, |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
-    let server_only = authority.tls_with(own, |params| {
+    let server_only = ca.tls_with(router_uri, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
     let cases = [
         (
-            "no certificate, in plain text",
+            "plaintext without a certificate",
             "corrupt message",
             caller(Role::Router, "r1", None),
         ),
         (
-            "another authority",
+            "wrong CA",
             "invalid peer certificate",
-            with(Tls::load(forged).expect("certificates")),
+            router_with(Tls::load(forged).expect("load the certificates")),
         ),
-        ("expired", "certificate expired", with(expired)),
-        ("not for clients", "extended key usage", with(server_only)),
+        ("expired", "certificate expired", router_with(expired)),
         (
-            "another name",
+            "not for clients",
+            "extended key usage",
+            router_with(server_only),
+        ),
+        (
+            "wrong name",
             "r2",
-            with(authority.tls("holdfast://7/router/r2")),
+            router_with(ca.tls("holdfast://7/router/r2")),
         ),
         (
-            "another role",
+            "wrong role",
             "placement",
-            with(authority.tls("holdfast://7/placement/r1")),
+            router_with(ca.tls("holdfast://7/placement/r1")),
         ),
         (
-            "another cluster",
+            "wrong cluster",
             "cluster",
-            with(authority.tls("holdfast://8/router/r1")),
+            router_with(ca.tls("holdfast://8/router/r1")),
         ),
         (
-            "a client's",
+            "HTTP client certificate",
             "client",
-            with(authority.tls("holdfast://7/client/r1")),
+            router_with(ca.tls("holdfast://7/client/r1")),
         ),
     ];
     for (case, reason, client) in cases {
         log.0.lock().clear();
-        let answer = echo(&client, &server.addr).await;
-        let error = answer.expect_err(case);
-        // On the last flight of TLS 1.3 the dialer can't tell yet that it was refused; nothing reached the service.
+        let response = echo(&client, &server.addr).await;
+        let error = response.expect_err(case);
+        // In TLS 1.3 the client finishes its handshake before it learns of the rejection. No
+        // request reached the service.
         assert!(
             error.certainly_not_delivered(),
-            "{case}: {error} must be no unknown outcome"
+            "{case}: {error} must not be an unknown outcome"
         );
-        // The server may hear of it after the caller.
-        let told = async {
+        // The server may log the rejection after the caller sees it.
+        let logged = async {
             loop {
                 let text = log.text();
-                let is_told = |line: &str| line.contains("connection refused") && line.contains(reason);
-                if text.lines().any(is_told) {
+                let matches_reason =
+                    |line: &str| line.contains("connection rejected") && line.contains(reason);
+                if text.lines().any(matches_reason) {
                     return;
                 }
                 clock::sleep(Duration::from_millis(5)).await;
             }
         };
-        let told = clock::timeout(Duration::from_secs(10), told).await;
+        let logged = clock::timeout(Duration::from_secs(10), logged).await;
         let text = log.text();
-        assert!(told.is_ok(), "{case}: {reason:?} is not in {text}");
+        assert!(logged.is_ok(), "{case}: {reason:?} is not in {text}");
     }
     assert_eq!(server.calls(), Vec::<Bytes>::new());
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_of_the_cluster_is_not_talked_to() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let ours = || Some(authority.tls("holdfast://7/router/r1"));
+async fn invalid_server_certificates_are_rejected() {
+    let (ca, other_ca) = (TestCa::new(), TestCa::new());
+    let router_tls = || Some(ca.tls("holdfast://7/router/r1"));
     let cases = [
-        ("another authority", stranger.tls("holdfast://7/store/s1")),
-        ("another cluster", authority.tls("holdfast://8/store/s1")),
-        ("another name", authority.tls("holdfast://7/store/s2")),
-        ("another role", authority.tls("holdfast://7/placement/s1")),
-        ("a client", authority.tls("holdfast://7/client/s1")),
+        ("wrong CA", other_ca.tls("holdfast://7/store/s1")),
+        ("wrong cluster", ca.tls("holdfast://8/store/s1")),
+        ("wrong name", ca.tls("holdfast://7/store/s2")),
+        ("wrong role", ca.tls("holdfast://7/placement/s1")),
+        ("HTTP client certificate", ca.tls("holdfast://7/client/s1")),
     ];
     for (case, tls) in cases {
         let server = server(tls).await;
-        let error = echo(&caller(Role::Router, "r1", ours()), &server.addr).await;
+        let error = echo(&caller(Role::Router, "r1", router_tls()), &server.addr).await;
         assert!(error.expect_err(case).certainly_not_delivered(), "{case}");
         assert_eq!(server.calls(), Vec::<Bytes>::new(), "{case}");
         server.stop().await;
     }
-    let plain = Running::start().await;
+    let plain = TestServer::start().await;
     assert!(
-        echo(&caller(Role::Router, "r1", ours()), &plain.addr)
+        echo(&caller(Role::Router, "r1", router_tls()), &plain.addr)
             .await
             .is_err()
     );
@@ -239,33 +264,35 @@ async fn a_server_that_is_not_of_the_cluster_is_not_talked_to() {
 }
 
 #[tokio::test]
-async fn a_role_may_call_only_what_it_is_for() {
-    let authority = Authority::new();
-    let server = server(authority.tls("holdfast://7/store/s1")).await;
-    let admin = caller(Role::Admin, "ops", Some(authority.tls("holdfast://7/admin/ops")));
-    let refused = echo(&admin, &server.addr).await;
+async fn role_may_call_only_its_allowed_methods() {
+    let ca = TestCa::new();
+    let server = server(ca.tls("holdfast://7/store/s1")).await;
+    let admin = caller(Role::Admin, "ops", Some(ca.tls("holdfast://7/admin/ops")));
+    let rejected = echo(&admin, &server.addr).await;
     assert!(
         matches!(
-            refused,
+            rejected,
             Err(Error::Remote {
                 code: ErrorCode::Forbidden,
                 ..
             })
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     assert_eq!(server.calls(), Vec::<Bytes>::new());
     server.stop().await;
 }
 
-/// New certificates, of a new authority, while requests go on: none of them fails.
+/// Rotates the certificates and the CA under load, without any failed request.
 #[tokio::test]
-async fn certificates_are_exchanged_under_load() {
-    let (old, new) = (Authority::new(), Authority::new());
-    let dirs = [TempDir::new(), TempDir::new()].map(|dir| dir.expect("a directory"));
+async fn certificates_rotate_under_load() {
+    let (old, new) = (TestCa::new(), TestCa::new());
+    let dirs =
+        [TempDir::new(), TempDir::new()].map(|dir| dir.expect("create a temporary directory"));
     let uris = ["holdfast://7/store/s1", "holdfast://7/router/r1"];
-    let [server_tls, client_tls] =
-        [0, 1].map(|i| Tls::load(old.issue_to(dirs[i].path(), uris[i], |_| ())).expect("certificates"));
+    let [server_tls, client_tls] = [0, 1].map(|i| {
+        Tls::load(old.issue_to(dirs[i].path(), uris[i], |_| ())).expect("load the certificates")
+    });
     let server = server(server_tls.clone()).await;
     let done = Arc::new(AtomicBool::new(false));
     let calls = {
@@ -273,7 +300,7 @@ async fn certificates_are_exchanged_under_load() {
         tokio::spawn(async move {
             let mut calls = 0;
             while !done.load(Ordering::Relaxed) {
-                // A client of its own each time, so that each call makes a connection.
+                // Use a new client each time, so that every call opens a connection.
                 let client = caller(Role::Router, "r1", Some(tls.clone()));
                 assert_eq!(echo(&client, &addr).await, Ok(number(1)));
                 calls += 1;
@@ -282,21 +309,21 @@ async fn certificates_are_exchanged_under_load() {
         })
     };
     let both = old.issuer.pem() + &new.issuer.pem();
-    let old_pem = |tls: &Tls| Arc::as_ptr(&tls.current());
-    // Both are trusted first, then certificates are exchanged, then the old one is trusted no more.
+    let material_ptr = |tls: &Tls| Arc::as_ptr(&tls.current());
+    // Trust both CAs, then replace the certificates, then stop trusting the old CA.
     for step in 0..3 {
         for (dir, (uri, tls)) in dirs.iter().zip(uris.iter().zip([&server_tls, &client_tls])) {
-            let before = old_pem(tls);
-            let ca = dir.path().join("ca.pem");
+            let before = material_ptr(tls);
+            let ca_file = dir.path().join("ca.pem");
             match step {
-                0 => std::fs::write(&ca, &both).expect("a file"),
+                0 => std::fs::write(&ca_file, &both).expect("write the file"),
                 1 => {
                     new.issue_to(dir.path(), uri, |_| ());
-                    std::fs::write(&ca, &both).expect("a file");
+                    std::fs::write(&ca_file, &both).expect("write the file");
                 }
-                _ => std::fs::write(&ca, new.issuer.pem()).expect("a file"),
+                _ => std::fs::write(&ca_file, new.issuer.pem()).expect("write the file"),
             }
-            while old_pem(tls) == before {
+            while material_ptr(tls) == before {
                 clock::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -306,70 +333,79 @@ async fn certificates_are_exchanged_under_load() {
     let outdated = caller(Role::Router, "r1", Some(old.tls("holdfast://7/router/r1")));
     assert!(
         echo(&outdated, &server.addr).await.is_err(),
-        "the old authority is trusted no more"
+        "the old CA must no longer be trusted"
     );
     server.stop().await;
 }
 
 #[test]
-fn files_that_do_not_fit_are_refused_and_the_old_ones_stay() {
-    let (authority, dir) = (Authority::new(), TempDir::new().expect("a directory"));
-    let files = authority.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
-    let other = TempDir::new().expect("a directory");
-    let mut mixed = authority.issue_to(other.path(), "holdfast://7/store/s1", |_| ());
+fn invalid_certificate_files_fail_to_load() {
+    let (ca, dir) = (
+        TestCa::new(),
+        TempDir::new().expect("create a temporary directory"),
+    );
+    let files = ca.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
+    let other = TempDir::new().expect("create a temporary directory");
+    let mut mixed = ca.issue_to(other.path(), "holdfast://7/store/s1", |_| ());
     mixed.cert = files.cert.clone();
-    assert!(Tls::load(mixed).is_err(), "the key of another certificate");
-    for (what, broken) in [
+    assert!(
+        Tls::load(mixed).is_err(),
+        "the key does not match the certificate"
+    );
+    for (case, broken) in [
         (
-            "no authority",
-            Files {
+            "no CA",
+            TlsFiles {
                 ca: files.key.clone(),
                 ..files.clone()
             },
         ),
         (
             "no certificate",
-            Files {
+            TlsFiles {
                 cert: files.key.clone(),
                 ..files.clone()
             },
         ),
         (
             "no key",
-            Files {
+            TlsFiles {
                 key: files.cert.clone(),
                 ..files.clone()
             },
         ),
         (
             "no file",
-            Files {
+            TlsFiles {
                 key: dir.path().join("none"),
                 ..files.clone()
             },
         ),
     ] {
-        let error = Tls::load(broken).expect_err(what).to_string();
+        let error = Tls::load(broken).expect_err(case).to_string();
         assert!(!error.contains("PRIVATE KEY-"), "{error}");
     }
-    let nameless = authority.issue_to(dir.path(), "https://example.com", |_| ());
-    assert!(Tls::load(nameless).is_err(), "nobody's");
+    let no_identity = ca.issue_to(dir.path(), "https://example.com", |_| ());
+    assert!(
+        Tls::load(no_identity).is_err(),
+        "the certificate has no Holdfast identity"
+    );
 }
 
-/// Routers are many, and their keys with more people than those of stores.
+/// There are many routers, and their keys are more widely distributed than those of stores.
 #[tokio::test]
-async fn a_router_can_not_take_a_stores_place() {
-    let authority = Authority::new();
-    let (server, own) = (
-        authority.tls("holdfast://7/router/r1"),
-        authority.tls("holdfast://7/store/s1"),
+async fn router_cannot_impersonate_a_store() {
+    let ca = TestCa::new();
+    let (server, store_tls) = (
+        ca.tls("holdfast://7/router/r1"),
+        ca.tls("holdfast://7/store/s1"),
     );
-    let server = Running::start_with(|config| {
+    let server = TestServer::start_with(|config| {
         config.identity = PeerInfo::new(Role::Router, 1, "r1");
         config.tls = Some(server);
     })
     .await;
-    let error = echo(&caller(Role::Store, "s1", Some(own)), &server.addr).await;
+    let error = echo(&caller(Role::Store, "s1", Some(store_tls)), &server.addr).await;
     assert!(
         matches!(&error, Err(Error::Unreachable { reason, .. }) if reason.contains("Router")),
         "{error:?}"

@@ -1,4 +1,5 @@
-//! HTTP by axum behind a [`Listener`], and who is at the other end for its handlers.
+//! Serves an axum router on a [`Listener`] and passes the client's address and identity to
+//! handlers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,104 +12,107 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::Identity;
-use super::http_conn_limiter::{Guest, Guests};
-use super::listener::{Accepted, Listener};
+use super::CertIdentity;
+use super::http_conn_limiter::{HttpConnLimiter, LimitedSocket};
+use super::listener::{AcceptedConn, Listener};
 use super::socket::Socket;
 use crate::env::clock;
 
-/// Most clients that have shaken hands and wait to be served. No new one is accepted while one waits.
-const MAX_WELCOMED: usize = 16;
+/// Maximum number of established connections waiting to be served. No new connection is accepted
+/// while one is waiting.
+const MAX_READY_CONNS: usize = 16;
 
-/// Most clients at a time.
-const MAX_CLIENTS: usize = 512;
+/// Maximum number of concurrent HTTP connections.
+const MAX_CONNECTIONS: usize = 512;
 
-/// Who is at the other end of an HTTP connection: `ConnectInfo<Remote>` in handlers.
+/// The client of an HTTP connection. Handlers extract it as `ConnectInfo<RemotePeer>`.
 #[derive(Clone, Debug)]
-pub struct Remote {
-    /// Where; none for the listener itself.
+pub struct RemotePeer {
+    /// The socket address, if known.
     pub addr: Option<SocketAddr>,
-    /// Who, if a certificate was shown.
-    pub identity: Option<Identity>,
+    /// The client's identity, if it presented a certificate.
+    pub identity: Option<CertIdentity>,
 }
 
-/// Serves `routes`, whose handlers may ask for `ConnectInfo<Remote>`, until `ended`; then requests in flight are finished.
+/// Serves `routes` until `shutdown` is cancelled, then finishes the in-flight requests. Handlers
+/// can extract `ConnectInfo<RemotePeer>`.
 ///
-/// Not an `async fn`: those are compiled with whoever awaits them, and with this one all of an HTTP server.
-pub fn serve(listener: Listener, routes: Router, ended: CancellationToken) -> JoinHandle<()> {
+/// This is not an `async fn`, because the whole HTTP server would then be compiled as part of each
+/// caller that awaits it.
+pub fn serve(listener: Listener, routes: Router, shutdown: CancellationToken) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let routes = routes.into_make_service_with_connect_info::<Remote>();
-        let serving =
-            axum::serve(Doorway::of(listener), routes).with_graceful_shutdown(ended.cancelled_owned());
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "HTTP is served no more");
+        let routes = routes.into_make_service_with_connect_info::<RemotePeer>();
+        let server = axum::serve(HttpAcceptor::new(listener), routes)
+            .with_graceful_shutdown(shutdown.cancelled_owned());
+        if let Err(error) = server.await {
+            tracing::error!(%error, "HTTP server failed");
         }
     })
 }
 
-/// Clients that have shaken hands. Those that still do have a task each.
-struct Doorway {
+/// An axum listener that yields established connections. Each handshake runs on its own task.
+struct HttpAcceptor {
     listener: Listener,
-    guests: Guests,
-    welcomed: mpsc::Receiver<Accepted>,
-    sender: mpsc::Sender<Accepted>,
+    limiter: HttpConnLimiter,
+    ready: mpsc::Receiver<AcceptedConn>,
+    sender: mpsc::Sender<AcceptedConn>,
 }
 
-impl Doorway {
-    fn of(listener: Listener) -> Self {
-        let (sender, welcomed) = mpsc::channel(MAX_WELCOMED);
+impl HttpAcceptor {
+    fn new(listener: Listener) -> Self {
+        let (sender, ready) = mpsc::channel(MAX_READY_CONNS);
         Self {
             listener,
-            guests: Guests::new(MAX_CLIENTS),
-            welcomed,
+            limiter: HttpConnLimiter::new(MAX_CONNECTIONS),
+            ready,
             sender,
         }
     }
 }
 
-impl axum::serve::Listener for Doorway {
-    type Io = Guest<Socket>;
-    type Addr = Remote;
+impl axum::serve::Listener for HttpAcceptor {
+    type Io = LimitedSocket<Socket>;
+    type Addr = RemotePeer;
 
-    async fn accept(&mut self) -> (Guest<Socket>, Remote) {
+    async fn accept(&mut self) -> (LimitedSocket<Socket>, RemotePeer) {
         loop {
-            let arrival = tokio::select! {
+            let incoming = tokio::select! {
                 biased;
-                Some(Accepted { socket, addr, identity }) = self.welcomed.recv() => {
+                Some(AcceptedConn { socket, addr, identity }) = self.ready.recv() => {
                     let addr = Some(addr);
-                    return (self.guests.seat(socket), Remote { addr, identity });
+                    return (self.limiter.admit(socket), RemotePeer { addr, identity });
                 }
-                arrival = self.listener.accept() => arrival,
+                incoming = self.listener.accept() => incoming,
             };
-            match arrival {
-                Ok(arrival) => {
+            match incoming {
+                Ok(incoming) => {
                     let sender = self.sender.clone();
                     tokio::spawn(async move {
-                        if let Some(accepted) = arrival.welcome().await {
-                            // Nobody listens any more only at the end.
+                        if let Some(accepted) = incoming.handshake().await {
+                            // The send fails only during shutdown.
                             let _ = sender.send(accepted).await;
                         }
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection could not be accepted");
-                    // Running out of descriptors does not pass by itself, and accepting again at once would spin.
+                    tracing::warn!(%error, "failed to accept a connection");
+                    // File descriptor exhaustion persists, and retrying immediately would spin.
                     clock::sleep(Duration::from_millis(50)).await;
                 }
             }
         }
     }
 
-    fn local_addr(&self) -> io::Result<Remote> {
-        Ok(Remote {
+    fn local_addr(&self) -> io::Result<RemotePeer> {
+        Ok(RemotePeer {
             addr: Some(self.listener.local_addr()?),
             identity: None,
         })
     }
 }
 
-impl Connected<IncomingStream<'_, Doorway>> for Remote {
-    fn connect_info(stream: IncomingStream<'_, Doorway>) -> Self {
+impl Connected<IncomingStream<'_, HttpAcceptor>> for RemotePeer {
+    fn connect_info(stream: IncomingStream<'_, HttpAcceptor>) -> Self {
         stream.remote_addr().clone()
     }
 }

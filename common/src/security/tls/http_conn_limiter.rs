@@ -1,8 +1,9 @@
-//! So many clients of an HTTP server at a time, and no more: one more takes the place of whoever has been there longest.
+//! Limits the number of HTTP connections. At the limit, a new connection evicts the oldest one.
 //!
-//! A client that says nothing can't be told from one that waits for its answer, which may take an hour. So nobody is sent away for being
-//! silent; but whoever opens connections and leaves them open keeps neither probes nor operators out, and does not take the
-//! descriptors that the process needs for its files.
+//! An idle client is indistinguishable from one that is waiting for a response, which may take an
+//! hour, so there is no idle timeout. Eviction ensures that a client that leaves many connections
+//! open cannot lock out health probes or administrators, or use up the file descriptors that the
+//! process needs for its files.
 
 use std::io;
 use std::pin::Pin;
@@ -11,62 +12,67 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::rpc::conn_limiter::{Place, Places};
+use crate::rpc::conn_limiter::{ConnLimiter, ConnSlot};
 
-/// The clients of one server.
-pub(super) struct Guests(Places);
+/// The connection limiter of one HTTP server.
+pub(super) struct HttpConnLimiter(ConnLimiter);
 
-/// A client's connection. It fails once somebody else has its place.
-pub(super) struct Guest<S> {
+/// A client's connection. Reads and writes fail once it has been evicted.
+pub(super) struct LimitedSocket<S> {
     socket: S,
-    sent_away: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Place,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    _slot: ConnSlot,
 }
 
-impl Guests {
-    /// Room for `most`, which is not zero.
-    pub(super) fn new(most: usize) -> Self {
-        Self(Places::new(most))
+impl HttpConnLimiter {
+    /// Creates a limiter for `limit` connections. `limit` must not be zero.
+    pub(super) fn new(limit: usize) -> Self {
+        Self(ConnLimiter::new(limit))
     }
 
-    /// Gives a client a place: the first one's, if all are taken.
-    pub(super) fn seat<S>(&self, socket: S) -> Guest<S> {
-        let place = self.0.take();
-        Guest {
+    /// Admits a connection, evicting the oldest one if the limit is reached.
+    pub(super) fn admit<S>(&self, socket: S) -> LimitedSocket<S> {
+        let slot = self.0.acquire();
+        LimitedSocket {
             socket,
-            sent_away: Box::pin(place.lost().clone().cancelled_owned()),
-            _place: place,
+            evicted: Box::pin(slot.evicted().clone().cancelled_owned()),
+            _slot: slot,
         }
     }
 }
 
-impl<S> Guest<S> {
-    /// Fails if its place is another's; else whoever asks is woken when it comes to that.
-    fn stay(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        match self.sent_away.as_mut().poll(context) {
+impl<S> LimitedSocket<S> {
+    /// Fails if the connection has been evicted. Otherwise registers the task to be woken on
+    /// eviction.
+    fn check_evicted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        match self.evicted.as_mut().poll(context) {
             Poll::Pending => Ok(()),
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Guest<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for LimitedSocket<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let guest = self.get_mut();
-        guest.stay(context)?;
-        Pin::new(&mut guest.socket).poll_read(context, buffer)
+        let this = self.get_mut();
+        this.check_evicted(context)?;
+        Pin::new(&mut this.socket).poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guest<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let guest = self.get_mut();
-        guest.stay(context)?;
-        Pin::new(&mut guest.socket).poll_write(context, bytes)
+impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedSocket<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.check_evicted(context)?;
+        Pin::new(&mut this.socket).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -74,9 +80,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guest<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let guest = self.get_mut();
-        guest.stay(context)?;
-        Pin::new(&mut guest.socket).poll_write_vectored(context, slices)
+        let this = self.get_mut();
+        this.check_evicted(context)?;
+        Pin::new(&mut this.socket).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -84,9 +90,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guest<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let guest = self.get_mut();
-        guest.stay(context)?;
-        Pin::new(&mut guest.socket).poll_flush(context)
+        let this = self.get_mut();
+        this.check_evicted(context)?;
+        Pin::new(&mut this.socket).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -101,21 +107,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_more_takes_the_place_of_whoever_came_first() {
-        let guests = Guests::new(2);
-        let come = || {
-            let (ours, theirs) = duplex(16);
-            (guests.seat(ours), theirs)
+    async fn new_connection_evicts_the_oldest() {
+        let limiter = HttpConnLimiter::new(2);
+        let connect = || {
+            let (server_end, client_end) = duplex(16);
+            (limiter.admit(server_end), client_end)
         };
-        let (mut first, _silent) = come();
-        let (second, _silent_too) = come();
-        let (heard, (mut third, mut client)) = tokio::join!(first.read_u8(), async { come() });
-        let failed = heard.map_err(|error| error.kind());
+        let (mut first, _silent) = connect();
+        let (second, _silent_too) = connect();
+        let (read, (mut third, mut client)) = tokio::join!(first.read_u8(), async { connect() });
+        let failed = read.map_err(|error| error.kind());
         assert_eq!(failed, Err(io::ErrorKind::ConnectionAborted));
 
         drop(second);
-        let _fourth = come();
+        let _fourth = connect();
         client.write_u8(7).await.unwrap();
-        assert_eq!(third.read_u8().await.unwrap(), 7, "there was a place left");
+        assert_eq!(
+            third.read_u8().await.unwrap(),
+            7,
+            "a free slot must not cause an eviction"
+        );
     }
 }

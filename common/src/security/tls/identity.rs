@@ -1,13 +1,14 @@
-//! Who a certificate speaks for: pure.
+//! The identity in a certificate. Performs no I/O.
 //!
-//! Exactly one subject alternative name of every certificate of ours is a URI
+//! Every Holdfast certificate has exactly one subject alternative name (SAN) that is a URI of the
+//! form
 //!
 //! ```text
 //! holdfast://<cluster id>/<role>/<name>
 //! ```
 //!
-//! and that is all that counts of it, besides its signature and its dates. Host names in it are for browsers and other
-//! programs that dial HTTP by name.
+//! Only this URI, the signature and the validity period matter for authentication. Host names in
+//! the certificate are for browsers and other HTTP clients that connect by name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,22 +19,22 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::rpc::Role;
 use crate::types::ids::ClusterId;
 
-/// Longest name, in bytes.
+/// Maximum length of a name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
 const SCHEME: &str = "holdfast://";
 
-/// What the owner of a certificate is.
+/// The kind of entity that a certificate identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
-    /// A process of the cluster.
+pub enum IdentityKind {
+    /// A cluster process with this role.
     Node(Role),
-    /// A client of the HTTP interfaces: it may do what is granted to its name.
+    /// An HTTP client. It has the permissions granted to its name.
     Client,
 }
 
-impl Kind {
-    /// As in the URI.
+impl IdentityKind {
+    /// Returns the role segment of the URI.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Node(Role::Placement) => "placement",
@@ -44,7 +45,7 @@ impl Kind {
         }
     }
 
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         Some(match text {
             "placement" => Self::Node(Role::Placement),
             "store" => Self::Node(Role::Store),
@@ -56,102 +57,109 @@ impl Kind {
     }
 }
 
-/// Whether a certificate can have this name: 1 to [`MAX_NAME_BYTES`] letters, digits, dots, dashes and underscores.
-pub fn is_name(name: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(plain)
+/// Returns true if `name` is valid in a certificate: 1 to [`MAX_NAME_BYTES`] ASCII letters, digits,
+/// dots, dashes and underscores.
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// Who a certificate speaks for. Its name is as [`is_name`] says.
+/// The identity in a certificate. Its name satisfies [`is_valid_name`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Identity {
-    /// The cluster, never [`ClusterId::NONE`].
+pub struct CertIdentity {
+    /// The cluster ID; never [`ClusterId::NONE`].
     pub cluster: ClusterId,
-    /// What it is.
-    pub kind: Kind,
-    /// Its name.
+    /// The process role, or HTTP client.
+    pub kind: IdentityKind,
+    /// The name of the process or client.
     pub name: String,
 }
 
-/// Why a certificate speaks for nobody here.
+/// A missing, invalid or mismatched certificate identity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The peer showed none.
-    #[error("no certificate was shown")]
+    /// The peer presented no certificate.
+    #[error("no certificate was presented")]
     Missing,
-    /// It can't be read.
-    #[error("the certificate can't be read")]
+    /// The certificate cannot be parsed.
+    #[error("the certificate is malformed")]
     Malformed,
-    /// It names nobody.
-    #[error("the certificate has no {SCHEME} name: make it with `holdfast cert`")]
-    Nameless,
-    /// It has several names.
+    /// The certificate has no Holdfast URI.
+    #[error("the certificate has no {SCHEME} name: create it with `holdfast cert`")]
+    NoIdentity,
+    /// The certificate has more than one Holdfast URI.
     #[error("the certificate has more than one {SCHEME} name")]
     Ambiguous,
-    /// Its name is not one.
-    #[error("{0:?} is not {SCHEME}<cluster id>/<placement|store|router|admin|client>/<name>")]
+    /// The URI is invalid.
+    #[error(
+        "invalid identity {0:?}: expected {SCHEME}<cluster \
+         id>/<placement|store|router|admin|client>/<name>"
+    )]
     Name(String),
-    /// It is of another cluster.
-    #[error("the certificate is of cluster {theirs}, this process's of {ours}")]
+    /// The certificate is for another cluster.
+    #[error(
+        "the certificate belongs to cluster {theirs}, but this process belongs to cluster {ours}"
+    )]
     Cluster {
-        /// This process's.
+        /// This process's cluster.
         ours: ClusterId,
-        /// The certificate's.
+        /// The certificate's cluster.
         theirs: ClusterId,
     },
-    /// The peer introduces itself as somebody else, or may not be what it is here.
-    #[error("the certificate of {identity} can't be used as {what}")]
-    NotThis {
-        /// Whose it is.
-        identity: Identity,
-        /// What it was used as.
-        what: String,
+    /// The certificate does not match the claimed identity, or is not allowed for this use.
+    #[error("the certificate of {identity} cannot be used as {used_as}")]
+    Mismatch {
+        /// The identity in the certificate.
+        identity: CertIdentity,
+        /// A description of the attempted use.
+        used_as: String,
     },
 }
 
-impl Identity {
-    /// Checks the parts.
+impl CertIdentity {
+    /// Creates an identity.
     ///
     /// # Errors
-    /// [`Error::Name`].
-    pub fn new(cluster: ClusterId, kind: Kind, name: &str) -> Result<Self, Error> {
+    /// Returns [`Error::Name`] if the cluster ID is unset or the name is invalid.
+    pub fn new(cluster: ClusterId, kind: IdentityKind, name: &str) -> Result<Self, Error> {
         let identity = Self {
             cluster,
             kind,
             name: name.to_owned(),
         };
-        if cluster.is_some() && is_name(name) {
+        if cluster.is_some() && is_valid_name(name) {
             Ok(identity)
         } else {
             Err(Error::Name(identity.to_string()))
         }
     }
 
-    /// Whom a certificate (DER) names.
+    /// Extracts the identity from a DER-encoded certificate.
     ///
     /// # Errors
-    /// It names nobody, or not in our way.
-    pub fn of_certificate(der: &[u8]) -> Result<Self, Error> {
+    /// Fails unless the certificate is well formed and has exactly one Holdfast URI, which must be
+    /// valid.
+    pub fn from_certificate(der: &[u8]) -> Result<Self, Error> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| Error::Malformed)?;
         let names = certificate
             .subject_alternative_name()
             .map_err(|_| Error::Malformed)?
             .map_or(&[][..], |names| &names.value.general_names);
-        let mut ours = names.iter().filter_map(|name| match name {
+        let mut uris = names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
             _ => None,
         });
-        let uri = ours.next().ok_or(Error::Nameless)?;
-        if ours.next().is_some() {
+        let uri = uris.next().ok_or(Error::NoIdentity)?;
+        if uris.next().is_some() {
             return Err(Error::Ambiguous);
         }
         uri.parse()
     }
 
-    /// Checks that a process of cluster `ours` may take this for one of the same cluster.
+    /// Checks that this identity belongs to cluster `ours`.
     ///
     /// # Errors
-    /// [`Error::Cluster`].
+    /// Returns [`Error::Cluster`] if it does not.
     pub fn check_cluster(&self, ours: ClusterId) -> Result<(), Error> {
         if self.cluster == ours {
             Ok(())
@@ -163,15 +171,16 @@ impl Identity {
         }
     }
 
-    /// Checks that this is who a peer says that it is.
+    /// Checks that this identity matches the role, name and cluster that a peer claims. An unset
+    /// `cluster` is not checked.
     ///
     /// # Errors
-    /// [`Error::NotThis`], [`Error::Cluster`].
+    /// Returns [`Error::Mismatch`] or [`Error::Cluster`].
     pub fn check_claim(&self, role: Role, name: &str, cluster: ClusterId) -> Result<(), Error> {
-        if self.kind != Kind::Node(role) || self.name != name {
-            return Err(Error::NotThis {
+        if self.kind != IdentityKind::Node(role) || self.name != name {
+            return Err(Error::Mismatch {
                 identity: self.clone(),
-                what: format!("{} {name:?}", Kind::Node(role).as_str()),
+                used_as: format!("{} {name:?}", IdentityKind::Node(role).as_str()),
             });
         }
         if cluster.is_some() {
@@ -181,36 +190,46 @@ impl Identity {
     }
 }
 
-/// When a certificate (DER) ends, in seconds since 1970.
+/// Returns the expiry time of a DER-encoded certificate, in seconds since the Unix epoch.
 ///
 /// # Errors
-/// [`Error::Malformed`].
+/// Returns [`Error::Malformed`] if the certificate cannot be parsed.
 pub fn not_after(der: &[u8]) -> Result<i64, Error> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|_| Error::Malformed)?;
     Ok(certificate.validity().not_after.timestamp())
 }
 
-impl fmt::Display for Identity {
+impl fmt::Display for CertIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.kind.as_str(), self.name)
+        write!(
+            f,
+            "{SCHEME}{}/{}/{}",
+            self.cluster,
+            self.kind.as_str(),
+            self.name
+        )
     }
 }
 
-impl FromStr for Identity {
+impl FromStr for CertIdentity {
     type Err = Error;
 
     fn from_str(uri: &str) -> Result<Self, Error> {
-        let wrong = || Error::Name(uri.to_owned());
-        let parts = uri.strip_prefix(SCHEME).ok_or_else(wrong)?;
-        let (cluster, rest) = parts.split_once('/').ok_or_else(wrong)?;
-        let (kind, name) = rest.split_once('/').ok_or_else(wrong)?;
-        let cluster = cluster.parse().map(ClusterId).map_err(|_| wrong())?;
-        let identity = Self::new(cluster, Kind::read(kind).ok_or_else(wrong)?, name)?;
-        // One spelling alone: `+7` and `007` are numbers too.
+        let invalid = || Error::Name(uri.to_owned());
+        let parts = uri.strip_prefix(SCHEME).ok_or_else(invalid)?;
+        let (cluster, rest) = parts.split_once('/').ok_or_else(invalid)?;
+        let (kind, name) = rest.split_once('/').ok_or_else(invalid)?;
+        let cluster = cluster.parse().map(ClusterId).map_err(|_| invalid())?;
+        let identity = Self::new(
+            cluster,
+            IdentityKind::parse(kind).ok_or_else(invalid)?,
+            name,
+        )?;
+        // Accept only the canonical form: `+7` and `007` also parse as numbers.
         if identity.to_string() == uri {
             Ok(identity)
         } else {
-            Err(wrong())
+            Err(invalid())
         }
     }
 }
@@ -221,36 +240,36 @@ mod tests {
 
     use super::*;
 
-    const KINDS: [Kind; 5] = [
-        Kind::Node(Role::Placement),
-        Kind::Node(Role::Store),
-        Kind::Node(Role::Router),
-        Kind::Node(Role::Admin),
-        Kind::Client,
+    const KINDS: [IdentityKind; 5] = [
+        IdentityKind::Node(Role::Placement),
+        IdentityKind::Node(Role::Store),
+        IdentityKind::Node(Role::Router),
+        IdentityKind::Node(Role::Admin),
+        IdentityKind::Client,
     ];
 
     proptest! {
         #[test]
-        fn a_name_comes_back(cluster in 1u64.., kind in 0usize..5, name in "[a-zA-Z0-9._-]{1,128}") {
-            let identity = Identity::new(ClusterId(cluster), KINDS[kind], &name).expect("a name");
+        fn identity_round_trips(cluster in 1u64.., kind in 0usize..5, name in "[a-zA-Z0-9._-]{1,128}") {
+            let identity = CertIdentity::new(ClusterId(cluster), KINDS[kind], &name).expect("valid identity");
             prop_assert_eq!(identity.to_string().parse(), Ok(identity));
         }
 
         #[test]
         fn arbitrary_certificates_never_panic(der: Vec<u8>) {
-            let _ = Identity::of_certificate(&der);
+            let _ = CertIdentity::from_certificate(&der);
         }
 
         #[test]
-        fn arbitrary_names_are_read_in_one_spelling(uri in "holdfast://[+0-9]{0,5}/?[a-z]{0,9}/?.{0,5}") {
-            if let Ok(identity) = uri.parse::<Identity>() {
+        fn only_canonical_uris_parse(uri in "holdfast://[+0-9]{0,5}/?[a-z]{0,9}/?.{0,5}") {
+            if let Ok(identity) = uri.parse::<CertIdentity>() {
                 prop_assert_eq!(identity.to_string(), uri);
             }
         }
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn invalid_uris_are_rejected() {
         for uri in [
             "holdfast://0/store/a",
             "holdfast://7/store/",
@@ -260,19 +279,31 @@ mod tests {
             "holdfast://+7/store/a",
             "https://7/store/a",
         ] {
-            assert_eq!(uri.parse::<Identity>(), Err(Error::Name(uri.to_owned())));
+            assert_eq!(
+                uri.parse::<CertIdentity>(),
+                Err(Error::Name(uri.to_owned()))
+            );
         }
     }
 
     #[test]
-    fn a_peer_is_who_its_certificate_names_and_nobody_else() {
-        let store = Identity::new(ClusterId(7), Kind::Node(Role::Store), "s1").expect("a name");
+    fn claim_must_match_the_certificate() {
+        let store = CertIdentity::new(ClusterId(7), IdentityKind::Node(Role::Store), "s1")
+            .expect("valid identity");
         assert_eq!(store.check_claim(Role::Store, "s1", ClusterId(7)), Ok(()));
-        assert_eq!(store.check_claim(Role::Store, "s1", ClusterId::NONE), Ok(()));
-        assert!(store.check_claim(Role::Placement, "s1", ClusterId(7)).is_err());
+        assert_eq!(
+            store.check_claim(Role::Store, "s1", ClusterId::NONE),
+            Ok(())
+        );
+        assert!(
+            store
+                .check_claim(Role::Placement, "s1", ClusterId(7))
+                .is_err()
+        );
         assert!(store.check_claim(Role::Store, "s2", ClusterId(7)).is_err());
         assert!(store.check_claim(Role::Store, "s1", ClusterId(8)).is_err());
-        let client = Identity::new(ClusterId(7), Kind::Client, "s1").expect("a name");
+        let client =
+            CertIdentity::new(ClusterId(7), IdentityKind::Client, "s1").expect("valid identity");
         assert!(client.check_claim(Role::Store, "s1", ClusterId(7)).is_err());
     }
 }

@@ -1,8 +1,9 @@
-//! Accepting HTTP clients, with TLS where there is some.
+//! Accepts HTTP connections, with or without TLS.
 //!
-//! A handshake takes a while, and as long as the other side pleases up to [`HANDSHAKE_WITHIN`], so whoever accepts leaves it to
-//! the client's own task. At most [`MAX_HANDSHAKES`] are under way; beyond that, connections wait in the backlog, and a handshake that
-//! has had [`FAIR_TIME`] makes way for them: else clients that say nothing would keep all others out.
+//! A client can drag out its TLS handshake for up to [`HANDSHAKE_TIMEOUT`], so the handshake runs
+//! on the connection's own task instead of the accept loop. At most [`MAX_HANDSHAKES`] run
+//! concurrently. At that limit, new connections wait in the backlog and handshakes older than
+//! [`BUSY_HANDSHAKE_TIMEOUT`] are aborted. Otherwise stalled clients could lock out all others.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,127 +12,128 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::socket::{Side, Socket};
-use super::{Identity, Tls};
+use super::socket::{ListenerKind, Socket};
+use super::{CertIdentity, Tls};
 use crate::env::clock;
 use crate::rpc::tcp;
 use crate::rpc::tcp::{TcpListener, TcpStream};
 
-/// How long a client may take for its handshake.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long one may take when every place is taken. It is plenty for whoever means to finish.
-const FAIR_TIME: Duration = Duration::from_secs(1);
+/// Timeout for a TLS handshake while all slots are in use. It is ample for a well-behaved client.
+const BUSY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most handshakes at a time.
+/// Maximum number of concurrent TLS handshakes.
 const MAX_HANDSHAKES: usize = 256;
 
-/// A client whose connection stands.
+/// An established client connection.
 #[derive(Debug)]
-pub struct Accepted {
-    /// Its connection.
+pub struct AcceptedConn {
+    /// The connection's socket.
     pub socket: Socket,
-    /// Where it is.
+    /// The client's address.
     pub addr: SocketAddr,
-    /// Who it is, if it showed a certificate.
-    pub identity: Option<Identity>,
+    /// The client's identity, if it presented a certificate.
+    pub identity: Option<CertIdentity>,
 }
 
-/// A client that has connected, and has yet to shake hands where there is TLS.
+/// An accepted TCP connection whose TLS handshake, if any, has not run yet.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct IncomingConn {
     socket: TcpStream,
     addr: SocketAddr,
-    /// With its place among the handshakes under way.
+    /// The certificates and this connection's handshake slot.
     tls: Option<(Tls, OwnedSemaphorePermit)>,
 }
 
-/// A listener for HTTP.
+/// An HTTP listener with optional TLS.
 #[derive(Debug)]
 pub struct Listener {
     tcp: TcpListener,
-    secured: Option<Secured>,
+    tls: Option<ListenerTls>,
 }
 
-/// What a listener with TLS has besides.
+/// The additional state of a TLS listener.
 #[derive(Debug)]
-struct Secured {
+struct ListenerTls {
     tls: Tls,
-    places: Arc<Semaphore>,
+    handshake_slots: Arc<Semaphore>,
 }
 
 impl Listener {
-    /// Takes clients of `tcp`.
+    /// Creates a listener that accepts clients from `tcp`.
     pub fn new(tcp: TcpListener, tls: Option<Tls>) -> Self {
-        let secured = tls.map(|tls| Secured {
+        let tls = tls.map(|tls| ListenerTls {
             tls,
-            places: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+            handshake_slots: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
         });
-        Self { tcp, secured }
+        Self { tcp, tls }
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// The operating system doesn't say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
 
-    /// The next client. May be dropped and called again without losing one.
+    /// Accepts the next connection. Cancel safe: dropping the future loses no connection.
     ///
     /// # Errors
-    /// The operating system gave none.
-    pub async fn accept(&self) -> io::Result<Arrival> {
-        let tls = match &self.secured {
-            Some(secured) => {
-                let place = secured.places.clone().acquire_owned().await;
-                Some((secured.tls.clone(), place.map_err(io::Error::other)?))
+    /// Fails if the operating system's `accept` fails.
+    pub async fn accept(&self) -> io::Result<IncomingConn> {
+        let tls = match &self.tls {
+            Some(listener_tls) => {
+                let permit = listener_tls.handshake_slots.clone().acquire_owned().await;
+                Some((listener_tls.tls.clone(), permit.map_err(io::Error::other)?))
             }
             None => None,
         };
         let (socket, addr) = self.tcp.accept().await?;
-        Ok(Arrival { socket, addr, tls })
+        Ok(IncomingConn { socket, addr, tls })
     }
 }
 
-impl Arrival {
-    /// Shakes hands. None, and a line in the log, if the client is refused or too slow.
-    pub async fn welcome(self) -> Option<Accepted> {
+impl IncomingConn {
+    /// Performs the TLS handshake, if TLS is enabled. Logs and returns `None` if the client is
+    /// rejected or times out.
+    pub async fn handshake(self) -> Option<AcceptedConn> {
         let Self { socket, addr, tls } = self;
-        let Some((tls, place)) = tls else {
+        let Some((tls, permit)) = tls else {
             let socket = Socket::Plain(socket);
-            return Some(Accepted {
+            return Some(AcceptedConn {
                 socket,
                 addr,
                 identity: None,
             });
         };
-        let shaken = tokio::select! {
+        let result = tokio::select! {
             biased;
-            shaken = Socket::accept(socket, Some(&tls), Side::Http) => shaken,
-            () = overdue(place.semaphore()) => {
-                tracing::debug!(%addr, "an HTTP client did not finish its handshake");
+            result = Socket::accept(socket, Some(&tls), ListenerKind::Http) => result,
+            () = handshake_timeout(permit.semaphore()) => {
+                tracing::debug!(%addr, "TLS handshake with an HTTP client timed out");
                 return None;
             }
         };
-        match shaken {
-            Ok((socket, identity)) => Some(Accepted {
+        match result {
+            Ok((socket, identity)) => Some(AcceptedConn {
                 socket,
                 addr,
                 identity,
             }),
             Err(error) => {
-                tracing::info!(%addr, %error, "an HTTP client was refused");
+                tracing::info!(%addr, %error, "rejected an HTTP client");
                 None
             }
         }
     }
 
-    /// Brings the connection into the runtime in which this is called, which then carries it.
+    /// Moves the connection to the current runtime, which then drives its I/O.
     ///
     /// # Errors
-    /// The operating system watches no more descriptors.
+    /// Fails if the socket cannot be registered with the reactor.
     pub fn adopt(self) -> io::Result<Self> {
         Ok(Self {
             socket: tcp::adopt(self.socket)?,
@@ -139,22 +141,22 @@ impl Arrival {
         })
     }
 
-    /// Sends the client away, with these last words if it understands them: as much of them as fits a fresh connection, which is
-    /// a few KiB at least.
-    pub fn dismiss(self, words: &[u8]) {
+    /// Closes the connection. On a plaintext connection, first writes as much of `response` as fits
+    /// in a new socket's send buffer, which is at least a few KiB.
+    pub fn reject(self, response: &[u8]) {
         if self.tls.is_none() {
-            // Without them it sees its connection end.
-            let _ = self.socket.try_write(words);
+            // Best effort: if this fails, the client just sees the connection close.
+            let _ = self.socket.try_write(response);
         }
     }
 }
 
-/// Ends when a handshake that begins now has taken too long.
-async fn overdue(places: &Semaphore) {
-    let end = clock::now() + HANDSHAKE_WITHIN;
-    while clock::now() < end {
-        clock::sleep(FAIR_TIME).await;
-        if places.available_permits() == 0 {
+/// Completes when a handshake that starts now has timed out.
+async fn handshake_timeout(handshake_slots: &Semaphore) {
+    let deadline = clock::now() + HANDSHAKE_TIMEOUT;
+    while clock::now() < deadline {
+        clock::sleep(BUSY_HANDSHAKE_TIMEOUT).await;
+        if handshake_slots.available_permits() == 0 {
             return;
         }
     }
@@ -165,16 +167,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_long_makes_way_once_every_place_is_taken() {
-        let places = Semaphore::new(2);
-        let lasted = async || {
-            let begun = clock::now();
-            overdue(&places).await;
-            clock::now() - begun
+    async fn handshake_timeout_shrinks_when_slots_are_full() {
+        let handshake_slots = Semaphore::new(2);
+        let time_to_timeout = async || {
+            let started = clock::now();
+            handshake_timeout(&handshake_slots).await;
+            clock::now() - started
         };
-        let _first = places.acquire().await.expect("a place");
-        assert!(lasted().await >= HANDSHAKE_WITHIN, "there is room for others");
-        let _last = places.acquire().await.expect("a place");
-        assert!(lasted().await < 2 * FAIR_TIME, "others wait");
+        let _first = handshake_slots.acquire().await.expect("acquire a permit");
+        assert!(
+            time_to_timeout().await >= HANDSHAKE_TIMEOUT,
+            "a slot is still free"
+        );
+        let _last = handshake_slots.acquire().await.expect("acquire a permit");
+        assert!(
+            time_to_timeout().await < 2 * BUSY_HANDSHAKE_TIMEOUT,
+            "all slots are in use"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates and keys: from three files to what the protocol needs.
+//! Loads the CA, certificate and key files and builds the rustls configurations.
 
 use std::fs;
 use std::io::Read;
@@ -13,64 +13,64 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::identity::{self, Identity};
+use super::identity::{self, CertIdentity};
 use super::verifier::MemberVerifier;
 
-/// Largest file that is read, in bytes.
+/// Maximum size of a certificate or key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Protocols that HTTP servers agree to, in the order of preference.
+/// ALPN protocols offered by HTTP servers, in order of preference.
 const HTTP_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Where a process finds its certificate. All are PEM.
+/// Paths of a process's TLS files, all in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Files {
-    /// Certificates of the authorities that are trusted, one or (while they are being exchanged) more.
+pub struct TlsFiles {
+    /// The trusted CA certificates: one, or several during a CA rotation.
     pub ca: PathBuf,
-    /// This process's certificate, and those between it and the authority, if any.
+    /// This process's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// The key of the certificate.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
-/// Why there is no certificate to work with.
+/// A failure to load the TLS files.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Some of the three files are named and some are not.
-    #[error("tls_ca, tls_cert and tls_key belong together: give all three, or none")]
+    /// Only some of the three files are configured.
+    #[error("tls_ca, tls_cert and tls_key must be set together: set all three or none")]
     Incomplete,
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// A file is not what it should be.
+    /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
     File {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The certificate speaks for nobody.
+    /// The certificate has no valid identity, or the wrong one.
     #[error("{}: {source}", path.display())]
     Identity {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The identity error.
         source: identity::Error,
     },
 }
 
-impl Files {
-    /// The files, when all three are named; none when none is.
+impl TlsFiles {
+    /// Returns the paths if all three are set, or `None` if none is.
     ///
     /// # Errors
-    /// [`Error::Incomplete`].
-    pub fn all(
+    /// Returns [`Error::Incomplete`] if only some are set.
+    pub fn from_paths(
         ca: Option<&PathBuf>,
         cert: Option<&PathBuf>,
         key: Option<&PathBuf>,
@@ -87,53 +87,55 @@ impl Files {
     }
 }
 
-/// What a process shows and whom it believes, as of one reading of its files.
+/// The identity and rustls configurations built from one read of the TLS files.
 #[derive(Debug)]
-pub struct Material {
-    /// Whom its certificate names.
-    pub identity: Identity,
-    /// When its certificate ends, in seconds since 1970.
+pub struct TlsMaterial {
+    /// The identity in the certificate.
+    pub identity: CertIdentity,
+    /// The certificate's expiry time, in seconds since the Unix epoch.
     pub not_after: i64,
-    /// For those who dial its RPC address: they must show a certificate.
+    /// Configuration of the RPC server. Client certificates are required.
     pub rpc_server: Arc<ServerConfig>,
-    /// For those who dial its HTTP address: they may show a certificate.
+    /// Configuration of the HTTP server. Client certificates are optional.
     pub http_server: Arc<ServerConfig>,
-    /// For dialing other processes of the cluster: whoever answers must show a certificate of one.
+    /// Configuration for connecting to other cluster processes. The server must present a
+    /// certificate signed by a cluster CA.
     pub client: Arc<ClientConfig>,
 }
 
-impl Material {
-    /// Reads the files.
+impl TlsMaterial {
+    /// Reads the files and builds the configurations.
     ///
     /// # Errors
-    /// What is wrong with which of them.
-    pub fn read(files: &Files) -> Result<Self, Error> {
+    /// Fails if a file is unreadable or invalid. The error names the file.
+    pub fn read(files: &TlsFiles) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
         let roots = Arc::new(read_roots(&files.ca)?);
         let chain = read_chain(&files.cert)?;
         let leaf = chain
             .first()
-            .ok_or_else(|| wrong(&files.cert, "no certificate in it"))?;
-        let about = |source| Error::Identity {
+            .ok_or_else(|| invalid_file(&files.cert, "no certificate found"))?;
+        let identity_error = |source| Error::Identity {
             path: files.cert.clone(),
             source,
         };
-        let identity = Identity::of_certificate(leaf).map_err(about)?;
-        let not_after = identity::not_after(leaf).map_err(about)?;
+        let identity = CertIdentity::from_certificate(leaf).map_err(identity_error)?;
+        let not_after = identity::not_after(leaf).map_err(identity_error)?;
         let key = read_key(&files.key)?;
         let mismatch = |error: rustls::Error| {
-            wrong(
+            invalid_file(
                 &files.key,
-                format!("not the key of {}: {error}", files.cert.display()),
+                format!("the key does not match {}: {error}", files.cert.display()),
             )
         };
 
-        let rpc_server =
-            server(&provider, &roots, (chain.clone(), key.clone_key()), true).map_err(mismatch)?;
+        let rpc_server = server_config(&provider, &roots, (chain.clone(), key.clone_key()), true)
+            .map_err(mismatch)?;
         let mut http_server =
-            server(&provider, &roots, (chain.clone(), key.clone_key()), false).map_err(mismatch)?;
+            server_config(&provider, &roots, (chain.clone(), key.clone_key()), false)
+                .map_err(mismatch)?;
         http_server.alpn_protocols = HTTP_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        let client = client(&provider, &roots, (chain, key)).map_err(mismatch)?;
+        let client = client_config(&provider, &roots, (chain, key)).map_err(mismatch)?;
         Ok(Self {
             identity,
             not_after,
@@ -144,17 +146,18 @@ impl Material {
     }
 }
 
-type Credentials = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type CertChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// No session is ever resumed: a resumed one would not show its certificate again, and live longer than it.
-fn server(
+/// Builds a server configuration. Session resumption is disabled, because a resumed session does
+/// not present its certificate again and could outlive it.
+fn server_config(
     provider: &Arc<CryptoProvider>,
     roots: &Arc<RootCertStore>,
-    (chain, key): Credentials,
-    demand: bool,
+    (chain, key): CertChainAndKey,
+    require_client_cert: bool,
 ) -> Result<ServerConfig, rustls::Error> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    let verifier = if demand {
+    let verifier = if require_client_cert {
         verifier
     } else {
         verifier.allow_unauthenticated()
@@ -171,10 +174,10 @@ fn server(
     Ok(config)
 }
 
-fn client(
+fn client_config(
     provider: &Arc<CryptoProvider>,
     roots: &Arc<RootCertStore>,
-    (chain, key): Credentials,
+    (chain, key): CertChainAndKey,
 ) -> Result<ClientConfig, rustls::Error> {
     let verifier = MemberVerifier::new(roots.clone(), provider.signature_verification_algorithms);
     let mut config = ClientConfig::builder_with_provider(provider.clone())
@@ -183,63 +186,69 @@ fn client(
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_auth_cert(chain, key)?;
     config.resumption = Resumption::disabled();
-    // Names are in the certificate, not in the address that was dialed.
+    // Peers are identified by their certificates, not by the address dialed.
     config.enable_sni = false;
     Ok(config)
 }
 
-/// The authorities in a file.
+/// Reads the CA certificates from a PEM file.
 ///
 /// # Errors
-/// It can't be read, or has none.
+/// Fails if the file cannot be read or contains no certificate.
 pub fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in read_chain(path)? {
-        roots.add(certificate).map_err(|error| wrong(path, error))?;
+        roots
+            .add(certificate)
+            .map_err(|error| invalid_file(path, error))?;
     }
     if roots.is_empty() {
-        return Err(wrong(path, "no certificate in it"));
+        return Err(invalid_file(path, "no certificate found"));
     }
     Ok(roots)
 }
 
-/// The certificates in a file, in their order.
+/// Reads the certificates from a PEM file, in order.
 ///
 /// # Errors
-/// It can't be read.
+/// Fails if the file cannot be read or parsed.
 pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = read(path)?;
+    let text = read_file(path)?;
     CertificateDer::pem_slice_iter(&text)
         .collect::<Result<_, _>>()
-        .map_err(|error| wrong(path, error))
+        .map_err(|error| invalid_file(path, error))
 }
 
-/// The key in a file.
+/// Reads the private key from a PEM file.
 ///
 /// # Errors
-/// It can't be read, or has none. What is in the file is not told.
+/// Fails if the file cannot be read or contains no key. The error never includes the file's
+/// contents.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let text = read(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|_| wrong(path, "no private key in PEM in it"))
+    let text = read_file(path)?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(|_| invalid_file(path, "no PEM private key found"))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let failed = |source| Error::Io {
+fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
+    let io_error = |source| Error::Io {
         path: path.to_owned(),
         source,
     };
-    let file = fs::File::open(path).map_err(failed)?;
+    let file = fs::File::open(path).map_err(io_error)?;
     let mut text = Vec::new();
     file.take(MAX_FILE_BYTES + 1)
         .read_to_end(&mut text)
-        .map_err(failed)?;
+        .map_err(io_error)?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(wrong(path, format!("longer than {MAX_FILE_BYTES} bytes")));
+        return Err(invalid_file(
+            path,
+            format!("file is larger than {MAX_FILE_BYTES} bytes"),
+        ));
     }
     Ok(text)
 }
 
-fn wrong(path: &Path, reason: impl ToString) -> Error {
+fn invalid_file(path: &Path, reason: impl ToString) -> Error {
     Error::File {
         path: path.to_owned(),
         reason: reason.to_string(),

@@ -1,9 +1,12 @@
-//! Transport security: TLS 1.3 with a certificate on both sides, under authorities of the cluster's own.
+//! Mutual TLS 1.3 with the cluster's own certificate authorities, and certificate hot reload.
 //!
-//! [`Tls`] is a process's end of it: what it shows, whom it believes. The files behind it are looked at again at most once a
-//! second, when a connection is made; when they have changed, new connections use the new ones and the others go on.
-//! [`identity`] is who a certificate speaks for, [`material`] what is made of the files, [`socket`] a connection with or
-//! without TLS, [`listener`] accepts HTTP clients. `docs/operations/security.md` tells the whole.
+//! [`Tls`] holds a process's certificate and trusted CAs. When a connection is made, the files are
+//! checked for changes, at most once per second. New connections use the new files and existing
+//! connections are unaffected.
+//!
+//! [`identity`] parses the identity in a certificate, [`material`] builds the rustls configurations
+//! from the files, [`socket`] is a connection with or without TLS, and [`listener`] accepts HTTP
+//! clients. See `docs/operations/security.md` for the full design.
 
 #[cfg(feature = "axum")]
 mod acceptor;
@@ -23,122 +26,129 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
 #[cfg(feature = "axum")]
-pub use self::acceptor::Remote;
+pub use self::acceptor::RemotePeer;
 #[cfg(feature = "axum")]
 pub use self::acceptor::serve;
-pub use self::identity::{Identity, Kind};
-pub use self::material::{Error, Files, Material, read_chain, read_key, read_roots};
+pub use self::identity::{CertIdentity, IdentityKind};
+pub use self::material::{Error, TlsFiles, TlsMaterial, read_chain, read_key, read_roots};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::Role;
 use crate::types::ids::ClusterId;
 
-/// How often, at most, the files are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between checks for changed certificate files.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A process's certificates, always the latest. Clones share them.
+/// A process's TLS certificates, reloaded when the files change. Clones share state.
 #[derive(Clone, Debug)]
-pub struct Tls(Arc<Shared>);
+pub struct Tls(Arc<TlsShared>);
 
 #[derive(Debug)]
-struct Shared {
-    files: Files,
-    state: Mutex<State>,
+struct TlsShared {
+    files: TlsFiles,
+    state: Mutex<ReloadState>,
 }
 
 #[derive(Debug)]
-struct State {
-    material: Arc<Material>,
-    stamps: [Option<Stamp>; 3],
-    /// Whether those files could not be read, which may pass without their changing again.
-    unread: bool,
-    looked_at: Instant,
+struct ReloadState {
+    material: Arc<TlsMaterial>,
+    stamps: [Option<FileStamp>; 3],
+    /// True if the last reload hit an I/O error, which may clear without the files changing again.
+    read_failed: bool,
+    checked_at: Instant,
 }
 
-/// What tells one content of a file from the next: inode, length, and time of change in seconds and nanoseconds.
-type Stamp = (u64, u64, i64, i64);
+/// Identifies a version of a file: inode, length, and ctime in seconds and nanoseconds.
+type FileStamp = (u64, u64, i64, i64);
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the certificate files.
     ///
     /// # Errors
-    /// What is wrong with which of them.
-    pub fn load(files: Files) -> Result<Self, Error> {
+    /// Fails if a file is unreadable or invalid. The error names the file.
+    pub fn load(files: TlsFiles) -> Result<Self, Error> {
         let stamps = stamps(&files);
-        let material = Arc::new(Material::read(&files)?);
-        tell_expiry(&material);
-        Ok(Self(Arc::new(Shared {
+        let material = Arc::new(TlsMaterial::read(&files)?);
+        report_expiry(&material);
+        Ok(Self(Arc::new(TlsShared {
             files,
-            state: Mutex::new(State {
+            state: Mutex::new(ReloadState {
                 material,
                 stamps,
-                unread: false,
-                looked_at: clock::now(),
+                read_failed: false,
+                checked_at: clock::now(),
             }),
         })))
     }
 
-    /// Whom this process's certificate names; that never changes.
-    pub fn identity(&self) -> Identity {
+    /// Returns the identity in this process's certificate. It never changes.
+    pub fn identity(&self) -> CertIdentity {
         self.0.state.lock().material.identity.clone()
     }
 
-    /// What to make a connection with now.
-    pub fn current(&self) -> Arc<Material> {
+    /// Returns the TLS configuration for a new connection, first reloading the files if a check is
+    /// due and they have changed.
+    pub fn current(&self) -> Arc<TlsMaterial> {
         let mut state = self.0.state.lock();
         let now = clock::now();
-        if now.saturating_duration_since(state.looked_at) >= LOOK_EVERY {
-            state.looked_at = now;
-            self.0.look(&mut state, Material::read);
+        if now.saturating_duration_since(state.checked_at) >= RELOAD_CHECK_INTERVAL {
+            state.checked_at = now;
+            self.0.reload_if_changed(&mut state, TlsMaterial::read);
         }
         state.material.clone()
     }
 }
 
-impl Shared {
-    /// Takes in new files. Those that can't be used are told of once, and the old ones stay: between the exchange of the
-    /// certificate and that of its key they do not fit each other. What could not even be read (too many files are open, say) is read again.
-    fn look(&self, state: &mut State, read: impl FnOnce(&Files) -> Result<Material, Error>) {
+impl TlsShared {
+    /// Reloads the files if they have changed. Invalid files are logged once and the old
+    /// certificates stay in use; this is expected between replacing a certificate and replacing its
+    /// key. After an I/O error, such as too many open files, the next check retries.
+    fn reload_if_changed(
+        &self,
+        state: &mut ReloadState,
+        read: impl FnOnce(&TlsFiles) -> Result<TlsMaterial, Error>,
+    ) {
         let stamps = stamps(&self.files);
         let changed = stamps != state.stamps;
-        if !changed && !state.unread {
+        if !changed && !state.read_failed {
             return;
         }
         state.stamps = stamps;
         let new = read(&self.files);
-        state.unread = matches!(new, Err(Error::Io { .. }));
+        state.read_failed = matches!(new, Err(Error::Io { .. }));
         match new {
             Err(Error::Io { .. }) if !changed => {}
             Ok(new) if new.identity == state.material.identity => {
-                tracing::info!(identity = %new.identity, not_after = new.not_after, "new certificates are in use");
+                tracing::info!(identity = %new.identity, not_after = new.not_after, "reloaded TLS certificates");
                 counter!("holdfast_tls_reloads_total", "result" => "ok").increment(1);
-                tell_expiry(&new);
+                report_expiry(&new);
                 state.material = Arc::new(new);
             }
             Ok(new) => {
-                let (ours, theirs) = (&state.material.identity, &new.identity);
-                tracing::warn!(%ours, %theirs, "the new certificate names somebody else and is not used");
+                let (expected, found) = (&state.material.identity, &new.identity);
+                tracing::warn!(%expected, %found, "the new certificate has a different identity, \
+                    keeping the old certificates");
                 counter!("holdfast_tls_reloads_total", "result" => "failed").increment(1);
             }
             Err(error) => {
-                tracing::warn!(%error, "the new certificates can't be used, the old ones stay");
+                tracing::warn!(%error, "failed to reload TLS certificates, keeping the old ones");
                 counter!("holdfast_tls_reloads_total", "result" => "failed").increment(1);
             }
         }
     }
 }
 
-fn tell_expiry(material: &Material) {
+fn report_expiry(material: &TlsMaterial) {
     gauge!("holdfast_tls_certificate_not_after_seconds").set(material.not_after as f64);
 }
 
-fn stamps(files: &Files) -> [Option<Stamp>; 3] {
+fn stamps(files: &TlsFiles) -> [Option<FileStamp>; 3] {
     [&files.ca, &files.cert, &files.key].map(|path| {
         let metadata = std::fs::metadata(path).ok()?;
         Some((
             metadata.ino(),
             metadata.len(),
-            // Not when they were written: who may read them may change without that.
+            // Use ctime instead of mtime, so that permission changes are detected too.
             metadata.ctime(),
             metadata.ctime_nsec(),
         ))
@@ -146,12 +156,16 @@ fn stamps(files: &Files) -> [Option<Stamp>; 3] {
 }
 
 impl Tls {
-    /// The certificates of a process that calls itself `name`, if it is configured with files. Without a name of its own it
-    /// takes the certificate's.
+    /// Loads the certificates, if `files` are configured, and checks that they match the process's
+    /// `role` and `name`. If `name` is `None`, the certificate's name is used.
     ///
     /// # Errors
-    /// What is wrong with which file, or that the certificate is another's.
-    pub fn of_process(files: Option<Files>, role: Role, name: Option<&str>) -> Result<Option<Self>, Error> {
+    /// Fails if a file is unreadable or invalid, or the certificate has a different identity.
+    pub fn load_for_process(
+        files: Option<TlsFiles>,
+        role: Role,
+        name: Option<&str>,
+    ) -> Result<Option<Self>, Error> {
         let Some(files) = files else {
             return Ok(None);
         };
@@ -162,11 +176,11 @@ impl Tls {
         identity
             .check_claim(role, name, ClusterId::NONE)
             .map_err(|source| Error::Identity { path, source })?;
-        tracing::info!(%identity, "connections are encrypted, and both sides show certificates");
+        tracing::info!(%identity, "mutual TLS is enabled");
         Ok(Some(tls))
     }
 
-    /// The cluster of its certificate.
+    /// Returns the cluster ID in this process's certificate.
     pub fn cluster(&self) -> ClusterId {
         self.0.state.lock().material.identity.cluster
     }
@@ -183,17 +197,18 @@ mod tests {
 
     const NAME: &str = "holdfast://7/store/s1";
 
-    /// Writes a certificate that has signed itself, after a remark by whose length the file is known from another.
-    fn issue(dir: &Path, remark: &str) -> Files {
+    /// Writes a self-signed certificate preceded by `comment`, whose length makes the file
+    /// distinguishable from other versions.
+    fn issue(dir: &Path, comment: &str) -> TlsFiles {
         let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![SanType::URI(NAME.try_into().expect("an URI"))];
-        let key = KeyPair::generate().expect("a key");
-        let certificate = params.self_signed(&key).expect("a certificate");
+        params.subject_alt_names = vec![SanType::URI(NAME.try_into().expect("valid URI"))];
+        let key = KeyPair::generate().expect("generate a key");
+        let certificate = params.self_signed(&key).expect("sign the certificate");
         let [cert, key_file] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
-        let text = format!("{remark}\n{}", certificate.pem());
-        std::fs::write(&cert, text).expect("a file");
-        std::fs::write(&key_file, key.serialize_pem()).expect("a file");
-        Files {
+        let text = format!("{comment}\n{}", certificate.pem());
+        std::fs::write(&cert, text).expect("write the file");
+        std::fs::write(&key_file, key.serialize_pem()).expect("write the file");
+        TlsFiles {
             ca: cert.clone(),
             cert,
             key: key_file,
@@ -201,20 +216,20 @@ mod tests {
     }
 
     #[test]
-    fn new_files_are_used_although_they_could_not_be_read_at_first() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let tls = Tls::load(issue(dir.path(), "the first")).expect("certificates");
+    fn reload_is_retried_after_an_io_error() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let tls = Tls::load(issue(dir.path(), "the first")).expect("load the certificates");
         let mut state = tls.0.state.lock();
         let old = state.material.clone();
         issue(dir.path(), &"renewed ".repeat(20));
-        tls.0.look(&mut state, |files| {
+        tls.0.reload_if_changed(&mut state, |files| {
             Err(Error::Io {
                 path: files.cert.clone(),
                 source: io::Error::other("too many open files"),
             })
         });
         assert!(Arc::ptr_eq(&state.material, &old));
-        tls.0.look(&mut state, Material::read);
+        tls.0.reload_if_changed(&mut state, TlsMaterial::read);
         assert!(!Arc::ptr_eq(&state.material, &old));
     }
 }

@@ -1,4 +1,5 @@
-//! A connection with or without TLS: decided once, when it is made, and a branch from then on.
+//! A socket that is either plaintext or TLS. The choice is made once, at connection time, and costs
+//! one branch per operation afterwards.
 
 use std::io;
 use std::pin::Pin;
@@ -8,115 +9,121 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, WriteHalf};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::identity::{self, Identity};
-use super::{Material, Tls};
+use super::identity::{self, CertIdentity};
+use super::{Tls, TlsMaterial};
 use crate::rpc::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
-/// The name in the handshake, which the protocol wants and nobody reads: peers are known by their certificates.
-const NAMELESS: &str = "holdfast.invalid";
+/// The server name that the TLS API requires. It is never checked, because peers are identified by
+/// their certificates.
+const PLACEHOLDER_SERVER_NAME: &str = "holdfast.invalid";
 
-/// A connection.
+/// A plaintext or TLS connection.
 #[derive(Debug)]
 pub enum Socket {
-    /// In plain text.
+    /// Plaintext.
     Plain(TcpStream),
-    /// Encrypted.
+    /// Encrypted with TLS.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// The reading half of a [`Socket`].
+/// The read half of a [`Socket`].
 #[derive(Debug)]
-pub enum Reading {
-    /// In plain text.
+pub enum SocketReader {
+    /// Plaintext.
     Plain(OwnedReadHalf),
-    /// Encrypted.
+    /// Encrypted with TLS.
     Tls(ReadHalf<TlsStream<TcpStream>>),
 }
 
-/// The writing half of a [`Socket`].
+/// The write half of a [`Socket`].
 #[derive(Debug)]
-pub enum Writing {
-    /// In plain text.
+pub enum SocketWriter {
+    /// Plaintext.
     Plain(OwnedWriteHalf),
-    /// Encrypted.
+    /// Encrypted with TLS.
     Tls(WriteHalf<TlsStream<TcpStream>>),
 }
 
-/// Why a connection could not be secured.
+/// A failure to establish a TLS connection.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The handshake failed: the other side may not speak TLS, or not believe the certificate, or show none that is
-    /// believed.
+    /// The handshake failed. The peer may not use TLS, may not trust this process's certificate, or
+    /// may have presented no trusted certificate.
     #[error("TLS handshake failed: {0}")]
     Handshake(#[from] io::Error),
-    /// The peer's certificate is good, and does not name one that belongs here.
+    /// The peer's certificate is trusted, but its identity is not accepted here.
     #[error(transparent)]
     Identity(#[from] identity::Error),
 }
 
-/// What is dialed: which of a process's addresses.
+/// The kind of listener that accepted a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// For messages between processes: whoever dials must be a process of the cluster.
+pub enum ListenerKind {
+    /// RPC between processes. The client must present a certificate for this cluster.
     Rpc,
-    /// For HTTP: whoever dials may be nobody in particular.
+    /// HTTP. The client may be anonymous.
     Http,
 }
 
 impl Socket {
-    /// Secures a connection that was accepted, and tells who dialed, if it showed a certificate.
+    /// Performs the server side of the TLS handshake, if `tls` is set. Returns the socket and the
+    /// client's identity, if it presented a certificate.
     ///
     /// # Errors
-    /// The handshake fails, or the certificate is not one of this cluster.
+    /// Fails if the handshake fails or the certificate is not for this cluster.
     pub async fn accept(
         socket: TcpStream,
         tls: Option<&Tls>,
-        side: Side,
-    ) -> Result<(Self, Option<Identity>), Error> {
+        kind: ListenerKind,
+    ) -> Result<(Self, Option<CertIdentity>), Error> {
         let Some(tls) = tls else {
             return Ok((Self::Plain(socket), None));
         };
         let material = tls.current();
-        let config = match side {
-            Side::Rpc => &material.rpc_server,
-            Side::Http => &material.http_server,
+        let config = match kind {
+            ListenerKind::Rpc => &material.rpc_server,
+            ListenerKind::Http => &material.http_server,
         };
         let stream = TlsAcceptor::from(config.clone()).accept(socket).await?;
         let (_, connection) = stream.get_ref();
-        let peer = match (side, connection.peer_certificates()) {
-            (Side::Http, None) => None,
-            (_, chain) => Some(named(chain, &material)?),
+        let peer = match (kind, connection.peer_certificates()) {
+            (ListenerKind::Http, None) => None,
+            (_, chain) => Some(peer_identity(chain, &material)?),
         };
         Ok((Self::Tls(Box::new(stream.into())), peer))
     }
 
-    /// Secures a connection that was made, and tells who answered.
+    /// Performs the client side of the TLS handshake, if `tls` is set. Returns the socket and the
+    /// server's identity.
     ///
     /// # Errors
-    /// The handshake fails, or who answers is not of this cluster.
-    pub async fn connect(socket: TcpStream, tls: Option<&Tls>) -> Result<(Self, Option<Identity>), Error> {
+    /// Fails if the handshake fails or the server is not a process of this cluster.
+    pub async fn connect(
+        socket: TcpStream,
+        tls: Option<&Tls>,
+    ) -> Result<(Self, Option<CertIdentity>), Error> {
         let Some(tls) = tls else {
             return Ok((Self::Plain(socket), None));
         };
         let material = tls.current();
-        let name = ServerName::try_from(NAMELESS).map_err(io::Error::other)?;
+        let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
         let connector = TlsConnector::from(material.client.clone());
         let stream = connector.connect(name, socket).await?;
         let (_, connection) = stream.get_ref();
-        let peer = named(connection.peer_certificates(), &material)?;
-        if peer.kind == super::Kind::Client {
-            return Err(Error::Identity(identity::Error::NotThis {
+        let peer = peer_identity(connection.peer_certificates(), &material)?;
+        if peer.kind == super::IdentityKind::Client {
+            return Err(Error::Identity(identity::Error::Mismatch {
                 identity: peer,
-                what: "a server".to_owned(),
+                used_as: "a server".to_owned(),
             }));
         }
         Ok((Self::Tls(Box::new(stream.into())), Some(peer)))
     }
 
-    /// Has small packets sent without delay.
+    /// Sets `TCP_NODELAY`, so that small packets are sent without delay.
     ///
     /// # Errors
-    /// The peer has left.
+    /// Can fail if the peer has disconnected.
     pub fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Plain(socket) => socket.set_nodelay(true),
@@ -124,38 +131,43 @@ impl Socket {
         }
     }
 
-    /// The protocol that was agreed on in the handshake, if one was.
-    pub fn protocol(&self) -> Option<&[u8]> {
+    /// Returns the protocol negotiated through ALPN, if any.
+    pub fn alpn_protocol(&self) -> Option<&[u8]> {
         match self {
             Self::Plain(_) => None,
             Self::Tls(stream) => stream.get_ref().1.alpn_protocol(),
         }
     }
 
-    /// Its two halves.
-    pub fn split(self) -> (Reading, Writing) {
+    /// Splits the socket into its read and write halves.
+    pub fn split(self) -> (SocketReader, SocketWriter) {
         match self {
             Self::Plain(socket) => {
-                let (reading, writing) = socket.into_split();
-                (Reading::Plain(reading), Writing::Plain(writing))
+                let (reader, writer) = socket.into_split();
+                (SocketReader::Plain(reader), SocketWriter::Plain(writer))
             }
             Self::Tls(stream) => {
-                let (reading, writing) = tokio::io::split(*stream);
-                (Reading::Tls(reading), Writing::Tls(writing))
+                let (reader, writer) = tokio::io::split(*stream);
+                (SocketReader::Tls(reader), SocketWriter::Tls(writer))
             }
         }
     }
 }
 
-fn named(chain: Option<&[CertificateDer<'_>]>, ours: &Material) -> Result<Identity, identity::Error> {
-    let leaf = chain.and_then(<[_]>::first).ok_or(identity::Error::Missing)?;
-    let identity = Identity::of_certificate(leaf)?;
-    identity.check_cluster(ours.identity.cluster)?;
+fn peer_identity(
+    chain: Option<&[CertificateDer<'_>]>,
+    material: &TlsMaterial,
+) -> Result<CertIdentity, identity::Error> {
+    let leaf = chain
+        .and_then(<[_]>::first)
+        .ok_or(identity::Error::Missing)?;
+    let identity = CertIdentity::from_certificate(leaf)?;
+    identity.check_cluster(material.identity.cluster)?;
     Ok(identity)
 }
 
-/// Forwards reading to whichever it is.
-macro_rules! reads {
+/// Implements `AsyncRead` by delegating to the plaintext or TLS stream.
+macro_rules! impl_async_read {
     ($name:ident) => {
         impl AsyncRead for $name {
             fn poll_read(
@@ -172,8 +184,8 @@ macro_rules! reads {
     };
 }
 
-/// Forwards writing to whichever it is.
-macro_rules! writes {
+/// Implements `AsyncWrite` by delegating to the plaintext or TLS stream.
+macro_rules! impl_async_write {
     ($name:ident) => {
         impl AsyncWrite for $name {
             fn poll_write(
@@ -212,7 +224,10 @@ macro_rules! writes {
                 }
             }
 
-            fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+            fn poll_shutdown(
+                self: Pin<&mut Self>,
+                context: &mut Context<'_>,
+            ) -> Poll<io::Result<()>> {
                 match self.get_mut() {
                     Self::Plain(socket) => Pin::new(socket).poll_shutdown(context),
                     Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
@@ -222,7 +237,7 @@ macro_rules! writes {
     };
 }
 
-reads!(Socket);
-reads!(Reading);
-writes!(Socket);
-writes!(Writing);
+impl_async_read!(Socket);
+impl_async_read!(SocketReader);
+impl_async_write!(Socket);
+impl_async_write!(SocketWriter);

@@ -1,7 +1,8 @@
-//! How a process that dials another of its cluster checks who answers.
+//! Server certificate verification for connections between cluster processes.
 //!
-//! Processes are dialed by addresses that change, so no host name is compared: the certificate must be signed by an authority
-//! of the cluster, and the name in it is compared with what the peer says that it is once it has spoken.
+//! Process addresses change, so the host name is not verified. The certificate must be signed by a
+//! cluster CA, and its identity is later compared with the one that the peer claims in the RPC
+//! handshake.
 
 use std::sync::Arc;
 
@@ -35,7 +36,13 @@ impl ServerCertVerifier for MemberVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let certificate = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &self.roots, intermediates, now, algorithms)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -2,8 +2,8 @@
 //!
 //! fjall's workers treat a full disk as fatal, cannot be cancelled, compact only after a flush, and
 //! spin if there are several. So fjall gets a strategy with very high thresholds, and this thread
-//! calls lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value, aborts
-//! a compaction when the disk is almost full or the database closes.
+//! calls lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value,
+//! aborts a compaction when the disk is almost full or the database closes.
 
 use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
@@ -19,11 +19,11 @@ use fjall::compaction::filter::{
 use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
 
-use super::database::{Shared, Signals};
+use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
 use super::{GarbageFilter, LEVELS, Options};
 use crate::env::clock;
-use crate::storage::stats::Backlog;
+use crate::storage::stats::CompactionBacklog;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;
@@ -41,7 +41,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// State that the compaction filter shares with the database.
-pub(super) struct Control {
+pub(super) struct CompactionControl {
     dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
     pub(super) min_free_bytes: AtomicU64,
@@ -52,7 +52,7 @@ pub(super) struct Control {
     is_abortable: AtomicBool,
 }
 
-impl Control {
+impl CompactionControl {
     pub(super) fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -79,8 +79,8 @@ impl Control {
     }
 }
 
-/// The strategy for fjall's worker. It would merge level 0 at 255 SSTs, but commits and ingestions
-/// stall long before that. It still moves an SST that overlaps no other.
+/// The strategy for fjall's worker. It would compact level 0 at 255 SSTs, but commits and
+/// ingestions stall long before that. It still moves an SST that overlaps no other.
 pub(super) fn disabled() -> Arc<Leveled> {
     let strategy = Leveled::default().with_l0_threshold(u8::MAX);
     Arc::new(strategy.with_table_target_size(1 << 50))
@@ -89,11 +89,14 @@ pub(super) fn disabled() -> Arc<Leveled> {
 type FilterByKeyspace = dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync;
 
 /// The compaction filter of each keyspace.
-pub(super) fn filters(control: &Arc<Control>, options: &Options) -> Arc<FilterByKeyspace> {
+pub(super) fn filters(
+    control: &Arc<CompactionControl>,
+    options: &Options,
+) -> Arc<FilterByKeyspace> {
     let (control, keyspaces) = (Arc::clone(control), options.keyspaces.clone());
     Arc::new(move |name| {
-        let (_, is_garbage) = keyspaces.iter().find(|(known, _)| *known == name)?;
-        Some(Arc::new(FilterFactory(AssertUnwindSafe(Filter {
+        let (_, is_garbage) = keyspaces.iter().find(|(candidate, _)| *candidate == name)?;
+        Some(Arc::new(FilterFactory(AssertUnwindSafe(AbortingFilter {
             control: Arc::clone(&control),
             is_garbage: is_garbage.clone(),
             unchecked_bytes: 0,
@@ -101,7 +104,7 @@ pub(super) fn filters(control: &Arc<Control>, options: &Options) -> Arc<FilterBy
     })
 }
 
-struct FilterFactory(AssertUnwindSafe<Filter>);
+struct FilterFactory(AssertUnwindSafe<AbortingFilter>);
 
 impl Factory for FilterFactory {
     fn name(&self) -> &str {
@@ -115,18 +118,26 @@ impl Factory for FilterFactory {
 }
 
 #[derive(Clone)]
-struct Filter {
-    control: Arc<Control>,
+struct AbortingFilter {
+    control: Arc<CompactionControl>,
     is_garbage: Option<GarbageFilter>,
     unchecked_bytes: usize,
 }
 
-impl CompactionFilter for Filter {
+impl CompactionFilter for AbortingFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         if self.control.is_stopped() {
-            return Err(io::Error::new(ErrorKind::Interrupted, "cancelled: the database is closing").into());
+            return Err(io::Error::new(
+                ErrorKind::Interrupted,
+                "cancelled: the database is closing",
+            )
+            .into());
         }
-        if self.is_garbage.as_ref().is_some_and(|filter| filter(item.key())) {
+        if self
+            .is_garbage
+            .as_ref()
+            .is_some_and(|filter| filter(item.key()))
+        {
             return Ok(Verdict::Destroy);
         }
         self.unchecked_bytes += item.key().len() + item.value()?.len();
@@ -146,11 +157,11 @@ impl CompactionFilter for Filter {
 }
 
 /// Compacts whenever a version changes, until the database closes or fails.
-pub(super) fn run(shared: &Shared) -> Result<()> {
+pub(super) fn run(shared: &FjallShared) -> Result<()> {
     let mut retry_after = None;
     loop {
         let mut signals = shared.signals.lock();
-        let is_idle = |signals: &mut Signals| {
+        let is_idle = |signals: &mut BackgroundSignals| {
             let is_due = signals.needs_compaction && retry_after.is_none();
             !is_due && signals.full_compaction.is_none() && !shared.control.is_stopped()
         };
@@ -162,26 +173,27 @@ pub(super) fn run(shared: &Shared) -> Result<()> {
         let request = signals.full_compaction.take();
         drop(signals);
 
-        let mut outcome = Ok(true);
+        let mut result = Ok(true);
         if let Some(reply) = request {
-            outcome = compact_fully(shared).inspect(|is_done| _ = reply.send(*is_done));
+            result = compact_fully(shared).inspect(|is_done| _ = reply.send(*is_done));
         }
         let started = clock::now();
-        let outcome = outcome.and_then(|_| compact_due(shared));
+        let result = result.and_then(|_| compact_due(shared));
         if shared.control.is_stopped() {
             return Ok(());
         }
         // A failed attempt takes space from other writers, so most of the time is spent waiting.
-        retry_after = (!outcome?).then(|| (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
+        retry_after =
+            (!result?).then(|| (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
     }
 }
 
 /// Runs at most one leveled compaction per keyspace. Returns false if one lacked space.
-fn compact_due(shared: &Shared) -> Result<bool> {
+fn compact_due(shared: &FjallShared) -> Result<bool> {
     let mut had_space = true;
     for keyspace in &shared.keyspaces {
         let stats = keyspace.stats();
-        let input_bytes = Backlog::of(&stats).next_bytes;
+        let input_bytes = CompactionBacklog::of(&stats).next_compaction_bytes;
         // With a garbage filter, the size of the input says little about the output.
         let may_fit = input_bytes == 0
             || keyspace.has_garbage_filter
@@ -202,16 +214,18 @@ fn compact_due(shared: &Shared) -> Result<bool> {
 /// Flushes, then merges each level into the next one in use. Returns false if space ran out.
 ///
 /// `major_compact` would do the same in one pass, but it blocks fjall's worker and thus flushes.
-fn compact_fully(shared: &Shared) -> Result<bool> {
+fn compact_fully(shared: &FjallShared) -> Result<bool> {
     // Each flush adds a run. Repeated requests on a full disk must not fill level 0.
     let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < URGENT_RUNS;
     let mut is_done = shared.keyspaces.iter().all(has_few_runs) && shared.flush()?;
     for keyspace in &shared.keyspaces {
-        let tables = keyspace.stats().tables;
-        let levels = tables.iter().map(|table| table.level).chain([LEVELS - 1]);
-        let mut levels: Vec<_> = levels.filter_map(|level| u8::try_from(level).ok()).collect();
+        let ssts = keyspace.stats().ssts;
+        let levels = ssts.iter().map(|sst| sst.level).chain([LEVELS - 1]);
+        let mut levels: Vec<_> = levels
+            .filter_map(|level| u8::try_from(level).ok())
+            .collect();
         levels.dedup();
-        if !tables.is_empty() && levels.len() == 1 {
+        if !ssts.is_empty() && levels.len() == 1 {
             // An SST that overlaps no other is moved to the last level without being rewritten, so
             // it may still hold garbage. With no level to merge into it, merge it with itself.
             levels.push(levels[0]);
@@ -228,18 +242,26 @@ fn compact_fully(shared: &Shared) -> Result<bool> {
 
 /// Runs one compaction, if `strategy` chooses any. Returns false if it was aborted for lack of
 /// space, which leaves the keyspace unchanged.
-fn compact(shared: &Shared, keyspace: &Keyspace, strategy: Arc<dyn CompactionStrategy>) -> Result<bool> {
+fn compact(
+    shared: &FjallShared,
+    keyspace: &Keyspace,
+    strategy: Arc<dyn CompactionStrategy>,
+) -> Result<bool> {
     let tree = &keyspace.inner.tree;
     // Frees the input of the previous compaction, or its output if it was aborted.
     keyspace.clean_up()?;
     keyspace.begin_job();
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
-    let outcome = tree.compact(strategy, SeqNo::MAX);
+    let result = tree.compact(strategy, SeqNo::MAX);
     let is_abortable = shared.control.is_abortable.swap(false, Ordering::Relaxed);
-    let is_done = match outcome {
+    let is_done = match result {
         Ok(()) => true,
         Err(LsmError::Io(error))
-            if is_abortable && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            if is_abortable
+                && matches!(
+                    error.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+                ) =>
         {
             false
         }

@@ -21,14 +21,16 @@ use std::{io, mem};
 
 use bytes::Bytes;
 use fjall::config::CompressionPolicy;
-use fjall::{CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo};
+use fjall::{
+    CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo,
+};
 use lsm_tree::AnyIngestion;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::compaction::{self, Control};
+use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
-use super::{Change, Database, Ingestion, KeyspaceId, Options, Snapshot, Stats};
+use super::{Change, Database, Ingestion, KeyspaceId, KeyspaceStats, Options, Snapshot};
 
 /// Interval at which a running flush is polled; fjall has no completion callback.
 const FLUSH_POLL: Duration = Duration::from_millis(5);
@@ -38,36 +40,36 @@ const CLEANUP_POLL: Duration = Duration::from_millis(500);
 
 /// Number of WAL files at which all keyspaces are flushed together. A keyspace that fills slowly
 /// would otherwise keep old files from being deleted.
-const MAX_JOURNALS: usize = 3;
+const MAX_WAL_FILES: usize = 3;
 
 /// Upper bound for the memtable size, in bytes. It bounds the WAL that a restart replays.
 const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 
 /// An open fjall database and its background threads.
-pub(super) struct Fjall {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct FjallDatabase {
+    pub(super) shared: Arc<FjallShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// State shared with the background threads. Lock order: `writer`, `signals`, a keyspace's locks.
-pub(super) struct Shared {
+pub(super) struct FjallShared {
     pub(super) keyspaces: Vec<Keyspace>,
     db: fjall::Database,
-    writer: Mutex<Writer>,
-    pub(super) signals: Mutex<Signals>,
+    writer: Mutex<WalWriter>,
+    pub(super) signals: Mutex<BackgroundSignals>,
     /// Notified when `signals` or the version of a keyspace changes.
     pub(super) changed: Condvar,
-    pub(super) control: Arc<Control>,
+    pub(super) control: Arc<CompactionControl>,
 }
 
 /// Held to write or sync the WAL and to seal a memtable.
 #[derive(Default)]
-struct Writer {
+struct WalWriter {
     has_unsynced: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Signals {
+pub(super) struct BackgroundSignals {
     has_failed: bool,
     /// The first failure, until a caller has received it.
     cause: Option<Error>,
@@ -76,7 +78,7 @@ pub(super) struct Signals {
     pub(super) full_compaction: Option<oneshot::Sender<bool>>,
 }
 
-impl Signals {
+impl BackgroundSignals {
     fn check(&mut self) -> Result<()> {
         if self.has_failed {
             return Err(self.cause.take().unwrap_or(Error::Poisoned));
@@ -85,9 +87,9 @@ impl Signals {
     }
 }
 
-impl Fjall {
+impl FjallDatabase {
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Self> {
-        let control = Arc::new(Control::new(dir));
+        let control = Arc::new(CompactionControl::new(dir));
         let mut builder = fjall::Database::builder(dir)
             .cache_size(options.cache_bytes)
             .worker_threads(1)
@@ -118,7 +120,7 @@ impl Fjall {
                 db.seqno(),
             )?);
         }
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FjallShared {
             keyspaces,
             db,
             writer: Mutex::default(),
@@ -131,16 +133,16 @@ impl Fjall {
             shared,
             threads: Vec::new(),
         };
-        database.spawn("lsm-monitor", Shared::monitor)?;
+        database.spawn("lsm-monitor", FjallShared::monitor)?;
         database.spawn("lsm-compaction", compaction::run)?;
         Ok(database)
     }
 
-    fn spawn(&mut self, name: &str, work: fn(&Shared) -> Result<()>) -> io::Result<()> {
+    fn spawn(&mut self, name: &str, work: fn(&FjallShared) -> Result<()>) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            let outcome = catch_unwind(AssertUnwindSafe(|| work(&shared)));
-            if let Err(error) = outcome.unwrap_or(Err(Error::Poisoned)) {
+            let result = catch_unwind(AssertUnwindSafe(|| work(&shared)));
+            if let Err(error) = result.unwrap_or(Err(Error::Poisoned)) {
                 tracing::error!(%error, "background flush or compaction failed; writes will fail");
                 shared.fail(Some(error));
             }
@@ -150,7 +152,7 @@ impl Fjall {
     }
 }
 
-impl Drop for Fjall {
+impl Drop for FjallDatabase {
     fn drop(&mut self) {
         self.shared.signal(|_| self.shared.control.stop());
         for thread in self.threads.drain(..) {
@@ -161,15 +163,18 @@ impl Drop for Fjall {
 }
 
 /// Fails if fjall's worker has failed. fjall does not keep the cause, so a full disk is inferred.
-fn check_worker(db: &fjall::Database, control: &Control) -> Result<()> {
-    db.persist(PersistMode::Buffer).map_err(|error| match error {
-        Error::Poisoned if !control.has_space(0) => io::Error::from(io::ErrorKind::StorageFull).into(),
-        error => error,
-    })
+fn check_worker(db: &fjall::Database, control: &CompactionControl) -> Result<()> {
+    db.persist(PersistMode::Buffer)
+        .map_err(|error| match error {
+            Error::Poisoned if !control.has_space(0) => {
+                io::Error::from(io::ErrorKind::StorageFull).into()
+            }
+            error => error,
+        })
 }
 
-impl Shared {
-    fn signal(&self, change: impl FnOnce(&mut Signals)) {
+impl FjallShared {
+    fn signal(&self, change: impl FnOnce(&mut BackgroundSignals)) {
         change(&mut self.signals.lock());
         self.changed.notify_all();
     }
@@ -206,13 +211,16 @@ impl Shared {
     ) -> Result<()> {
         keyspace.update(change).inspect_err(|error| {
             // Without the new version, readers would miss later commits.
-            tracing::error!(%error, "updating the set of memtables and SSTs failed; writes will fail");
+            tracing::error!(%error, "updating the set of memtables and SSTs failed; writes will \
+                fail");
             self.fail(None);
         })?;
         self.signal(|signals| {
             let versions = self.keyspaces.iter().map(Keyspace::version);
             let sealed = versions.filter_map(|version| Some(version.sealed.as_ref()?.size()));
-            self.control.flushing_bytes.store(sealed.sum(), Ordering::Relaxed);
+            self.control
+                .flushing_bytes
+                .store(sealed.sum(), Ordering::Relaxed);
             (signals.needs_compaction, signals.needs_cleanup) = (true, true);
         });
         Ok(())
@@ -230,7 +238,7 @@ impl Shared {
 
     /// Locks the writer once no keyspace is stalled. The compaction thread takes the same lock, so
     /// the wait happens without it.
-    fn admit(&self) -> Result<MutexGuard<'_, Writer>> {
+    fn admit(&self) -> Result<MutexGuard<'_, WalWriter>> {
         let is_stalled = || self.keyspaces.iter().any(Keyspace::is_stalled);
         loop {
             self.wait_while(is_stalled)?;
@@ -241,7 +249,7 @@ impl Shared {
         }
     }
 
-    fn sync(&self, writer: &mut Writer, mode: PersistMode) -> Result<()> {
+    fn sync(&self, writer: &mut WalWriter, mode: PersistMode) -> Result<()> {
         if writer.has_unsynced {
             self.db.persist(mode)?;
             writer.has_unsynced = mode == PersistMode::Buffer;
@@ -251,7 +259,7 @@ impl Shared {
 
     /// Seals the active memtable, which starts its flush. Returns false, and does nothing, if the
     /// previous flush is still running or the SST may not fit on the disk: a failed flush is fatal.
-    fn seal(&self, writer: &mut Writer, keyspace: &Keyspace) -> Result<bool> {
+    fn seal(&self, writer: &mut WalWriter, keyspace: &Keyspace) -> Result<bool> {
         let bytes = keyspace.version().active.size();
         if keyspace.is_flushing() || (bytes > 0 && !self.control.has_space(bytes)) {
             return Ok(false);
@@ -262,7 +270,7 @@ impl Shared {
     }
 
     /// Seals all memtables. Returns false if one does not fit on the disk.
-    fn seal_all(&self, writer: &mut Writer) -> Result<bool> {
+    fn seal_all(&self, writer: &mut WalWriter) -> Result<bool> {
         self.wait_while(|| self.is_flushing())?;
         let mut is_sealed = true;
         for keyspace in &self.keyspaces {
@@ -305,13 +313,17 @@ impl Shared {
                 is_clean &= keyspace.clean_up()?;
             }
             let mut signals = self.signals.lock();
-            let is_idle = |signals: &mut Signals| !signals.needs_cleanup && !self.control.is_stopped();
+            let is_idle = |signals: &mut BackgroundSignals| {
+                !signals.needs_cleanup && !self.control.is_stopped()
+            };
             if self.is_flushing() {
-                self.changed.wait_while_for(&mut signals, is_idle, FLUSH_POLL);
+                self.changed
+                    .wait_while_for(&mut signals, is_idle, FLUSH_POLL);
             } else if is_clean {
                 self.changed.wait_while(&mut signals, is_idle);
             } else {
-                self.changed.wait_while_for(&mut signals, is_idle, CLEANUP_POLL);
+                self.changed
+                    .wait_while_for(&mut signals, is_idle, CLEANUP_POLL);
             }
             signals.needs_cleanup = false;
         }
@@ -319,9 +331,11 @@ impl Shared {
     }
 }
 
-impl Database for Fjall {
+impl Database for FjallDatabase {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Bytes>> {
-        self.shared.keyspaces[keyspace].version().get(key, SeqNo::MAX)
+        self.shared.keyspaces[keyspace]
+            .version()
+            .get(key, SeqNo::MAX)
     }
 
     fn snapshot(&self, keyspace: KeyspaceId) -> Arc<dyn Snapshot> {
@@ -331,7 +345,12 @@ impl Database for Fjall {
     fn commit(&self, changes: Vec<Change>) -> Result<()> {
         let shared = &*self.shared;
         let mut batch = OwnedWriteBatch::with_capacity(shared.db.clone(), changes.len());
-        for Change { keyspace, key, value } in changes {
+        for Change {
+            keyspace,
+            key,
+            value,
+        } in changes
+        {
             let keyspace = &shared.keyspaces[keyspace].inner;
             match value {
                 Some(value) => batch.insert(keyspace, key, value),
@@ -347,7 +366,7 @@ impl Database for Fjall {
         }
         let is_due = |keyspace: &Keyspace| keyspace.is_memtable_full() && !keyspace.is_flushing();
         if shared.keyspaces.iter().any(is_due) {
-            let seals_all = shared.db.journal_count() >= MAX_JOURNALS;
+            let seals_all = shared.db.journal_count() >= MAX_WAL_FILES;
             for keyspace in &shared.keyspaces {
                 if seals_all || is_due(keyspace) {
                     shared.seal(&mut writer, keyspace)?;
@@ -375,8 +394,8 @@ impl Database for Fjall {
             keyspace,
             is_in_doubt: false,
         };
-        let tables = keyspace.inner.tree.ingestion()?;
-        Ok(Box::new(FjallIngestion { tables, job }))
+        let ssts = keyspace.inner.tree.ingestion()?;
+        Ok(Box::new(FjallIngestion { ssts, job }))
     }
 
     fn flush(&self) -> Result<bool> {
@@ -390,11 +409,11 @@ impl Database for Fjall {
         done
     }
 
-    fn stats(&self, keyspace: KeyspaceId) -> Stats {
+    fn stats(&self, keyspace: KeyspaceId) -> KeyspaceStats {
         self.shared.keyspaces[keyspace].stats()
     }
 
-    fn journal_bytes(&self) -> Result<u64> {
+    fn wal_bytes(&self) -> Result<u64> {
         self.shared.db.journal_disk_space()
     }
 
@@ -406,12 +425,12 @@ impl Database for Fjall {
 
 struct FjallIngestion<'a> {
     // Dropped before `job`, which allows its files to be deleted.
-    tables: AnyIngestion<'a>,
+    ssts: AnyIngestion<'a>,
     job: IngestionJob<'a>,
 }
 
 struct IngestionJob<'a> {
-    shared: &'a Shared,
+    shared: &'a FjallShared,
     keyspace: &'a Keyspace,
     /// The manifest on disk may name the new SSTs although the current version does not.
     is_in_doubt: bool,
@@ -430,14 +449,14 @@ impl Ingestion for FjallIngestion<'_> {
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         // The key is copied: the SST's index keeps it, and a slice would keep its whole buffer.
         match value {
-            Some(value) => self.tables.write(key, value)?,
-            None => self.tables.write_tombstone(key)?,
+            Some(value) => self.ssts.write(key, value)?,
+            None => self.ssts.write_tombstone(key)?,
         }
         Ok(())
     }
 
     fn finish(self: Box<Self>) -> Result<()> {
-        let Self { tables, mut job } = *self;
+        let Self { ssts, mut job } = *self;
         let shared = job.shared;
         let mut writer = shared.admit()?;
         // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
@@ -447,7 +466,7 @@ impl Ingestion for FjallIngestion<'_> {
         shared.wait_while(|| shared.is_flushing())?;
         job.is_in_doubt = true;
         shared.update(job.keyspace, || {
-            tables.finish()?;
+            ssts.finish()?;
             Ok(Some(shared.db.seqno()))
         })?;
         job.is_in_doubt = false;

@@ -7,14 +7,14 @@ use std::{fs, io, mem};
 use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
 use parking_lot::{Mutex, RwLock};
 
-use super::Stats;
+use super::KeyspaceStats;
 use super::version::{Version, VersionAt};
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.
 const STALL_RUNS: usize = 30;
 
-/// SSTs in level 0 at which writes stall, well below the 255 at which fjall's worker would merge.
-const STALL_TABLES: usize = 128;
+/// SSTs in level 0 at which writes stall, well below the 255 at which fjall's worker would compact.
+const STALL_SSTS: usize = 128;
 
 /// Unflushed data at which commits stall, in multiples of the memtable size.
 const STALL_MEMTABLES: usize = 4;
@@ -29,12 +29,12 @@ pub(super) struct Keyspace {
     /// and not a reader frees their memtables and deletes their files.
     retired: Mutex<Vec<Arc<Version>>>,
     /// Serializes updates of `current.version`.
-    files: Mutex<Files>,
+    files: Mutex<OrphanTracker>,
 }
 
 /// Tracks SST files that belong to no version.
 #[derive(Default)]
-struct Files {
+struct OrphanTracker {
     /// Compactions and ingestions whose output must be kept.
     jobs: usize,
     /// A job may have left files behind. lsm-tree deletes those only when it is opened.
@@ -104,9 +104,10 @@ impl Keyspace {
     /// True if level 0 is full, counting the run that a running flush will add.
     pub(super) fn is_l0_full(&self) -> bool {
         let version = &self.current.read().version;
-        // Tables are listed by level.
-        let l0_tables = version.tables.partition_point(|table| table.level == 0);
-        l0_tables >= STALL_TABLES || version.l0_runs + usize::from(version.sealed.is_some()) >= STALL_RUNS
+        // SSTs are listed by level.
+        let l0_ssts = version.ssts.partition_point(|sst| sst.level == 0);
+        l0_ssts >= STALL_SSTS
+            || version.l0_runs + usize::from(version.sealed.is_some()) >= STALL_RUNS
     }
 
     pub(super) fn is_stalled(&self) -> bool {
@@ -121,14 +122,14 @@ impl Keyspace {
         usize::try_from(bytes / self.memtable_bytes).map_or(usize::MAX, |count| count.max(1))
     }
 
-    pub(super) fn stats(&self) -> Stats {
+    pub(super) fn stats(&self) -> KeyspaceStats {
         let (version, metrics) = (self.version(), self.inner.metrics());
         let in_memory: usize = version.memtables().map(|memtable| memtable.len()).sum();
-        Stats {
-            tables: version.tables.clone(),
+        KeyspaceStats {
+            ssts: version.ssts.clone(),
             l0_runs: version.l0_runs,
             full_memtables: self.full_memtables(&version),
-            entries: version.table_entries + in_memory as u64,
+            entries: version.sst_entries + in_memory as u64,
             blocks_cached: metrics.block_load_cached_count() as u64,
             blocks_loaded: metrics.block_load_io_count() as u64,
             loaded_bytes: metrics.block_io(),
@@ -170,11 +171,13 @@ impl Keyspace {
         }
         let mut versions = self.retired.lock().clone();
         versions.push(self.version());
-        let tables = versions.iter().flat_map(|version| &version.tables);
-        let mut live: HashSet<u64> = tables.map(|table| table.id).collect();
-        let listed = fs::read_dir(self.inner.path().join("tables"))?.collect::<io::Result<Vec<_>>>()?;
-        // A very large ingestion can make fjall's worker merge, which is not a job of ours. If that
-        // merge wrote one of the listed files, it is either still running or in the tree's version.
+        let ssts = versions.iter().flat_map(|version| &version.ssts);
+        let mut live: HashSet<u64> = ssts.map(|sst| sst.id).collect();
+        let listed =
+            fs::read_dir(self.inner.path().join("tables"))?.collect::<io::Result<Vec<_>>>()?;
+        // A very large ingestion can make fjall's worker compact, which is not tracked as a job. If
+        // that compaction wrote one of the listed files, it is either still running or in the
+        // tree's version.
         if matches!(&self.inner.tree, AnyTree::Standard(tree) if tree.is_compacting()) {
             files.has_orphans = true;
             return Ok(false);
@@ -184,9 +187,9 @@ impl Keyspace {
                 .tree
                 .current_version()
                 .iter_tables()
-                .map(|table| table.id()),
+                .map(|sst| sst.id()),
         );
-        // Table IDs are not reused, so new jobs cannot create any of the listed files.
+        // SST IDs are not reused, so new jobs cannot create any of the listed files.
         drop(files);
         for file in listed {
             let id = file.file_name().to_str().and_then(|name| name.parse().ok());

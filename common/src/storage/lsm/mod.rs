@@ -99,12 +99,12 @@ pub trait Database: Send + Sync {
     }
 
     /// Returns the current state of a keyspace; all zeroes on a simulated disk.
-    fn stats(&self, _keyspace: KeyspaceId) -> Stats {
-        Stats::default()
+    fn stats(&self, _keyspace: KeyspaceId) -> KeyspaceStats {
+        KeyspaceStats::default()
     }
 
     /// Returns the size of the WAL files, in bytes. Blocks while the WAL is written or synced.
-    fn journal_bytes(&self) -> Result<u64> {
+    fn wal_bytes(&self) -> Result<u64> {
         Ok(0)
     }
 
@@ -116,7 +116,7 @@ pub trait Database: Send + Sync {
     /// Drops the keys from `first` to `last`, inclusive, from a simulated disk, which has no
     /// compactions to apply the [`GarbageFilter`].
     #[cfg(feature = "simulation")]
-    fn forget(&self, _keyspace: KeyspaceId, _first: &[u8], _last: &[u8]) {}
+    fn drop_range(&self, _keyspace: KeyspaceId, _first: &[u8], _last: &[u8]) {}
 }
 
 /// A point-in-time view of a keyspace. It pins the memtables (at most two) and the SSTs of that
@@ -140,9 +140,9 @@ pub trait Ingestion {
 
 /// The state of a keyspace.
 #[derive(Clone, Debug, Default)]
-pub struct Stats {
+pub struct KeyspaceStats {
     /// All SSTs, ordered by level.
-    pub tables: Vec<Table>,
+    pub ssts: Vec<SstInfo>,
     /// Sorted runs in level 0. Commits stall at 30.
     pub l0_runs: usize,
     /// 0 unless a flush is running; then the unflushed data in multiples of
@@ -160,7 +160,7 @@ pub struct Stats {
 
 /// An SST.
 #[derive(Clone, Copy, Debug)]
-pub struct Table {
+pub struct SstInfo {
     /// Its ID, unique within the keyspace.
     pub id: u64,
     /// Its level, below [`LEVELS`].
@@ -175,14 +175,14 @@ pub const LEVELS: usize = 7;
 /// Opens or creates the database in `dir`. Blocks while the WAL is replayed and flushed.
 ///
 /// # Errors
-/// The directory is locked or damaged, or an I/O operation fails.
+/// Fails if the directory is locked or corrupt, or on an I/O error.
 pub fn open(dir: &Path, options: &Options) -> Result<Arc<dyn Database>> {
     #[cfg(feature = "simulation")]
-    if let Some(here) = crate::testing::simulation::here() {
+    if let Some(machine) = crate::testing::simulation::current_machine() {
         // Callers keep files of their own in the directory.
         std::fs::create_dir_all(dir)?;
-        let volume = here.world.volumes().of(dir);
-        return Ok(Arc::new(simulated::Simulated::new(volume, options)));
+        let volume = machine.world.volumes().for_dir(dir);
+        return Ok(Arc::new(simulated::SimulatedDatabase::new(volume, options)));
     }
-    Ok(Arc::new(database::Fjall::open(dir, options)?))
+    Ok(Arc::new(database::FjallDatabase::open(dir, options)?))
 }

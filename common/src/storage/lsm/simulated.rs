@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use super::{Change, Database, Ingestion, Iter, KeyRange, KeyspaceId, Options, Snapshot};
 use crate::testing::simulation::volume::{Rows, Volume};
 
-pub(super) struct Simulated {
+pub(super) struct SimulatedDatabase {
     volume: Arc<Mutex<Volume>>,
     names: Vec<&'static str>,
 }
 
-impl Simulated {
+impl SimulatedDatabase {
     pub(super) fn new(volume: Arc<Mutex<Volume>>, options: &Options) -> Self {
         let names = options.keyspaces.iter().map(|(name, _)| *name).collect();
         Self { volume, names }
@@ -26,7 +26,7 @@ impl Simulated {
     }
 }
 
-impl Database for Simulated {
+impl Database for SimulatedDatabase {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.rows(keyspace).get(key).cloned())
     }
@@ -36,8 +36,16 @@ impl Database for Simulated {
     }
 
     fn commit(&self, batch: Vec<Change>) -> Result<()> {
-        let named = |change: Change| (self.names[change.keyspace].to_owned(), change.key, change.value);
-        self.volume.lock().commit(batch.into_iter().map(named).collect());
+        let named = |change: Change| {
+            (
+                self.names[change.keyspace].to_owned(),
+                change.key,
+                change.value,
+            )
+        };
+        self.volume
+            .lock()
+            .commit(batch.into_iter().map(named).collect());
         Ok(())
     }
 
@@ -61,8 +69,10 @@ impl Database for Simulated {
         }))
     }
 
-    fn forget(&self, keyspace: KeyspaceId, first: &[u8], last: &[u8]) {
-        self.volume.lock().forget(self.names[keyspace], first, last);
+    fn drop_range(&self, keyspace: KeyspaceId, first: &[u8], last: &[u8]) {
+        self.volume
+            .lock()
+            .drop_range(self.names[keyspace], first, last);
     }
 }
 
@@ -82,13 +92,15 @@ impl Snapshot for SimulatedSnapshot {
         };
         let rows = (!is_empty).then(|| self.0.range::<[u8], _>(range));
         let rows = rows.into_iter().flatten();
-        let rows: Vec<_> = rows.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let rows: Vec<_> = rows
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
         Box::new(rows.into_iter().map(Ok))
     }
 }
 
 struct SimulatedIngestion<'a> {
-    database: &'a Simulated,
+    database: &'a SimulatedDatabase,
     keyspace: KeyspaceId,
     batch: Vec<Change>,
 }

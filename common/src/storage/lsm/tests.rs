@@ -9,7 +9,7 @@ use std::{fs, io, thread};
 use fjall::AbstractTree as _;
 use tempfile::TempDir;
 
-use super::database::Fjall;
+use super::database::FjallDatabase;
 use super::*;
 use crate::env::clock;
 
@@ -21,12 +21,12 @@ const LARGE: u64 = 1 << 30;
 
 /// Blocks compactions at their next key while it is closed, and counts the keys.
 #[derive(Default)]
-struct Gate {
+struct CompactionGate {
     is_closed: AtomicBool,
     keys: AtomicUsize,
 }
 
-impl Gate {
+impl CompactionGate {
     fn set_closed(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::SeqCst);
     }
@@ -36,48 +36,54 @@ impl Gate {
     }
 }
 
-fn until(what: &str, is_so: impl Fn() -> bool) {
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = clock::now() + TIMEOUT;
-    while !is_so() {
-        assert!(clock::now() < deadline, "timed out waiting for {what}");
+    while !condition() {
+        assert!(
+            clock::now() < deadline,
+            "timed out waiting for {description}"
+        );
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) -> Fjall {
+fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) -> FjallDatabase {
     let options = Options {
         keyspaces: vec![("rows", filter)],
         cache_bytes: 1 << 20,
         memtable_bytes,
         compression: false,
     };
-    Fjall::open(dir.path(), &options).expect("opened")
+    FjallDatabase::open(dir.path(), &options).expect("open")
 }
 
-fn create(memtable_bytes: u64) -> (TempDir, Fjall) {
-    let dir = tempfile::tempdir().expect("a directory");
+fn create(memtable_bytes: u64) -> (TempDir, FjallDatabase) {
+    let dir = tempfile::tempdir().expect("create a temp directory");
     let db = open_in(&dir, memtable_bytes, None);
     (dir, db)
 }
 
 /// A database whose four keys have version 5, with a compaction that waits at the gate.
-fn compacting() -> (TempDir, Fjall, Arc<Gate>) {
-    let (dir, gate) = (tempfile::tempdir().expect("a directory"), Arc::<Gate>::default());
+fn compacting() -> (TempDir, FjallDatabase, Arc<CompactionGate>) {
+    let (dir, gate) = (
+        tempfile::tempdir().expect("create a temp directory"),
+        Arc::<CompactionGate>::default(),
+    );
     gate.set_closed(true);
     let waiting = Arc::clone(&gate);
     let filter = move |_: &[u8]| {
         waiting.keys.fetch_add(1, Ordering::SeqCst);
-        until("the gate", || !waiting.is_closed.load(Ordering::SeqCst));
+        wait_until("the gate", || !waiting.is_closed.load(Ordering::SeqCst));
         false
     };
     let db = open_in(&dir, LARGE, Some(Arc::new(filter)));
     // The first SST may move to the last level; four in level 0 trigger a compaction.
     (1..=5).for_each(|version| flush_version(&db, version, MIB / 2));
-    until("a compaction", || gate.keys() > 0);
+    wait_until("a compaction", || gate.keys() > 0);
     (dir, db, gate)
 }
 
-fn write(db: &Fjall, key: &str, value: Option<&[u8]>) -> Result<()> {
+fn write(db: &FjallDatabase, key: &str, value: Option<&[u8]>) -> Result<()> {
     db.commit(vec![Change {
         keyspace: 0,
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -88,11 +94,11 @@ fn write(db: &Fjall, key: &str, value: Option<&[u8]>) -> Result<()> {
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Sets all [`KEYS`] to `bytes` copies of `version`, and flushes.
-fn flush_version(db: &Fjall, version: u8, bytes: usize) {
+fn flush_version(db: &FjallDatabase, version: u8, bytes: usize) {
     for key in KEYS {
-        write(db, key, Some(&vec![version; bytes])).expect("committed");
+        write(db, key, Some(&vec![version; bytes])).expect("commit");
     }
-    assert!(db.flush().expect("flushed"));
+    assert!(db.flush().expect("flush"));
 }
 
 fn assert_version(snapshot: &dyn Snapshot, version: u8) {
@@ -101,24 +107,24 @@ fn assert_version(snapshot: &dyn Snapshot, version: u8) {
     assert_eq!(scanned, [version; KEYS.len()]);
     for key in KEYS {
         let value = snapshot.get(key.as_bytes()).expect("read");
-        assert_eq!(value.expect("present")[0], version);
+        assert_eq!(value.expect("key exists")[0], version);
     }
 }
 
-fn fjall(db: &Fjall) -> &fjall::Keyspace {
+fn fjall(db: &FjallDatabase) -> &fjall::Keyspace {
     &db.shared.keyspaces[0].inner
 }
 
-fn files(db: &Fjall) -> usize {
+fn files(db: &FjallDatabase) -> usize {
     let files = fs::read_dir(fjall(db).path().join("tables"));
-    files.expect("listed").count()
+    files.expect("list").count()
 }
 
-fn has_only_live_files(db: &Fjall) -> bool {
-    files(db) == db.stats(0).tables.len()
+fn has_only_live_files(db: &FjallDatabase) -> bool {
+    files(db) == db.stats(0).ssts.len()
 }
 
-fn set_disk_full(db: &Fjall, is_full: bool) {
+fn set_disk_full(db: &FjallDatabase, is_full: bool) {
     let min_free = if is_full { u64::MAX } else { 0 };
     db.shared
         .control
@@ -126,43 +132,47 @@ fn set_disk_full(db: &Fjall, is_full: bool) {
         .store(min_free, Ordering::Relaxed);
 }
 
-fn compact_fully(db: &Fjall) -> bool {
-    db.compact_fully().blocking_recv().expect("an outcome")
+fn compact_fully(db: &FjallDatabase) -> bool {
+    db.compact_fully()
+        .blocking_recv()
+        .expect("receive the compaction result")
 }
 
 /// True if `key` has left fjall's WAL buffer, which only a sync does in these tests.
 fn is_in_wal(dir: &TempDir, key: &str) -> bool {
     let mut start = [0; 4096];
-    let mut wal = fs::File::open(dir.path().join("0.jnl")).expect("opened");
+    let mut wal = fs::File::open(dir.path().join("0.jnl")).expect("open");
     io::Read::read_exact(&mut wal, &mut start).expect("read");
-    start.windows(key.len()).any(|bytes| bytes == key.as_bytes())
+    start
+        .windows(key.len())
+        .any(|bytes| bytes == key.as_bytes())
 }
 
 #[test]
 fn an_sst_holds_no_batch_that_the_wal_lacks() {
     let (dir, db) = create(100);
     let flush_lock = fjall(&db).tree.get_flush_lock();
-    write(&db, "first", Some(&[1; 100])).expect("committed");
+    write(&db, "first", Some(&[1; 100])).expect("commit");
     assert!(is_in_wal(&dir, "first"));
     // fjall's worker syncs the WAL, and then waits for the lock. When it continues, it flushes
     // every sealed memtable, including those sealed after its sync.
-    write(&db, "second", Some(&[2; 100])).expect("committed");
+    write(&db, "second", Some(&[2; 100])).expect("commit");
     assert_eq!(fjall(&db).sealed_memtable_count(), 1);
     drop(flush_lock);
-    assert!(db.flush().expect("flushed"));
+    assert!(db.flush().expect("flush"));
     assert!(is_in_wal(&dir, "second"));
 }
 
 #[test]
 fn commits_sync_the_wal_themselves_while_a_flush_is_pending() {
     let (dir, db) = create(1_000);
-    write(&db, "buffered", Some(b"1")).expect("committed");
+    write(&db, "buffered", Some(b"1")).expect("commit");
     assert!(!is_in_wal(&dir, "buffered"));
     let _flush_lock = fjall(&db).tree.get_flush_lock();
-    write(&db, "sealing", Some(&[1; 1_000])).expect("committed");
+    write(&db, "sealing", Some(&[1; 1_000])).expect("commit");
     // The worker syncs only once, so it could explain at most one of these.
     for key in ["first", "second"] {
-        write(&db, key, Some(b"1")).expect("committed");
+        write(&db, key, Some(b"1")).expect("commit");
         assert!(is_in_wal(&dir, key));
     }
 }
@@ -199,11 +209,11 @@ fn a_stalled_commit_fails_when_the_flush_fails() {
         while write(&writer, "a", Some(&[1; 100])).is_ok() {}
         sender.send(())
     });
-    until("a write stall", || db.stats(0).full_memtables >= 4);
-    fs::remove_dir_all(fjall(&db).path().join("tables")).expect("removed");
+    wait_until("a write stall", || db.stats(0).full_memtables >= 4);
+    fs::remove_dir_all(fjall(&db).path().join("tables")).expect("remove");
     drop(flush_lock);
     failed.recv_timeout(TIMEOUT).expect("the commit returns");
-    writer.join().expect("joined").expect("sent");
+    writer.join().expect("join the writer").expect("send");
     assert!(db.persist(PersistMode::SyncData).is_err());
 }
 
@@ -213,13 +223,15 @@ fn a_compaction_on_a_full_disk_is_aborted_and_retried() {
     set_disk_full(&db, true);
     gate.set_closed(false);
     assert!(!compact_fully(&db));
-    until("the partial output to be deleted", || has_only_live_files(&db));
+    wait_until("the partial output to be deleted", || {
+        has_only_live_files(&db)
+    });
     assert!(db.stats(0).l0_runs >= 4);
     assert_version(&*db.snapshot(0), 5);
-    write(&db, "a", Some(&[5])).expect("committed");
+    write(&db, "a", Some(&[5])).expect("commit");
 
     set_disk_full(&db, false);
-    until("the retry", || db.stats(0).l0_runs < 4);
+    wait_until("the retry", || db.stats(0).l0_runs < 4);
     assert_version(&*db.snapshot(0), 5);
 }
 
@@ -227,19 +239,19 @@ fn a_compaction_on_a_full_disk_is_aborted_and_retried() {
 fn a_memtable_is_not_flushed_to_a_full_disk() {
     let (_dir, db) = create(100);
     set_disk_full(&db, true);
-    write(&db, "a", Some(&[1; 1_000])).expect("committed");
+    write(&db, "a", Some(&[1; 1_000])).expect("commit");
     assert!(!db.flush().expect("no failure"));
     assert_eq!(files(&db), 0);
 
     set_disk_full(&db, false);
-    write(&db, "b", Some(b"1")).expect("committed");
-    until("the flush", || db.stats(0).tables.len() == 1);
+    write(&db, "b", Some(b"1")).expect("commit");
+    wait_until("the flush", || db.stats(0).ssts.len() == 1);
 }
 
 #[test]
 fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
     let (dir, db, gate) = compacting();
-    // Flushes go on beside the blocked compaction, until the last one fills level 0.
+    // Flushes continue while the compaction is blocked, until the last one fills level 0.
     while db.stats(0).l0_runs < 30 {
         flush_version(&db, 6, MIB / 4);
     }
@@ -252,7 +264,9 @@ fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
     let db = open_in(&dir, LARGE, None);
     assert_version(&*db.snapshot(0), 6);
     flush_version(&db, 7, 1);
-    until("the partial output to be deleted", || has_only_live_files(&db));
+    wait_until("the partial output to be deleted", || {
+        has_only_live_files(&db)
+    });
 }
 
 #[test]
@@ -261,14 +275,14 @@ fn a_full_compaction_frees_the_space_of_deleted_keys() {
     flush_version(&db, 1, MIB);
     let snapshot = db.snapshot(0);
     for key in &KEYS[1..] {
-        write(&db, key, None).expect("committed");
+        write(&db, key, None).expect("commit");
     }
     assert!(compact_fully(&db));
-    let bytes: u64 = db.stats(0).tables.iter().map(|table| table.bytes).sum();
+    let bytes: u64 = db.stats(0).ssts.iter().map(|sst| sst.bytes).sum();
     assert!(bytes < 2 * MIB as u64, "{bytes} bytes");
     assert_version(&*snapshot, 1);
     drop(snapshot);
-    until("the old SSTs to be deleted", || has_only_live_files(&db));
+    wait_until("the old SSTs to be deleted", || has_only_live_files(&db));
     drop(db);
 
     let snapshot = open_in(&dir, LARGE, None).snapshot(0);
@@ -279,7 +293,7 @@ fn a_full_compaction_frees_the_space_of_deleted_keys() {
 fn reads_do_not_wait_for_a_manifest_update() {
     let (_dir, db) = create(LARGE);
     flush_version(&db, 1, 1);
-    write(&db, "a", Some(&[1])).expect("committed");
+    write(&db, "a", Some(&[1])).expect("commit");
     let (sender, read) = mpsc::channel();
     thread::scope(|scope| {
         // Flushes and compactions hold this lock while they sync the manifest.
@@ -307,15 +321,20 @@ fn a_snapshot_pins_no_later_memtables_or_ssts() {
         flush_version(&db, version, 1);
     }
     assert!(compact_fully(&db));
-    assert_eq!(db.stats(0).entries, KEYS.len() as u64, "no old values are kept");
-    until("the memtables to be freed", || {
+    assert_eq!(
+        db.stats(0).entries,
+        KEYS.len() as u64,
+        "no old values are kept"
+    );
+    wait_until("the memtables to be freed", || {
         later.iter().all(|memtable| memtable.strong_count() == 0)
     });
-    until("one old and one new SST", || files(&db) == 2);
+    wait_until("one old and one new SST", || files(&db) == 2);
     assert_version(&*snapshot, 0);
     drop(snapshot);
     assert_eq!(
-        rows.filter(|pair| pair.as_ref().expect("read").1[0] == 0).count(),
+        rows.filter(|pair| pair.as_ref().expect("read").1[0] == 0)
+            .count(),
         4
     );
 }
@@ -332,13 +351,13 @@ fn snapshots_show_whole_batches_while_memtables_are_flushed() {
                     key: key.into(),
                     value: Some(vec![version; 100].into()),
                 };
-                db.commit(KEYS.map(change).into()).expect("committed");
+                db.commit(KEYS.map(change).into()).expect("commit");
                 assert_version(&*db.snapshot(0), version);
             }
         });
         while !writer.is_finished() {
             let snapshot = db.snapshot(0);
-            let version = snapshot.get(b"a").expect("read").expect("present")[0];
+            let version = snapshot.get(b"a").expect("read").expect("key exists")[0];
             assert_version(&*snapshot, version);
         }
     });
@@ -350,7 +369,7 @@ fn closing_cancels_a_compaction_and_loses_nothing() {
     let control = Arc::clone(&db.shared.control);
     thread::scope(|scope| {
         scope.spawn(move || drop(db));
-        until("the database to close", || control.is_stopped());
+        wait_until("the database to close", || control.is_stopped());
         gate.set_closed(false);
     });
     assert_eq!(gate.keys(), 1);
@@ -361,30 +380,32 @@ fn closing_cancels_a_compaction_and_loses_nothing() {
 fn an_abandoned_ingestion_leaves_no_files() {
     let (_dir, db) = create(LARGE);
     flush_version(&db, 1, 1);
-    let [mut abandoned, mut finished] = [(); 2].map(|()| db.ingest(0).expect("started"));
+    let [mut abandoned, mut finished] = [(); 2].map(|()| db.ingest(0).expect("start"));
     for key in KEYS {
-        abandoned.write(key.as_bytes(), None).expect("written");
+        abandoned.write(key.as_bytes(), None).expect("write");
         finished
             .write(key.as_bytes(), Some(vec![2].into()))
-            .expect("written");
+            .expect("write");
     }
     drop(abandoned);
     assert!(!db.shared.keyspaces[0].clean_up().expect("no failure"));
-    finished.finish().expect("finished");
-    until("the abandoned SST to be deleted", || has_only_live_files(&db));
+    finished.finish().expect("finish the ingestion");
+    wait_until("the abandoned SST to be deleted", || {
+        has_only_live_files(&db)
+    });
     assert_version(&*db.snapshot(0), 2);
 }
 
 #[test]
 fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temp directory");
     let options = Options {
         keyspaces: vec![("fast", None), ("slow", None)],
         cache_bytes: 1 << 20,
         memtable_bytes: 16 << 20,
         compression: false,
     };
-    let db = Fjall::open(dir.path(), &options).expect("opened");
+    let db = FjallDatabase::open(dir.path(), &options).expect("open");
     let change = |keyspace, bytes| Change {
         keyspace,
         key: "a".into(),
@@ -393,25 +414,25 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
     // A WAL file is rotated at 64 MB, so this fills more than two.
     for _ in 0..12 {
         let batch = vec![change(0, 16 * MIB), change(1, 1)];
-        db.commit(batch).expect("committed");
-        until("the flush", || db.stats(0).full_memtables == 0);
+        db.commit(batch).expect("commit");
+        wait_until("the flush", || db.stats(0).full_memtables == 0);
     }
-    until("the first WAL file to be deleted", || {
+    wait_until("the first WAL file to be deleted", || {
         !dir.path().join("0.jnl").exists()
     });
 }
 
 /// Ingested SSTs that do not overlap form a single run, so the limit on runs does not bound them.
 #[test]
-fn level_0_is_full_before_fjall_would_merge_it() {
+fn level_0_is_full_before_fjall_would_compact_it() {
     let (_dir, db, gate) = compacting();
     let ingest = |number: usize| {
-        let mut ingestion = db.ingest(0).expect("started");
+        let mut ingestion = db.ingest(0).expect("start");
         let key = format!("key-{number:03}");
         ingestion
             .write(key.as_bytes(), Some(Bytes::new()))
-            .expect("written");
-        ingestion.finish().expect("ingested");
+            .expect("write");
+        ingestion.finish().expect("finish the ingestion");
     };
     let is_full = (0..200).any(|number| {
         ingest(number);

@@ -11,9 +11,9 @@ use fjall::{AbstractTree as _, Result, SeqNo};
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{InternalValue, Memtable, Tree};
 
-use super::{Iter, KeyRange, Snapshot, Table};
+use super::{Iter, KeyRange, Snapshot, SstInfo};
 
-type SearchTables = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
+type SearchSsts = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
 type Scan = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
 
 /// The memtables and SSTs of a keyspace at a point in time.
@@ -23,11 +23,11 @@ pub(super) struct Version {
     pub(super) active: Arc<Memtable>,
     /// The memtable that is being flushed.
     pub(super) sealed: Option<Arc<Memtable>>,
-    pub(super) tables: Vec<Table>,
-    pub(super) table_entries: u64,
+    pub(super) ssts: Vec<SstInfo>,
+    pub(super) sst_entries: u64,
     pub(super) l0_runs: usize,
     // Closures, because lsm-tree does not export the types that they hold.
-    search_tables: Box<SearchTables>,
+    search_ssts: Box<SearchSsts>,
     scan: Box<Scan>,
     /// Keeps the directory locked: dropping the last reference to an obsolete SST deletes its file.
     _keyspace: fjall::Keyspace,
@@ -36,45 +36,51 @@ pub(super) struct Version {
 impl Version {
     /// Captures the current version and discards the library's older ones. `sealed` is the last
     /// memtable that was sealed; no other may be sealed during the call.
-    pub(super) fn capture(keyspace: &fjall::Keyspace, sealed: Option<Arc<Memtable>>) -> Result<Self> {
+    pub(super) fn capture(
+        keyspace: &fjall::Keyspace,
+        sealed: Option<Arc<Memtable>>,
+    ) -> Result<Self> {
         let tree = &keyspace.tree;
-        let (tables, is_flushing, latest) = loop {
-            let tables = tree.current_version();
+        let (ssts, is_flushing, latest) = loop {
+            let ssts = tree.current_version();
             let is_flushing = tree.sealed_memtable_count() > 0;
             let mut history = tree.get_version_history_lock();
             history.maintenance(keyspace.path(), SeqNo::MAX)?;
             let latest = history.latest_version();
             drop(history);
             // Otherwise a flush or a compaction finished between the calls.
-            if tree.current_version().id() == tables.id() {
-                break (tables, is_flushing, latest);
+            if tree.current_version().id() == ssts.id() {
+                break (ssts, is_flushing, latest);
             }
         };
-        let levels = tables.iter_levels().enumerate();
+        let levels = ssts.iter_levels().enumerate();
         let listed = levels.flat_map(|(level, runs)| {
-            runs.iter().flat_map(|run| run.iter()).map(move |table| Table {
-                id: table.id(),
-                level,
-                bytes: table.metadata.file_size,
-            })
+            runs.iter()
+                .flat_map(|run| run.iter())
+                .map(move |sst| SstInfo {
+                    id: sst.id(),
+                    level,
+                    bytes: sst.metadata.file_size,
+                })
         });
         Ok(Self {
-            id: tables.id(),
+            id: ssts.id(),
             active: Arc::clone(&latest.active_memtable),
             sealed: sealed.filter(|_| is_flushing),
-            tables: listed.collect(),
-            table_entries: tables.iter_tables().map(|table| table.metadata.item_count).sum(),
-            l0_runs: tables.l0().run_count(),
-            search_tables: Box::new(move |key, seqno| {
+            ssts: listed.collect(),
+            sst_entries: ssts.iter_tables().map(|sst| sst.metadata.item_count).sum(),
+            l0_runs: ssts.l0().run_count(),
+            search_ssts: Box::new(move |key, seqno| {
                 let hash = standard_bloom::Builder::get_hash(key);
                 // Runs are ordered newest first.
-                let runs = tables.iter_levels().flat_map(|level| level.iter());
+                let runs = ssts.iter_levels().flat_map(|level| level.iter());
                 runs.filter_map(|run| run.get_for_key(key))
-                    .find_map(|table| table.get(key, seqno, hash).transpose())
+                    .find_map(|sst| sst.get(key, seqno, hash).transpose())
                     .transpose()
             }),
             scan: Box::new(move |range, seqno| {
-                let entries = Tree::create_internal_range::<&[u8], _>(latest.clone(), &range, seqno, None);
+                let entries =
+                    Tree::create_internal_range::<&[u8], _>(latest.clone(), &range, seqno, None);
                 Box::new(entries.map(|entry| {
                     let entry = entry?;
                     Ok((entry.key.user_key.into(), entry.value.into()))
@@ -91,8 +97,11 @@ impl Version {
 
     /// Returns the newest value of `key` with a sequence number below `seqno`.
     pub(super) fn get(&self, key: &[u8], seqno: SeqNo) -> Result<Option<Bytes>> {
-        let entry = match self.memtables().find_map(|memtable| memtable.get(key, seqno)) {
-            None => (self.search_tables)(key, seqno)?,
+        let entry = match self
+            .memtables()
+            .find_map(|memtable| memtable.get(key, seqno))
+        {
+            None => (self.search_ssts)(key, seqno)?,
             found => found,
         };
         let live = entry.filter(|entry| !entry.is_tombstone());

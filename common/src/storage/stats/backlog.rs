@@ -1,63 +1,72 @@
-//! What is to be merged of a database's tables, reckoned as fjall's leveled merging does with its defaults.
+//! Estimate of pending compaction bytes, modelled on fjall's leveled compaction with default
+//! settings.
 //!
-//! Memtables become tables of level 0. The others are filled from the last one up, so the sizes that they are kept to count from the first of them that has
-//! anything.
+//! Flushes write SSTs to level 0. The other levels fill from the last one upwards, so their target
+//! sizes are counted from the first non-empty level.
 
-use crate::storage::lsm::{LEVELS, Stats};
+use crate::storage::lsm::{KeyspaceStats, LEVELS};
 
-/// Tables in level 0 from which on they are merged.
-const L0_TABLES: usize = 4;
+/// Number of SSTs in level 0 that triggers a compaction.
+const L0_COMPACTION_TRIGGER: usize = 4;
 
-/// Size that the level below it is kept to, and by how much each level is larger than the one above.
+/// Target size of the first non-empty level below level 0, and the size ratio between adjacent
+/// levels.
 const LEVEL_BASE_BYTES: u64 = 256 << 20;
 const LEVEL_RATIO: u64 = 10;
 
-/// What is to be merged.
+/// Estimated compaction backlog of a keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
-    /// Bytes that have to go a level down; not what they are merged with there, nor what that leads to.
-    pub due_bytes: u64,
-    /// Bytes that go into the next merge of level 0, at most; 0 while none is due. It takes as much room until it is done.
-    pub next_bytes: u64,
+pub struct CompactionBacklog {
+    /// Bytes that must move down one level. Excludes the data that they overlap there and any
+    /// follow-up compactions.
+    pub pending_bytes: u64,
+    /// Upper bound for the input of the next level 0 compaction, in bytes, or 0 if none is due. The
+    /// compaction needs as much free space while it runs.
+    pub next_compaction_bytes: u64,
 }
 
-impl Backlog {
-    /// Of the tables that there are now. None on a simulated disk.
+impl CompactionBacklog {
+    /// Estimates the backlog from the current SSTs. It is zero on a simulated disk.
     #[must_use]
-    pub fn of(stats: &Stats) -> Self {
+    pub fn of(stats: &KeyspaceStats) -> Self {
         let mut levels = [0; LEVELS];
-        for table in &stats.tables {
-            levels[table.level] += table.bytes;
+        for sst in &stats.ssts {
+            levels[sst.level] += sst.bytes;
         }
-        let l0_tables = stats.tables.iter().filter(|table| table.level == 0).count();
-        Self::reckon(l0_tables, &levels)
+        let l0_ssts = stats.ssts.iter().filter(|sst| sst.level == 0).count();
+        Self::estimate(l0_ssts, &levels)
     }
 
-    /// By the tables in level 0, and the bytes in each level.
-    fn reckon(l0_tables: usize, levels: &[u64]) -> Self {
-        let Some((&l0, below)) = levels.split_first() else {
+    /// Estimates the backlog from the number of SSTs in level 0 and the size of each level in
+    /// bytes.
+    fn estimate(l0_ssts: usize, levels: &[u64]) -> Self {
+        let Some((&l0, lower_levels)) = levels.split_first() else {
             return Self::default();
         };
-        let first = below.iter().position(|bytes| *bytes > 0);
-        let used = &below[first.unwrap_or(below.len())..];
-        let over = |from: u64| {
-            let sizes = std::iter::successors(Some(from), |size| Some(size.saturating_mul(LEVEL_RATIO)));
+        let first_used = lower_levels.iter().position(|bytes| *bytes > 0);
+        let used = &lower_levels[first_used.unwrap_or(lower_levels.len())..];
+        let excess_bytes = |base_target: u64| {
+            let targets = std::iter::successors(Some(base_target), |target| {
+                Some(target.saturating_mul(LEVEL_RATIO))
+            });
             used.iter()
-                .zip(sizes)
-                .map(|(bytes, size)| bytes.saturating_sub(size))
+                .zip(targets)
+                .map(|(bytes, target)| bytes.saturating_sub(target))
         };
-        // When all are full, the one above is begun, and each of them may have more.
-        let grows = first > Some(0) && over(LEVEL_BASE_BYTES).all(|bytes| bytes > 0);
-        let (base, met) = match grows {
+        // When all used levels exceed their targets, the level above them comes into use, and their
+        // targets grow accordingly.
+        let adds_level =
+            first_used > Some(0) && excess_bytes(LEVEL_BASE_BYTES).all(|bytes| bytes > 0);
+        let (base, base_level_bytes) = match adds_level {
             true => (LEVEL_BASE_BYTES * LEVEL_RATIO, 0),
             false => (LEVEL_BASE_BYTES, used.first().copied().unwrap_or(0)),
         };
-        // Nothing goes down from the last.
-        let further_down: u64 = over(base).take(used.len().saturating_sub(1)).sum();
-        let is_due = l0_tables >= L0_TABLES;
+        // The last level has no level to compact into.
+        let lower_level_excess: u64 = excess_bytes(base).take(used.len().saturating_sub(1)).sum();
+        let is_due = l0_ssts >= L0_COMPACTION_TRIGGER;
         Self {
-            due_bytes: further_down + if is_due { l0 } else { 0 },
-            next_bytes: if is_due { l0 + met } else { 0 },
+            pending_bytes: lower_level_excess + if is_due { l0 } else { 0 },
+            next_compaction_bytes: if is_due { l0 + base_level_bytes } else { 0 },
         }
     }
 }
@@ -66,29 +75,32 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    /// Due and next, all in mebibytes.
-    fn reckon(l0_tables: usize, levels: [u64; 7]) -> (u64, u64) {
-        let backlog = Backlog::reckon(l0_tables, &levels.map(|mib| mib << 20));
-        (backlog.due_bytes >> 20, backlog.next_bytes >> 20)
+    /// Returns the pending bytes and the size of the next compaction. All sizes are in MiB.
+    fn estimate(l0_ssts: usize, levels: [u64; 7]) -> (u64, u64) {
+        let backlog = CompactionBacklog::estimate(l0_ssts, &levels.map(|mib| mib << 20));
+        (
+            backlog.pending_bytes >> 20,
+            backlog.next_compaction_bytes >> 20,
+        )
     }
 
     #[test]
-    fn level_0_is_due_with_four_tables_and_meets_the_first_level_that_has_any() {
-        assert_eq!(reckon(3, [90, 0, 0, 0, 0, 200, 2_000]), (0, 0));
-        assert_eq!(reckon(4, [90, 0, 0, 0, 0, 200, 2_000]), (90, 290));
-        assert_eq!(reckon(4, [90, 0, 0, 0, 0, 0, 0]), (90, 90));
+    fn four_l0_ssts_compact_into_first_nonempty_level() {
+        assert_eq!(estimate(3, [90, 0, 0, 0, 0, 200, 2_000]), (0, 0));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 200, 2_000]), (90, 290));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 0, 0]), (90, 90));
     }
 
     #[test]
-    fn sizes_count_from_the_first_level_that_has_anything() {
-        assert_eq!(reckon(0, [0, 0, 0, 0, 0, 300, 2_000]), (44, 0));
-        assert_eq!(reckon(0, [0, 0, 0, 0, 300, 2_600, 9_000]), (84, 0));
-        assert_eq!(reckon(0, [0, 0, 0, 0, 0, 256, 9_000]), (0, 0));
+    fn targets_count_from_first_nonempty_level() {
+        assert_eq!(estimate(0, [0, 0, 0, 0, 0, 300, 2_000]), (44, 0));
+        assert_eq!(estimate(0, [0, 0, 0, 0, 300, 2_600, 9_000]), (84, 0));
+        assert_eq!(estimate(0, [0, 0, 0, 0, 0, 256, 9_000]), (0, 0));
     }
 
     #[test]
-    fn above_levels_that_are_all_full_another_is_begun() {
-        assert_eq!(reckon(4, [90, 0, 0, 0, 0, 300, 2_600]), (90, 90));
-        assert_eq!(reckon(4, [90, 0, 0, 0, 0, 0, 300]), (90, 90));
+    fn new_level_is_added_when_all_are_full() {
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 300, 2_600]), (90, 90));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 0, 300]), (90, 90));
     }
 }

@@ -1,114 +1,116 @@
-//! What a database's tables tell of its background work. Fjall counts neither the bytes that it writes out nor those that
-//! it merges; but every table has an id of its own and never changes, so two looks at the tables show what was done between
-//! them: one that is new in the first level was flushed, one that is new below it came of a merge, and one that is gone went
-//! into a merge. What came and went between two looks is missed.
+//! Flush, compaction and block cache statistics of an LSM keyspace.
+//!
+//! fjall does not count flushed or compacted bytes. SSTs are immutable and have unique IDs, so the
+//! difference between two SST listings shows the work done in between: a new SST in level 0 was
+//! flushed, a new SST in a lower level is compaction output, and a removed SST was compaction
+//! input. SSTs that are created and deleted between two listings are missed.
 
 mod backlog;
 
 use std::collections::HashMap;
 
-pub use self::backlog::Backlog;
-use super::lsm::Stats;
+pub use self::backlog::CompactionBacklog;
+use super::lsm::KeyspaceStats;
 use crate::telemetry::disk;
 
-/// A table by its id: its level, and its size in bytes.
-type Tables = HashMap<u64, (usize, u64)>;
+/// Maps the ID of each SST to its level and its size in bytes.
+type SstMap = HashMap<u64, (usize, u64)>;
 
-/// Remembers the tables of a keyspace, and the counts of its cache.
+/// Computes a keyspace's I/O from successive stats, by keeping its last SST listing and block cache
+/// counters.
 #[derive(Debug)]
-pub struct TableWatch {
-    tables: Tables,
-    blocks: Blocks,
+pub struct SstStatsTracker {
+    ssts: SstMap,
+    blocks: BlockReadCounts,
 }
 
-/// Blocks of tables that were asked for over the life of the process.
+/// Cumulative block reads over the lifetime of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Blocks {
+struct BlockReadCounts {
     cached: u64,
     loaded: u64,
     loaded_bytes: u64,
 }
 
-/// What was done between two looks.
+/// I/O performed between two observations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Work {
-    /// Bytes that memtables, and ingested rows, were written out as.
-    pub flushed: u64,
-    /// Bytes of tables that were merged.
-    pub merge_read: u64,
-    /// Bytes of tables that came of merging.
-    pub merge_written: u64,
-    /// Blocks that the cache had.
+pub struct IoDelta {
+    /// Bytes of SSTs written by flushes and ingestions.
+    pub flushed_bytes: u64,
+    /// Bytes of SSTs read by compactions.
+    pub compaction_read_bytes: u64,
+    /// Bytes of SSTs written by compactions.
+    pub compaction_written_bytes: u64,
+    /// Number of block cache hits.
     pub blocks_cached: u64,
-    /// Blocks that it did not have.
+    /// Number of block cache misses.
     pub blocks_loaded: u64,
-    /// Bytes of those.
+    /// Bytes read because of block cache misses.
     pub loaded_bytes: u64,
 }
 
-impl TableWatch {
-    /// Begins with what there is.
-    pub fn new(stats: &Stats) -> Self {
+impl SstStatsTracker {
+    /// Creates a tracker with `stats` as its baseline.
+    pub fn new(stats: &KeyspaceStats) -> Self {
         Self {
-            tables: look(stats),
-            blocks: blocks(stats),
+            ssts: sst_map(stats),
+            blocks: block_read_counts(stats),
         }
     }
 
-    /// What was done since the last call.
-    pub fn observe(&mut self, stats: &Stats) -> Work {
-        let tables = look(stats);
-        let blocks = blocks(stats);
-        let mut work = between(&self.tables, &tables);
-        work.blocks_cached = blocks.cached - self.blocks.cached;
-        work.blocks_loaded = blocks.loaded - self.blocks.loaded;
-        work.loaded_bytes = blocks.loaded_bytes - self.blocks.loaded_bytes;
-        (self.tables, self.blocks) = (tables, blocks);
-        work
+    /// Returns the I/O performed since the last call.
+    pub fn observe(&mut self, stats: &KeyspaceStats) -> IoDelta {
+        let ssts = sst_map(stats);
+        let blocks = block_read_counts(stats);
+        let mut delta = diff(&self.ssts, &ssts);
+        delta.blocks_cached = blocks.cached - self.blocks.cached;
+        delta.blocks_loaded = blocks.loaded - self.blocks.loaded;
+        delta.loaded_bytes = blocks.loaded_bytes - self.blocks.loaded_bytes;
+        (self.ssts, self.blocks) = (ssts, blocks);
+        delta
     }
 }
 
-impl Work {
-    /// Adds its bytes to the process's counters.
-    pub fn count(&self) {
-        disk::written(disk::Kind::Flush, self.flushed);
-        disk::read(disk::Kind::Compaction, self.merge_read);
-        disk::written(disk::Kind::Compaction, self.merge_written);
-        disk::read(disk::Kind::Foreground, self.loaded_bytes);
+impl IoDelta {
+    /// Adds the byte counts to the process's disk I/O metrics.
+    pub fn record_metrics(&self) {
+        disk::record_write(disk::DiskIoKind::Flush, self.flushed_bytes);
+        disk::record_read(disk::DiskIoKind::Compaction, self.compaction_read_bytes);
+        disk::record_write(disk::DiskIoKind::Compaction, self.compaction_written_bytes);
+        disk::record_read(disk::DiskIoKind::Foreground, self.loaded_bytes);
     }
 }
 
-fn look(stats: &Stats) -> Tables {
-    let tables = stats.tables.iter();
-    tables
-        .map(|table| (table.id, (table.level, table.bytes)))
-        .collect()
+fn sst_map(stats: &KeyspaceStats) -> SstMap {
+    let ssts = stats.ssts.iter();
+    ssts.map(|sst| (sst.id, (sst.level, sst.bytes))).collect()
 }
 
-fn blocks(stats: &Stats) -> Blocks {
-    Blocks {
+fn block_read_counts(stats: &KeyspaceStats) -> BlockReadCounts {
+    BlockReadCounts {
         cached: stats.blocks_cached,
         loaded: stats.blocks_loaded,
         loaded_bytes: stats.loaded_bytes,
     }
 }
 
-fn between(before: &Tables, after: &Tables) -> Work {
-    let mut work = Work::default();
+fn diff(before: &SstMap, after: &SstMap) -> IoDelta {
+    let mut delta = IoDelta::default();
     for (_, (level, bytes)) in after.iter().filter(|(id, _)| !before.contains_key(id)) {
         if *level == 0 {
-            work.flushed += bytes;
+            delta.flushed_bytes += bytes;
         } else {
-            work.merge_written += bytes;
+            delta.compaction_written_bytes += bytes;
         }
     }
-    let gone = before.iter().filter(|(id, _)| !after.contains_key(id));
-    work.merge_read = gone.map(|(_, (_, bytes))| bytes).sum();
-    if work.merge_read == 0 {
-        // Nothing went into them: they were flushed, and have been moved down as they are since.
-        work.flushed += std::mem::take(&mut work.merge_written);
+    let removed = before.iter().filter(|(id, _)| !after.contains_key(id));
+    delta.compaction_read_bytes = removed.map(|(_, (_, bytes))| bytes).sum();
+    if delta.compaction_read_bytes == 0 {
+        // There was no compaction input, so the new SSTs were flushed and then moved down
+        // unchanged.
+        delta.flushed_bytes += std::mem::take(&mut delta.compaction_written_bytes);
     }
-    work
+    delta
 }
 
 #[cfg(test)]
@@ -116,17 +118,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_and_gone_tables_show_what_was_done() {
-        let before = Tables::from([(1, (0, 10)), (2, (0, 20)), (3, (6, 100)), (4, (6, 7))]);
-        // 1 and 3 became 6; 2 moved as it is; 5 was flushed.
-        let after = Tables::from([(2, (6, 20)), (5, (0, 30)), (6, (6, 105)), (4, (6, 7))]);
-        let expected = Work {
-            flushed: 30,
-            merge_read: 110,
-            merge_written: 105,
-            ..Work::default()
+    fn sst_diff_yields_flush_and_compaction_bytes() {
+        let before = SstMap::from([(1, (0, 10)), (2, (0, 20)), (3, (6, 100)), (4, (6, 7))]);
+        // SSTs 1 and 3 were compacted into 6, 2 was moved unchanged, and 5 was flushed.
+        let after = SstMap::from([(2, (6, 20)), (5, (0, 30)), (6, (6, 105)), (4, (6, 7))]);
+        let expected = IoDelta {
+            flushed_bytes: 30,
+            compaction_read_bytes: 110,
+            compaction_written_bytes: 105,
+            ..IoDelta::default()
         };
-        assert_eq!(between(&before, &after), expected);
-        assert_eq!(between(&after, &after), Work::default());
+        assert_eq!(diff(&before, &after), expected);
+        assert_eq!(diff(&after, &after), IoDelta::default());
     }
 }

@@ -1,19 +1,21 @@
-//! Remembers, outside the journal, which batch was the last to be acknowledged, and what its writer's seals are known by.
+//! The `acknowledged` file, which stores the number of the last acknowledged WAL batch and the
+//! secret that authenticates sequence markers.
 //!
-//! When the last batch of a journal does not read back, it may be one that a crash cut short, or one that was fsynced and
-//! then went bad; the journal alone can't tell. So the number of each batch is also written here once it is on disk. That
-//! is not fsynced: after a power cut it may be old, which loses nothing but the ability to tell; after a crash of the
-//! process it is exact.
+//! If the last batch of the WAL is invalid, it was either torn by a crash or corrupted after its
+//! fsync. The WAL alone cannot distinguish the two, so the number of each batch is also written to
+//! this file once the batch is durable. That write is not fsynced. The number is exact after a
+//! process crash. After a power failure it may be stale, which only weakens corruption detection.
 //!
-//! Clients' values lie in a journal as they are, and one of them may hold whole batches, made up or out of some other journal. So
-//! what a seal says of others is disguised by a secret that only this file has. It is fsynced before anything is sealed with it.
+//! Client values are stored verbatim in the WAL and may contain entire batches, forged or copied
+//! from another WAL. A marker's durable batch number is therefore masked with a secret that is
+//! stored only in this file. The secret is fsynced before any marker uses it.
 //!
 //! ```text
-//! u64 last batch, u64 xxh3 of it
-//! u64 secret, u64 xxh3 of it
+//! u64 last batch number, u64 xxh3 of the number
+//! u64 secret, u64 xxh3 of the secret
 //! ```
 //!
-//! (integers big endian).
+//! Integers are big-endian.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -25,101 +27,109 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::error::OpenError;
 use crate::env::clock;
 
-const FILE: &str = "acknowledged";
-/// A number and its checksum.
+const FILE_NAME: &str = "acknowledged";
+/// Length of a record: a number and its checksum.
 const RECORD_BYTES: usize = 16;
 
-/// The open file.
+/// Handle to a database's `acknowledged` file.
 #[derive(Debug)]
-pub struct Acknowledged {
+pub struct AckFile {
     file: File,
     secret: u64,
 }
 
-impl Acknowledged {
-    /// Opens the file in `dir`, or makes it. The database there must be open: it ends with batch `last`, which is on disk.
+impl AckFile {
+    /// Opens or creates the file in `dir`. The database must already be open, and its last batch,
+    /// `last_batch`, must be durable.
     ///
     /// # Errors
-    /// A later batch than `last` was acknowledged, or the file system refuses.
-    pub fn open(dir: &Path, last: u64) -> Result<Self, OpenError> {
-        let path = dir.join(FILE);
-        let refused = |error| OpenError::io(&path, error);
+    /// Fails if a batch after `last_batch` was acknowledged, or on an I/O error.
+    pub fn open(dir: &Path, last_batch: u64) -> Result<Self, OpenError> {
+        let path = dir.join(FILE_NAME);
+        let io_error = |error| OpenError::io(&path, error);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(refused)?;
-        let Noted { commit, secret } = Noted::read(&file).map_err(refused)?;
-        if let Some(commit) = commit.filter(|commit| *commit > last) {
-            return Err(OpenError::Damaged {
+            .map_err(io_error)?;
+        let AckFileContents {
+            batch_number,
+            secret,
+        } = AckFileContents::read(&file).map_err(io_error)?;
+        if let Some(batch_number) = batch_number.filter(|batch_number| *batch_number > last_batch) {
+            return Err(OpenError::Corrupt {
                 file: dir.to_owned(),
                 offset: 0,
-                why: format!("batch {commit} was acknowledged, and the journal ends with batch {last}"),
+                reason: format!(
+                    "batch {batch_number} was acknowledged, but the WAL ends at batch {last_batch}"
+                ),
             });
         }
         let secret = match secret {
             Some(secret) => secret,
-            None => begin(dir, &file, last).map_err(refused)?,
+            None => init_secret(dir, &file, last_batch).map_err(io_error)?,
         };
         Ok(Self { file, secret })
     }
 
-    /// What a [`Seal`](super::Seal) says to tell that batch `durable` is on disk.
-    pub fn attest(&self, durable: u64) -> u64 {
+    /// Masks the number of the last durable batch with the secret, for use in a
+    /// [`SequenceMarker`](super::SequenceMarker).
+    pub fn mask(&self, durable: u64) -> u64 {
         durable ^ self.secret
     }
 
-    /// Notes that the batch of this number is on disk.
+    /// Records that batch `batch_number` is durable.
     ///
     /// # Errors
-    /// The file system refuses.
-    pub fn record(&self, commit: u64) -> io::Result<()> {
+    /// Fails on an I/O error.
+    pub fn record(&self, batch_number: u64) -> io::Result<()> {
         #[cfg(all(feature = "simulation", feature = "failpoints"))]
-        if crate::testing::simulation::crash_points::has_fallen() {
+        if crate::testing::simulation::crash_points::has_crashed() {
             return Ok(());
         }
-        self.file.write_all_at(&encode(commit), 0)
+        self.file.write_all_at(&encode(batch_number), 0)
     }
 }
 
-/// Gives a directory its secret. The number of the last batch goes to disk with it: no seal up to there will be believed any more.
-fn begin(dir: &Path, file: &File, last: u64) -> io::Result<u64> {
+/// Generates and persists a new secret. The last batch number is persisted with it, because the
+/// markers up to that batch can no longer be authenticated.
+fn init_secret(dir: &Path, file: &File, last_batch: u64) -> io::Result<u64> {
     let secret = u64::from_be_bytes(clock::random_secret());
-    file.write_all_at(&[encode(last), encode(secret)].concat(), 0)?;
+    file.write_all_at(&[encode(last_batch), encode(secret)].concat(), 0)?;
     file.sync_all()?;
     File::open(dir)?.sync_all()?;
     Ok(secret)
 }
 
-/// What the file says, as far as it reads back.
+/// Contents of the file. A record that is missing or invalid is `None`.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Noted {
-    /// The last batch that is known to have been acknowledged.
-    pub(super) commit: Option<u64>,
-    /// What [`Acknowledged::attest`] disguises numbers with.
+pub(super) struct AckFileContents {
+    /// Number of the last batch known to have been acknowledged.
+    pub(super) batch_number: Option<u64>,
+    /// The secret used by [`AckFile::mask`].
     pub(super) secret: Option<u64>,
 }
 
-impl Noted {
-    /// What the file in `dir` says; nothing if it can't be read.
-    pub(super) fn find(dir: &Path) -> Self {
-        let file = File::open(dir.join(FILE));
+impl AckFileContents {
+    /// Reads the file in `dir`. Returns empty contents if it is unreadable.
+    pub(super) fn load(dir: &Path) -> Self {
+        let file = File::open(dir.join(FILE_NAME));
         file.and_then(|file| Self::read(&file)).unwrap_or_default()
     }
 
     fn read(file: &File) -> io::Result<Self> {
         Ok(Self {
-            commit: number_at(file, 0)?,
-            secret: number_at(file, RECORD_BYTES as u64)?,
+            batch_number: read_record(file, 0)?,
+            secret: read_record(file, RECORD_BYTES as u64)?,
         })
     }
 }
 
-fn number_at(file: &File, at: u64) -> io::Result<Option<u64>> {
+fn read_record(file: &File, offset: u64) -> io::Result<Option<u64>> {
     let mut record = [0; RECORD_BYTES];
-    match file.read_exact_at(&mut record, at) {
+    match file.read_exact_at(&mut record, offset) {
         Ok(()) => Ok(decode(&record)),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
         Err(error) => Err(error),
@@ -144,32 +154,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remembers_the_last_number_and_the_secret() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let file = Acknowledged::open(dir.path(), 0).expect("created");
-        file.record(7).expect("written");
-        file.record(8).expect("written");
-        let again = Acknowledged::open(dir.path(), 9).expect("opened");
-        assert_eq!(again.attest(5), file.attest(5));
-        assert_ne!(again.attest(5), 5);
-        assert_eq!(Noted::find(dir.path()).commit, Some(8));
+    fn persists_last_batch_number_and_secret() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        let file = AckFile::open(dir.path(), 0).expect("create");
+        file.record(7).expect("write");
+        file.record(8).expect("write");
+        let reopened = AckFile::open(dir.path(), 9).expect("open");
+        assert_eq!(reopened.mask(5), file.mask(5));
+        assert_ne!(reopened.mask(5), 5);
+        assert_eq!(AckFileContents::load(dir.path()).batch_number, Some(8));
     }
 
     #[test]
-    fn a_database_that_lost_what_was_acknowledged_is_refused_however_often() {
-        let dir = tempfile::tempdir().expect("a directory");
-        // The record with the secret is lost.
-        std::fs::write(dir.path().join(FILE), encode(8)).expect("written");
+    fn lost_acknowledged_batch_fails_every_open() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        // The record that holds the secret is missing.
+        std::fs::write(dir.path().join(FILE_NAME), encode(8)).expect("write");
         for _ in 0..2 {
-            let refused = Acknowledged::open(dir.path(), 7).expect_err("batch 8 is gone");
-            assert!(matches!(refused, OpenError::Damaged { .. }), "{refused}");
+            let error = AckFile::open(dir.path(), 7).expect_err("batch 8 is missing");
+            assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
         }
-        Acknowledged::open(dir.path(), 10).expect("all of it is there");
-        Acknowledged::open(dir.path(), 9).expect_err("the seal of batch 10 is not believed any more");
+        AckFile::open(dir.path(), 10).expect("no batch is missing");
+        AckFile::open(dir.path(), 9).expect_err("batch 10 was recorded with the new secret");
     }
 
     #[test]
-    fn a_damaged_record_says_nothing() {
+    fn corrupt_record_is_ignored() {
         let mut record = encode(8);
         record[7] ^= 1;
         assert_eq!(decode(&record), None);

@@ -1,34 +1,34 @@
-//! Reads a file of any length through one small buffer.
+//! Buffered, seekable reader for files of any length.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Bytes in memory at a time.
+/// Size of the read buffer, in bytes.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A position in a file. Moving within the buffered part costs nothing.
-pub(super) struct Cursor<'a> {
+/// A read position in a file. Seeking within the buffered region performs no I/O.
+pub(super) struct FileCursor<'a> {
     file: &'a File,
     len: u64,
-    at: u64,
+    position: u64,
     buffer: Box<[u8]>,
-    /// File offset and length of what the buffer holds.
-    buffered_from: u64,
-    buffered: usize,
+    /// File offset and length of the buffered data.
+    buffer_offset: u64,
+    buffer_len: usize,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> FileCursor<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
         let len = file.metadata()?.len();
         let buffer = vec![0; BUFFER_BYTES].into_boxed_slice();
         Ok(Self {
             file,
             len,
-            at: 0,
+            position: 0,
             buffer,
-            buffered_from: 0,
-            buffered: 0,
+            buffer_offset: 0,
+            buffer_len: 0,
         })
     }
 
@@ -37,83 +37,90 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn position(&self) -> u64 {
-        self.at
+        self.position
     }
 
-    pub(super) fn seek(&mut self, at: u64) {
-        self.at = at;
+    pub(super) fn seek(&mut self, position: u64) {
+        self.position = position;
     }
 
     pub(super) fn remaining(&self) -> u64 {
-        self.len.saturating_sub(self.at)
+        self.len.saturating_sub(self.position)
     }
 
-    /// The next `N` bytes, or none when the file ends before.
+    /// Returns the next `N` bytes, or `None` if fewer remain.
     pub(super) fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut bytes = [0; N];
         let mut filled = 0;
-        let whole = self.stream(N as u64, |part| {
-            bytes[filled..filled + part.len()].copy_from_slice(part);
-            filled += part.len();
+        let is_complete = self.stream(N as u64, |chunk| {
+            bytes[filled..filled + chunk.len()].copy_from_slice(chunk);
+            filled += chunk.len();
         })?;
-        Ok(whole.then_some(bytes))
+        Ok(is_complete.then_some(bytes))
     }
 
-    /// Passes the next `count` bytes to `each`, in parts; false when the file ends before.
-    pub(super) fn stream(&mut self, count: u64, mut each: impl FnMut(&[u8])) -> io::Result<bool> {
+    /// Passes the next `count` bytes to `on_chunk` in chunks. Returns false if fewer remain.
+    pub(super) fn stream(
+        &mut self,
+        count: u64,
+        mut on_chunk: impl FnMut(&[u8]),
+    ) -> io::Result<bool> {
         if count > self.remaining() {
             return Ok(false);
         }
-        let mut left = count;
-        while left > 0 {
-            let window = self.window()?;
-            let part = window.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-            if part == 0 {
+        let mut remaining = count;
+        while remaining > 0 {
+            let buffered = self.fill_buffer()?;
+            let chunk = buffered
+                .len()
+                .min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            if chunk == 0 {
                 return Ok(false);
             }
-            each(&window[..part]);
-            self.at += part as u64;
-            left -= part as u64;
+            on_chunk(&buffered[..chunk]);
+            self.position += chunk as u64;
+            remaining -= chunk as u64;
         }
         Ok(true)
     }
 
-    /// Moves to the next byte for which `wanted` holds; false when there is none up to the end.
-    pub(super) fn find(&mut self, wanted: impl Fn(u8) -> bool) -> io::Result<bool> {
+    /// Advances to the next byte that satisfies `predicate`. Returns false at the end of the file.
+    pub(super) fn find(&mut self, predicate: impl Fn(u8) -> bool) -> io::Result<bool> {
         loop {
-            let window = self.window()?;
-            if window.is_empty() {
+            let buffered = self.fill_buffer()?;
+            if buffered.is_empty() {
                 return Ok(false);
             }
-            let (found, passed) = match window.iter().position(|&byte| wanted(byte)) {
+            let (found, skipped) = match buffered.iter().position(|&byte| predicate(byte)) {
                 Some(offset) => (true, offset),
-                None => (false, window.len()),
+                None => (false, buffered.len()),
             };
-            self.at += passed as u64;
+            self.position += skipped as u64;
             if found {
                 return Ok(true);
             }
         }
     }
 
-    /// What is buffered from the position on; empty only at the end of the file.
-    fn window(&mut self) -> io::Result<&[u8]> {
-        let end = self.buffered_from + self.buffered as u64;
-        if self.at < self.buffered_from || self.at >= end {
-            self.buffered_from = self.at;
-            self.buffered = read_at(self.file, &mut self.buffer, self.at)?;
+    /// Returns the buffered bytes from the current position, refilling the buffer if needed. The
+    /// slice is empty only at the end of the file.
+    fn fill_buffer(&mut self) -> io::Result<&[u8]> {
+        let end = self.buffer_offset + self.buffer_len as u64;
+        if self.position < self.buffer_offset || self.position >= end {
+            self.buffer_offset = self.position;
+            self.buffer_len = read_at(self.file, &mut self.buffer, self.position)?;
         }
-        let skip = usize::try_from(self.at - self.buffered_from).unwrap_or(usize::MAX);
-        Ok(&self.buffer[skip.min(self.buffered)..self.buffered])
+        let skip = usize::try_from(self.position - self.buffer_offset).unwrap_or(usize::MAX);
+        Ok(&self.buffer[skip.min(self.buffer_len)..self.buffer_len])
     }
 }
 
-/// One read that is not given up because of a signal.
-fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+/// Performs one positional read, retrying on `EINTR`.
+fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     loop {
-        match file.read_at(buffer, at) {
+        match file.read_at(buffer, offset) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            outcome => return outcome,
+            result => return result,
         }
     }
 }

@@ -1,56 +1,58 @@
-//! Why a database was not opened.
+//! Errors from opening a database.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a database was not opened. None of them changes with another try, except [`OpenError::Locked`].
+/// Error from opening a database. Only [`OpenError::Locked`] is worth retrying.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Somebody else has the directory open.
+    /// Another process or handle has the directory open.
     #[error("{} is in use by another process", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
 
-    /// The directory is not of this kind, or of a version that this build does not read.
-    #[error("{} holds {found}, and this build reads {expected}", dir.display())]
-    Foreign {
+    /// The directory holds a different kind of data, or a format version that this build cannot
+    /// read.
+    #[error("{} has an unsupported format: found {found}, expected {expected}", dir.display())]
+    UnsupportedFormat {
         /// The directory.
         dir: PathBuf,
-        /// What it says it is.
+        /// The format found in the directory.
         found: String,
-        /// What this build reads.
+        /// The format that this build supports.
         expected: String,
     },
 
-    /// Something that had been acknowledged is lost.
+    /// Acknowledged data is corrupt or missing.
     #[error(
-        "{} is damaged at byte {offset}: {why}. What this process acknowledged may be lost, so it must not vote again \
-         under its old identity: move the directory away, keep it for inspection, and rejoin the cluster as a new store",
+        "{} is corrupt at byte {offset}: {reason}. Acknowledged writes may be lost, so this \
+         process must not vote again under its old identity: move the directory aside, keep it for \
+         inspection, and rejoin the cluster as a new store",
         file.display()
     )]
-    Damaged {
-        /// The file with the damage, or the directory when it can't be pinned to one.
+    Corrupt {
+        /// The corrupt file, or the directory if no single file can be identified.
         file: PathBuf,
-        /// Where the damage begins, in bytes.
+        /// Byte offset at which the corruption starts.
         offset: u64,
-        /// What was found.
-        why: String,
+        /// Description of the corruption.
+        reason: String,
     },
 
-    /// The file system refused.
+    /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// What was being read or written.
+        /// The path that was being read or written.
         path: PathBuf,
-        /// The refusal.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl OpenError {
-    /// The file system refused something about `path`.
+    /// Wraps an I/O error on `path`.
     pub fn io(path: &Path, source: io::Error) -> Self {
         Self::Io {
             path: path.to_owned(),
@@ -58,20 +60,20 @@ impl OpenError {
         }
     }
 
-    /// Says what fjall's refusal to open `dir` means.
+    /// Classifies an error that fjall returned when opening `dir`.
     pub fn from_fjall(dir: &Path, error: fjall::Error) -> Self {
         let dir = dir.to_owned();
         match error {
             fjall::Error::Locked => Self::Locked { dir },
-            fjall::Error::InvalidVersion(Some(version)) => Self::Foreign {
+            fjall::Error::InvalidVersion(Some(version)) => Self::UnsupportedFormat {
                 dir,
                 found: format!("fjall format {version}"),
                 expected: "fjall format 3".to_owned(),
             },
-            error if is_damage(&error) => Self::Damaged {
+            error if is_corruption(&error) => Self::Corrupt {
                 file: dir,
                 offset: 0,
-                why: error.to_string(),
+                reason: error.to_string(),
             },
             fjall::Error::Io(source) | fjall::Error::Storage(fjall::LsmError::Io(source)) => {
                 Self::Io { path: dir, source }
@@ -84,11 +86,11 @@ impl OpenError {
     }
 }
 
-/// Whether an error of fjall's says that what is on disk is not what was written, rather than that the disk refuses.
-pub fn is_damage(error: &fjall::Error) -> bool {
+/// Returns true if a fjall error indicates corrupt data on disk rather than a failed I/O operation.
+pub fn is_corruption(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     match error {
-        Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_cut(error),
+        Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_corrupt_file(error),
         Error::Storage(LsmError::InvalidVersion(_)) => false,
         Error::Storage(_)
         | Error::JournalRecovery(_)
@@ -101,8 +103,8 @@ pub fn is_damage(error: &fjall::Error) -> bool {
     }
 }
 
-/// A file that ends too early was cut: that is damage, not a refusal of the file system.
-fn is_cut(error: &io::Error) -> bool {
+/// Returns true if a file is truncated, missing or invalid. That is corruption, not a disk failure.
+fn is_corrupt_file(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound | io::ErrorKind::InvalidData

@@ -1,18 +1,21 @@
-//! The manifests of a fjall database, and the checksums of its tables.
+//! Verification of fjall's manifests and SST checksums.
 //!
-//! A keyspace names its tables in a *version* file, and `current` names the version and its checksum. Fjall writes all these
-//! checksums and verifies none of them when it opens a database: a bit flipped in a version file shifts sequence numbers, and a
-//! keyspace without `current` is taken for one whose creation was cut short and **deleted**, tables and all. So the manifests are
-//! read here first:
+//! A keyspace lists its SSTs in a *version* file, and `current` holds the number and checksum of
+//! that file. fjall writes these checksums but does not verify them on open. A bit flip in a
+//! version file can shift sequence numbers, and fjall treats a keyspace without `current` as
+//! incompletely created and **deletes** it with all its SSTs. This module therefore reads the
+//! manifests first:
 //!
 //! ```text
-//! keyspaces/<id>/current    u64 version, u128 xxh3 of the version file, u8 = 0
-//! keyspaces/<id>/v<version> an archive ("SFA!"), whose section "tables" is
-//!                           u8 levels × u8 runs × u32 tables × (u64 id, u8 = 0, u128 xxh3 of the file, u64 sequence number)
-//! keyspaces/<id>/tables/<table id>
+//! keyspaces/<id>/current     u64 version, u128 xxh3 of the version file, u8 = 0
+//! keyspaces/<id>/v<version>  an archive ("SFA!") whose "tables" section is
+//!                            u8 levels × u8 runs × u32 SSTs × SST
+//! SST                        u64 ID, u8 = 0, u128 xxh3 of the file, u64 sequence number
+//! keyspaces/<id>/tables/<SST ID>
 //! ```
 //!
-//! (integers little endian). Keyspace 0 is fjall's own: the names and settings of the others.
+//! Integers are little-endian. Keyspace 0 is internal to fjall and stores the names and settings of
+//! the others.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -22,98 +25,115 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::error::OpenError;
 
-const KEYSPACES: &str = "keyspaces";
-const CURRENT: &str = "current";
-const TABLES: &str = "tables";
+const KEYSPACES_DIR: &str = "keyspaces";
+const CURRENT_FILE: &str = "current";
+const SST_DIR: &str = "tables";
 const CURRENT_BYTES: usize = 25;
-/// What a network file system calls a file that was removed while somebody had it open. It goes with whoever that was, unless their machine
-/// ended first.
-const REMOVED: &str = ".nfs";
-/// Fjall's own keyspace.
-const META: u64 = 0;
-/// Bytes read at a time.
+/// Name prefix that NFS gives a file that is deleted while still open. The file disappears when it
+/// is closed, unless the client machine crashes first.
+const NFS_REMOVED_PREFIX: &str = ".nfs";
+/// ID of fjall's internal keyspace.
+const META_KEYSPACE: u64 = 0;
+/// Size of the read buffer, in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A table, as the manifest of its keyspace has it.
+/// An SST as listed in its keyspace's manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Table {
-    /// Where it lies.
+pub struct ManifestSst {
+    /// Path of the SST file.
     pub path: PathBuf,
-    /// The XXH3-128 of the whole file.
+    /// XXH3-128 of the whole file.
     checksum: u128,
 }
 
-/// What is wrong with a file.
+/// Corruption found in a manifest or an SST.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Defect {
-    /// The file.
+pub struct FileCorruption {
+    /// The corrupt or missing file.
     pub file: PathBuf,
-    /// What it is.
-    pub why: String,
+    /// Description of the corruption.
+    pub reason: String,
 }
 
-impl From<Defect> for OpenError {
-    fn from(Defect { file, why }: Defect) -> Self {
-        Self::Damaged { file, offset: 0, why }
+impl From<FileCorruption> for OpenError {
+    fn from(FileCorruption { file, reason }: FileCorruption) -> Self {
+        Self::Corrupt {
+            file,
+            offset: 0,
+            reason,
+        }
     }
 }
 
-/// Why a manifest was not read.
-enum Flaw {
-    Defect(Defect),
+/// Error from reading a manifest.
+enum ManifestError {
+    Corrupt(FileCorruption),
     Io(OpenError),
 }
 
-impl From<OpenError> for Flaw {
+impl From<OpenError> for ManifestError {
     fn from(error: OpenError) -> Self {
         Self::Io(error)
     }
 }
 
-fn defect(file: &Path, why: impl Into<String>) -> Flaw {
-    let (file, why) = (file.to_owned(), why.into());
-    Flaw::Defect(Defect { file, why })
+fn corruption(file: &Path, reason: impl Into<String>) -> ManifestError {
+    let (file, reason) = (file.to_owned(), reason.into());
+    ManifestError::Corrupt(FileCorruption { file, reason })
 }
 
-/// Checks the manifests of the database in `dir`, which has at least `keyspaces` keyspaces as soon as anything `is_written` in
-/// its journals. Reads the manifests, and the tables of fjall's own keyspace, which are tiny.
-pub(super) fn check(dir: &Path, keyspaces: usize, is_written: bool) -> Result<Option<Defect>, OpenError> {
-    let checked = each(dir, is_written).and_then(|found| {
-        let named = found.iter().filter(|keyspace| keyspace.id != META).count();
-        let is_used = is_written || found.iter().any(Keyspace::is_used);
-        if is_used && (named < keyspaces || found.len() == named) {
-            return Err(defect(&dir.join(KEYSPACES), "a keyspace is missing"));
-        }
-        for table in found
+/// Checks the manifests of the database in `dir`. Once it has been written to (`has_wal_data`), the
+/// database must have at least `keyspaces` user keyspaces. Also verifies the SSTs of fjall's
+/// internal keyspace, which are tiny.
+pub(super) fn check(
+    dir: &Path,
+    keyspaces: usize,
+    has_wal_data: bool,
+) -> Result<Option<FileCorruption>, OpenError> {
+    let result = read_manifests(dir, has_wal_data).and_then(|found| {
+        let user_keyspaces = found
             .iter()
-            .filter(|found| found.id == META)
-            .flat_map(|meta| &meta.tables)
+            .filter(|keyspace| keyspace.id != META_KEYSPACE)
+            .count();
+        let is_used = has_wal_data || found.iter().any(KeyspaceManifest::is_used);
+        if is_used && (user_keyspaces < keyspaces || found.len() == user_keyspaces) {
+            return Err(corruption(
+                &dir.join(KEYSPACES_DIR),
+                "a keyspace is missing",
+            ));
+        }
+        for sst in found
+            .iter()
+            .filter(|found| found.id == META_KEYSPACE)
+            .flat_map(|meta| &meta.ssts)
         {
-            if let Some(found) = verify(table, |_| {})? {
-                return Err(Flaw::Defect(found));
+            if let Some(found) = verify_sst(sst, |_| {})? {
+                return Err(ManifestError::Corrupt(found));
             }
         }
         Ok(())
     });
-    match checked {
+    match result {
         Ok(()) => Ok(None),
-        Err(Flaw::Defect(defect)) => Ok(Some(defect)),
-        Err(Flaw::Io(error)) => Err(error),
+        Err(ManifestError::Corrupt(corruption)) => Ok(Some(corruption)),
+        Err(ManifestError::Io(error)) => Err(error),
     }
 }
 
-/// Where the first keyspace is: fjall makes them after the version marker.
+/// Returns the path of the first keyspace, if any. fjall creates keyspaces after the version
+/// marker.
 pub(super) fn first_keyspace(dir: &Path) -> Result<Option<PathBuf>, OpenError> {
-    let found = numbered(&dir.join(KEYSPACES), |_| Some(()))?;
-    Ok(found.into_iter().map(|(_, path)| path).next())
+    let entries = list_dir(&dir.join(KEYSPACES_DIR), |_| Some(()))?;
+    Ok(entries.into_iter().map(|(_, path)| path).next())
 }
 
-/// Removes what a network file system has kept of removed tables, which fjall would take for damage. The database in `dir` must not be open.
-pub(super) fn forget_removed(dir: &Path) -> Result<(), OpenError> {
-    for (_, keyspace) in numbered(&dir.join(KEYSPACES), |_| Some(()))? {
-        let removed = |name: &str| name.starts_with(REMOVED).then_some(());
-        for (left, path) in numbered(&keyspace.join(TABLES), removed)? {
-            if left.is_some() {
+/// Removes NFS leftovers of deleted SSTs, which fjall would treat as corruption. The database in
+/// `dir` must be closed.
+pub(super) fn remove_nfs_leftovers(dir: &Path) -> Result<(), OpenError> {
+    for (_, keyspace) in list_dir(&dir.join(KEYSPACES_DIR), |_| Some(()))? {
+        let is_leftover = |name: &str| name.starts_with(NFS_REMOVED_PREFIX).then_some(());
+        for (leftover, path) in list_dir(&keyspace.join(SST_DIR), is_leftover)? {
+            if leftover.is_some() {
                 std::fs::remove_file(&path).map_err(|error| OpenError::io(&path, error))?;
             }
         }
@@ -121,33 +141,41 @@ pub(super) fn forget_removed(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// The tables of the database in `dir`, whether or not somebody has it open; none where there is no database.
+/// Lists the SSTs of the database in `dir`, which may be open. The list is empty if there is no
+/// database.
 ///
 /// # Errors
-/// A manifest is damaged, or can't be read.
-pub fn tables(dir: &Path) -> Result<Vec<Table>, OpenError> {
-    match each(dir, false) {
-        Ok(found) => Ok(found.into_iter().flat_map(|keyspace| keyspace.tables).collect()),
-        Err(Flaw::Defect(defect)) => Err(defect.into()),
-        Err(Flaw::Io(error)) => Err(error),
+/// Fails if a manifest is corrupt or unreadable.
+pub fn list_ssts(dir: &Path) -> Result<Vec<ManifestSst>, OpenError> {
+    match read_manifests(dir, false) {
+        Ok(manifests) => Ok(manifests
+            .into_iter()
+            .flat_map(|keyspace| keyspace.ssts)
+            .collect()),
+        Err(ManifestError::Corrupt(corruption)) => Err(corruption.into()),
+        Err(ManifestError::Io(error)) => Err(error),
     }
 }
 
-/// Reads a whole table, tells `progress` of each piece's bytes, and says what is wrong with it, if anything is. A table that is gone
-/// is damage only if its database is not open: merged tables are deleted.
+/// Reads an entire SST and verifies its checksum, calling `progress` with the length of each chunk.
+/// Returns the corruption found, if any. A missing SST is real corruption only if the database is
+/// closed, because compactions delete their inputs.
 ///
 /// # Errors
-/// The file system refuses.
-pub fn verify(table: &Table, mut progress: impl FnMut(u64)) -> Result<Option<Defect>, OpenError> {
-    let failed = |error| OpenError::io(&table.path, error);
-    let found = |why: &str| {
-        let (file, why) = (table.path.clone(), why.to_owned());
-        Ok(Some(Defect { file, why }))
+/// Fails on an I/O error.
+pub fn verify_sst(
+    sst: &ManifestSst,
+    mut progress: impl FnMut(u64),
+) -> Result<Option<FileCorruption>, OpenError> {
+    let io_error = |error| OpenError::io(&sst.path, error);
+    let corrupt = |reason: &str| {
+        let (file, reason) = (sst.path.clone(), reason.to_owned());
+        Ok(Some(FileCorruption { file, reason }))
     };
-    let mut file = match File::open(&table.path) {
+    let mut file = match File::open(&sst.path) {
         Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return found(MISSING),
-        Err(error) => return Err(failed(error)),
+        Err(error) if error.kind() == ErrorKind::NotFound => return corrupt(SST_MISSING),
+        Err(error) => return Err(io_error(error)),
     };
     let mut hasher = Xxh3::new();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -159,145 +187,169 @@ pub fn verify(table: &Table, mut progress: impl FnMut(u64)) -> Result<Option<Def
                 progress(bytes as u64);
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(io_error(error)),
         }
     }
-    match hasher.digest128() == table.checksum {
+    match hasher.digest128() == sst.checksum {
         true => Ok(None),
-        false => found("the table's checksum does not match"),
+        false => corrupt("SST checksum mismatch"),
     }
 }
 
-/// Said of a table that its manifest names and that is not there.
-const MISSING: &str = "the table is missing";
+/// Error message for an SST that is listed in the manifest but does not exist.
+const SST_MISSING: &str = "SST is missing";
 
-/// What the manifest of a keyspace says.
-struct Keyspace {
+/// The parsed manifest of a keyspace.
+struct KeyspaceManifest {
     id: u64,
     version: u64,
-    tables: Vec<Table>,
+    ssts: Vec<ManifestSst>,
 }
 
-impl Keyspace {
-    /// Whether anything was ever written to it by its user.
+impl KeyspaceManifest {
+    /// Returns true if this is a user keyspace that has ever been written to.
     fn is_used(&self) -> bool {
-        self.id != META && (self.version > 0 || !self.tables.is_empty())
+        self.id != META_KEYSPACE && (self.version > 0 || !self.ssts.is_empty())
     }
 }
 
-/// The keyspaces with a manifest. One without is the leftover of a creation, unless something `is_written` or it has tables.
-fn each(dir: &Path, is_written: bool) -> Result<Vec<Keyspace>, Flaw> {
-    let mut found = Vec::new();
-    for (id, path) in numbered(&dir.join(KEYSPACES), number)? {
-        let id = id.ok_or_else(|| defect(&path, "nothing of this name belongs here"))?;
-        match manifest(id, &path)? {
-            Some(keyspace) => found.push(keyspace),
-            None if is_written || has_content(&path)? => {
-                return Err(defect(&path.join(CURRENT), "the keyspace's manifest is missing"));
+/// Reads the manifests of all keyspaces. A keyspace without one is skipped as an interrupted
+/// creation, unless the WAL has data or the keyspace has content, which makes it corruption.
+fn read_manifests(dir: &Path, has_wal_data: bool) -> Result<Vec<KeyspaceManifest>, ManifestError> {
+    let mut manifests = Vec::new();
+    for (id, path) in list_dir(&dir.join(KEYSPACES_DIR), parse_id)? {
+        let id = id.ok_or_else(|| corruption(&path, "unexpected file name"))?;
+        match read_manifest(id, &path)? {
+            Some(keyspace) => manifests.push(keyspace),
+            None if has_wal_data || has_content(&path)? => {
+                return Err(corruption(
+                    &path.join(CURRENT_FILE),
+                    "keyspace manifest is missing",
+                ));
             }
             None => {}
         }
     }
-    Ok(found)
+    Ok(manifests)
 }
 
-/// Reads the manifest of the keyspace at `path`; none when it has none.
-fn manifest(id: u64, path: &Path) -> Result<Option<Keyspace>, Flaw> {
-    let current = path.join(CURRENT);
-    let Some(content) = read(&current)? else {
+/// Reads the manifest of the keyspace at `path`. Returns `None` if it has no manifest.
+fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, ManifestError> {
+    let current = path.join(CURRENT_FILE);
+    let Some(content) = read_if_exists(&current)? else {
         return Ok(None);
     };
     let content: [u8; CURRENT_BYTES] = content
         .try_into()
-        .map_err(|_| defect(&current, "it does not have the length of one"))?;
+        .map_err(|_| corruption(&current, "invalid file length"))?;
     let mut content = &content[..];
-    let mut word = |bytes: usize| take(&mut content, bytes).ok_or_else(|| defect(&current, CUT));
-    let (version, checksum, kind) = (word(8)?, word(16)?, word(1)?);
+    let mut next_uint = |bytes: usize| {
+        take_uint(&mut content, bytes).ok_or_else(|| corruption(&current, UNEXPECTED_EOF))
+    };
+    let (version, checksum, kind) = (next_uint(8)?, next_uint(16)?, next_uint(1)?);
     let version = u64::try_from(version).unwrap_or(u64::MAX);
     let file = path.join(format!("v{version}"));
-    let Some(bytes) = read(&file)? else {
-        return Err(defect(
+    let Some(bytes) = read_if_exists(&file)? else {
+        return Err(corruption(
             &file,
-            format!("{} names it, and it is missing", current.display()),
+            format!(
+                "version file referenced by {} is missing",
+                current.display()
+            ),
         ));
     };
     let mut hasher = Xxh3::new();
     hasher.update(&bytes);
     if kind != 0 || hasher.digest128() != checksum {
-        return Err(defect(
+        return Err(corruption(
             &file,
-            format!("its checksum is not that in {}", current.display()),
+            format!("checksum does not match the one in {}", current.display()),
         ));
     }
-    let tables = tables_of(&file, path, &bytes)?;
-    for table in &tables {
-        match table.path.try_exists() {
+    let ssts = parse_ssts(&file, path, &bytes)?;
+    for sst in &ssts {
+        match sst.path.try_exists() {
             Ok(true) => {}
-            Ok(false) => return Err(defect(&table.path, MISSING)),
-            Err(error) => return Err(OpenError::io(&table.path, error).into()),
+            Ok(false) => return Err(corruption(&sst.path, SST_MISSING)),
+            Err(error) => return Err(OpenError::io(&sst.path, error).into()),
         }
     }
-    let belongs = |name: &str| (number(name).is_some() || name.starts_with(REMOVED)).then_some(());
-    for (table, path) in numbered(&path.join(TABLES), belongs)? {
-        if table.is_none() {
-            return Err(defect(&path, "nothing of this name belongs here"));
+    let is_expected_name = |name: &str| {
+        (parse_id(name).is_some() || name.starts_with(NFS_REMOVED_PREFIX)).then_some(())
+    };
+    for (sst, path) in list_dir(&path.join(SST_DIR), is_expected_name)? {
+        if sst.is_none() {
+            return Err(corruption(&path, "unexpected file name"));
         }
     }
-    Ok(Some(Keyspace { id, version, tables }))
+    Ok(Some(KeyspaceManifest { id, version, ssts }))
 }
 
-/// The tables that a version names, whose checksum has been verified.
-fn tables_of(file: &Path, keyspace: &Path, bytes: &[u8]) -> Result<Vec<Table>, Flaw> {
-    let strange = |_| defect(file, "it is no archive");
-    let archive = sfa::Reader::from_reader(&mut io::Cursor::new(bytes)).map_err(strange)?;
+/// Parses the list of SSTs from a version file whose checksum has been verified.
+fn parse_ssts(
+    file: &Path,
+    keyspace: &Path,
+    bytes: &[u8],
+) -> Result<Vec<ManifestSst>, ManifestError> {
+    let invalid_archive = |_| corruption(file, "version file is not a valid archive");
+    let archive = sfa::Reader::from_reader(&mut io::Cursor::new(bytes)).map_err(invalid_archive)?;
     let section = archive.toc().section(b"tables").and_then(|section| {
-        let from = usize::try_from(section.pos()).ok()?;
-        bytes.get(from..from.checked_add(usize::try_from(section.len()).ok()?)?)
+        let start = usize::try_from(section.pos()).ok()?;
+        bytes.get(start..start.checked_add(usize::try_from(section.len()).ok()?)?)
     });
-    let mut section = section.ok_or_else(|| defect(file, "it names no tables"))?;
-    let mut word = |bytes: usize| take(&mut section, bytes).ok_or_else(|| defect(file, CUT));
-    let mut tables = Vec::new();
-    for _ in 0..word(1)? {
-        for _ in 0..word(1)? {
-            for _ in 0..word(4)? {
-                let (id, _kind, checksum, _seqno) = (word(8)?, word(1)?, word(16)?, word(8)?);
-                let path = keyspace.join(TABLES).join(id.to_string());
-                tables.push(Table { path, checksum });
+    let mut section =
+        section.ok_or_else(|| corruption(file, "version file has no valid `tables` section"))?;
+    let mut next_uint = |bytes: usize| {
+        take_uint(&mut section, bytes).ok_or_else(|| corruption(file, UNEXPECTED_EOF))
+    };
+    let mut ssts = Vec::new();
+    for _ in 0..next_uint(1)? {
+        for _ in 0..next_uint(1)? {
+            for _ in 0..next_uint(4)? {
+                let (id, _kind, checksum, _seqno) =
+                    (next_uint(8)?, next_uint(1)?, next_uint(16)?, next_uint(8)?);
+                let path = keyspace.join(SST_DIR).join(id.to_string());
+                ssts.push(ManifestSst { path, checksum });
             }
         }
     }
-    Ok(tables)
+    Ok(ssts)
 }
 
-const CUT: &str = "it ends early";
+const UNEXPECTED_EOF: &str = "unexpected end of file";
 
-/// The next little-endian number of `bytes` bytes, at most 16.
-fn take(from: &mut &[u8], bytes: usize) -> Option<u128> {
-    let (taken, rest) = from.split_at_checked(bytes)?;
-    *from = rest;
+/// Consumes a little-endian integer of `bytes` bytes (at most 16).
+fn take_uint(input: &mut &[u8], bytes: usize) -> Option<u128> {
+    let (field, rest) = input.split_at_checked(bytes)?;
+    *input = rest;
     Some(
-        taken
+        field
             .iter()
             .rev()
             .fold(0, |number, byte| number << 8 | u128::from(*byte)),
     )
 }
 
-/// Whether a keyspace without a manifest has more than its creation leaves behind.
-fn has_content(path: &Path) -> Result<bool, Flaw> {
-    let is_later = |name: &str| Some(name.starts_with('v') && name != "v0");
-    let versions = numbered(path, is_later)?;
-    let tables = numbered(&path.join(TABLES), |_| Some(()))?;
-    Ok(!tables.is_empty() || versions.iter().any(|(is_later, _)| *is_later == Some(true)))
+/// Returns true if a keyspace without a manifest holds more than an interrupted creation leaves
+/// behind.
+fn has_content(path: &Path) -> Result<bool, ManifestError> {
+    let is_later_version = |name: &str| Some(name.starts_with('v') && name != "v0");
+    let versions = list_dir(path, is_later_version)?;
+    let ssts = list_dir(&path.join(SST_DIR), |_| Some(()))?;
+    Ok(!ssts.is_empty()
+        || versions
+            .iter()
+            .any(|(is_later_version, _)| *is_later_version == Some(true)))
 }
 
-/// Keyspaces and tables are called by their numbers.
-fn number(name: &str) -> Option<u64> {
+/// Parses the name of a keyspace directory or an SST file, which is its ID.
+fn parse_id(name: &str) -> Option<u64> {
     name.parse().ok()
 }
 
-/// What lies in a directory, if there is one, under names that `number` may understand, in order.
-fn numbered<T>(
+/// Lists a directory in path order, pairing each path with the result of `number` on its file name.
+/// A missing directory is treated as empty.
+fn list_dir<T>(
     dir: &Path,
     number: impl Fn(&str) -> Option<T>,
 ) -> Result<Vec<(Option<T>, PathBuf)>, OpenError> {
@@ -306,18 +358,18 @@ fn numbered<T>(
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(OpenError::io(dir, error)),
     };
-    let mut found = Vec::new();
+    let mut listing = Vec::new();
     for entry in entries {
         let entry = entry.map_err(|error| OpenError::io(dir, error))?;
         let number = entry.file_name().to_str().and_then(&number);
-        found.push((number, entry.path()));
+        listing.push((number, entry.path()));
     }
-    found.sort_by(|a, b| a.1.cmp(&b.1));
-    Ok(found)
+    listing.sort_by(|a, b| a.1.cmp(&b.1));
+    Ok(listing)
 }
 
-/// A small file; none when it is not there.
-fn read(path: &Path) -> Result<Option<Vec<u8>>, OpenError> {
+/// Reads a small file. Returns `None` if it does not exist.
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, OpenError> {
     match std::fs::read(path) {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -332,154 +384,184 @@ mod tests {
     use fjall::{Database, KeyspaceCreateOptions, PersistMode};
     use tempfile::TempDir;
 
-    use super::super::Outcome;
+    use super::super::WalCheckResult;
     use super::*;
 
-    /// A database as fjall leaves it: one keyspace, some of it in tables, the rest in the journal.
-    fn database() -> TempDir {
-        let dir = tempfile::tempdir().expect("a directory");
-        let fjall = Database::builder(dir.path()).open().expect("opened");
+    /// Creates a database with one keyspace, whose data is partly in SSTs and partly only in the
+    /// WAL.
+    fn create_database() -> TempDir {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        let fjall = Database::builder(dir.path()).open().expect("open");
         let rows = fjall
             .keyspace("rows", KeyspaceCreateOptions::default)
-            .expect("created");
-        for part in 0..3_u32 {
+            .expect("create");
+        for round in 0..3_u32 {
             for row in 0..100_u32 {
-                rows.insert([part.to_be_bytes(), row.to_be_bytes()].concat(), [b'v'; 300])
-                    .expect("inserted");
+                rows.insert(
+                    [round.to_be_bytes(), row.to_be_bytes()].concat(),
+                    [b'v'; 300],
+                )
+                .expect("insert");
             }
-            if part < 2 {
-                rows.rotate_memtable_and_wait().expect("flushed");
+            if round < 2 {
+                rows.rotate_memtable_and_wait().expect("flush");
             }
         }
-        fjall.persist(PersistMode::SyncData).expect("synced");
+        fjall.persist(PersistMode::SyncData).expect("sync");
         dir
     }
 
-    fn keyspace(dir: &TempDir) -> PathBuf {
+    fn keyspace_dir(dir: &TempDir) -> PathBuf {
         dir.path().join("keyspaces/1")
     }
 
-    /// What the check finds, if it finds damage.
-    fn found(dir: &TempDir) -> Option<String> {
-        match super::super::check(dir.path(), 1).expect("checked") {
-            Outcome::Damaged { file, why, .. } => Some(format!("{}: {why}", file.display())),
-            Outcome::Clean => None,
-            Outcome::TornTail { .. } => panic!("nothing was torn"),
-        }
-    }
-
-    fn version(dir: &TempDir) -> PathBuf {
-        let current = fs::read(keyspace(dir).join(CURRENT)).expect("read");
-        let version = u64::from_le_bytes(*current.first_chunk().expect("a version"));
-        keyspace(dir).join(format!("v{version}"))
-    }
-
-    fn flip(path: &Path, at: usize) {
-        let mut content = fs::read(path).expect("read");
-        content[at] ^= 1 << (at % 8);
-        fs::write(path, content).expect("written");
-    }
-
-    #[test]
-    fn what_fjall_writes_is_sound_and_all_of_it_is_found() {
-        let dir = database();
-        assert_eq!(found(&dir), None);
-        let tables = tables(dir.path()).expect("read");
-        let ours = tables
-            .iter()
-            .filter(|table| table.path.starts_with(keyspace(&dir)));
-        assert_eq!(ours.count(), 2);
-        for table in &tables {
-            let mut bytes = 0;
-            assert_eq!(verify(table, |read| bytes += read).expect("read"), None);
-            assert_eq!(bytes, table.path.metadata().expect("metadata").len());
-        }
-    }
-
-    #[test]
-    fn every_flipped_bit_in_a_manifest_is_damage_and_nothing_is_deleted() {
-        let dir = database();
-        let tables = tables(dir.path()).expect("read");
-        for file in [keyspace(&dir).join(CURRENT), version(&dir)] {
-            let whole = fs::read(&file).expect("read");
-            for at in 0..whole.len() {
-                flip(&file, at);
-                assert!(found(&dir).is_some(), "byte {at} of {}", file.display());
-                fs::write(&file, &whole).expect("written");
+    /// Runs the check and returns a description of the corruption, if any.
+    fn find_corruption(dir: &TempDir) -> Option<String> {
+        match super::super::check(dir.path(), 1).expect("check the WAL") {
+            WalCheckResult::Corrupt { file, reason, .. } => {
+                Some(format!("{}: {reason}", file.display()))
             }
-            fs::remove_file(&file).expect("removed");
-            assert!(found(&dir).is_some(), "without {}", file.display());
-            fs::write(&file, &whole).expect("written");
+            WalCheckResult::Clean => None,
+            WalCheckResult::TornTail { .. } => panic!("unexpected torn tail"),
         }
-        assert_eq!(found(&dir), None);
-        assert!(tables.iter().all(|table| table.path.exists()));
+    }
+
+    fn version_file(dir: &TempDir) -> PathBuf {
+        let current = fs::read(keyspace_dir(dir).join(CURRENT_FILE)).expect("read");
+        let version = u64::from_le_bytes(*current.first_chunk().expect("read the version number"));
+        keyspace_dir(dir).join(format!("v{version}"))
+    }
+
+    fn flip_bit(path: &Path, offset: usize) {
+        let mut content = fs::read(path).expect("read");
+        content[offset] ^= 1 << (offset % 8);
+        fs::write(path, content).expect("write");
     }
 
     #[test]
-    fn a_table_is_whole_or_damaged() {
-        let dir = database();
-        let table = tables(dir.path()).expect("read").pop().expect("a table");
-        let whole = fs::read(&table.path).expect("read");
-        for at in (0..whole.len()).step_by(97) {
-            flip(&table.path, at);
-            assert!(verify(&table, |_| {}).expect("read").is_some(), "byte {at}");
-            fs::write(&table.path, &whole).expect("written");
+    fn intact_database_passes_and_lists_all_ssts() {
+        let dir = create_database();
+        assert_eq!(find_corruption(&dir), None);
+        let ssts = list_ssts(dir.path()).expect("read");
+        let user_ssts = ssts
+            .iter()
+            .filter(|sst| sst.path.starts_with(keyspace_dir(&dir)));
+        assert_eq!(user_ssts.count(), 2);
+        for sst in &ssts {
+            let mut bytes = 0;
+            assert_eq!(verify_sst(sst, |read| bytes += read).expect("read"), None);
+            assert_eq!(bytes, sst.path.metadata().expect("read metadata").len());
         }
-        fs::write(&table.path, &whole[..whole.len() - 1]).expect("cut");
-        assert!(verify(&table, |_| {}).expect("read").is_some());
-        fs::remove_file(&table.path).expect("removed");
-        assert!(verify(&table, |_| {}).expect("read").is_some());
-        assert!(found(&dir).is_some_and(|found| found.contains("missing")));
     }
 
     #[test]
-    fn a_keyspace_that_is_gone_is_missed() {
-        let dir = database();
-        fs::remove_dir_all(keyspace(&dir)).expect("removed");
-        assert!(found(&dir).is_some_and(|found| found.contains("a keyspace is missing")));
-        let dir = database();
-        fs::remove_dir_all(dir.path().join("keyspaces/0")).expect("removed");
-        assert!(found(&dir).is_some_and(|found| found.contains("a keyspace is missing")));
-        let dir = database();
-        fs::remove_file(dir.path().join("version")).expect("removed");
-        assert!(found(&dir).is_some());
+    fn manifest_bit_flip_is_corruption_and_deletes_nothing() {
+        let dir = create_database();
+        let ssts = list_ssts(dir.path()).expect("read");
+        for file in [keyspace_dir(&dir).join(CURRENT_FILE), version_file(&dir)] {
+            let original = fs::read(&file).expect("read");
+            for offset in 0..original.len() {
+                flip_bit(&file, offset);
+                assert!(
+                    find_corruption(&dir).is_some(),
+                    "byte {offset} of {}",
+                    file.display()
+                );
+                fs::write(&file, &original).expect("write");
+            }
+            fs::remove_file(&file).expect("remove");
+            assert!(
+                find_corruption(&dir).is_some(),
+                "without {}",
+                file.display()
+            );
+            fs::write(&file, &original).expect("write");
+        }
+        assert_eq!(find_corruption(&dir), None);
+        assert!(ssts.iter().all(|sst| sst.path.exists()));
     }
 
     #[test]
-    fn the_names_of_keyspaces_are_read_whole() {
-        let dir = database();
-        let meta = tables(dir.path()).expect("read");
+    fn modified_or_missing_sst_is_corruption() {
+        let dir = create_database();
+        let sst = list_ssts(dir.path())
+            .expect("read")
+            .pop()
+            .expect("find an SST");
+        let original = fs::read(&sst.path).expect("read");
+        for offset in (0..original.len()).step_by(97) {
+            flip_bit(&sst.path, offset);
+            assert!(
+                verify_sst(&sst, |_| {}).expect("read").is_some(),
+                "byte {offset}"
+            );
+            fs::write(&sst.path, &original).expect("write");
+        }
+        fs::write(&sst.path, &original[..original.len() - 1]).expect("truncate");
+        assert!(verify_sst(&sst, |_| {}).expect("read").is_some());
+        fs::remove_file(&sst.path).expect("remove");
+        assert!(verify_sst(&sst, |_| {}).expect("read").is_some());
+        assert!(find_corruption(&dir).is_some_and(|message| message.contains("missing")));
+    }
+
+    #[test]
+    fn missing_keyspace_is_corruption() {
+        let dir = create_database();
+        fs::remove_dir_all(keyspace_dir(&dir)).expect("remove");
+        assert!(
+            find_corruption(&dir).is_some_and(|message| message.contains("a keyspace is missing"))
+        );
+        let dir = create_database();
+        fs::remove_dir_all(dir.path().join("keyspaces/0")).expect("remove");
+        assert!(
+            find_corruption(&dir).is_some_and(|message| message.contains("a keyspace is missing"))
+        );
+        let dir = create_database();
+        fs::remove_file(dir.path().join("version")).expect("remove");
+        assert!(find_corruption(&dir).is_some());
+    }
+
+    #[test]
+    fn meta_keyspace_ssts_are_verified() {
+        let dir = create_database();
+        let meta = list_ssts(dir.path()).expect("read");
         let meta = meta
             .iter()
-            .find(|table| table.path.starts_with(dir.path().join("keyspaces/0")))
-            .expect("a table");
-        flip(&meta.path, 40);
-        assert!(found(&dir).is_some_and(|found| found.contains("checksum")));
+            .find(|sst| sst.path.starts_with(dir.path().join("keyspaces/0")))
+            .expect("find an SST");
+        flip_bit(&meta.path, 40);
+        assert!(find_corruption(&dir).is_some_and(|message| message.contains("checksum")));
     }
 
     #[test]
-    fn a_keyspace_whose_creation_was_cut_short_is_none() {
-        let dir = tempfile::tempdir().expect("a directory");
-        drop(Database::builder(dir.path()).open().expect("opened"));
-        assert_eq!(found(&dir), None);
-        fs::create_dir_all(keyspace(&dir).join(TABLES)).expect("created");
-        fs::write(keyspace(&dir).join("v0"), "cut").expect("written");
-        assert_eq!(found(&dir), None);
-        fs::write(keyspace(&dir).join("v1"), "whole").expect("written");
-        assert!(found(&dir).is_some(), "it was created, and has lost its manifest");
+    fn incompletely_created_keyspace_is_ignored() {
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        drop(Database::builder(dir.path()).open().expect("open"));
+        assert_eq!(find_corruption(&dir), None);
+        fs::create_dir_all(keyspace_dir(&dir).join(SST_DIR)).expect("create");
+        fs::write(keyspace_dir(&dir).join("v0"), "cut").expect("write");
+        assert_eq!(find_corruption(&dir), None);
+        fs::write(keyspace_dir(&dir).join("v1"), "whole").expect("write");
+        assert!(
+            find_corruption(&dir).is_some(),
+            "the keyspace was fully created, so its manifest was lost"
+        );
     }
 
-    /// A machine that fails leaves on a network file system what its processes had removed and not closed.
+    /// On NFS, a machine crash leaves behind the files that its processes had deleted but not
+    /// closed.
     #[test]
-    fn tables_that_were_removed_are_no_damage_whatever_is_left_of_them() {
-        let dir = database();
-        let left = keyspace(&dir).join(TABLES).join(".nfs0000000000d2a1c400000003");
-        fs::write(&left, "a table").expect("written");
-        let known = tables(dir.path()).expect("read");
-        assert!(known.iter().all(|table| table.path != left));
-        assert_eq!(found(&dir), None);
-        assert!(!left.exists());
-        fs::write(left.with_file_name("stray"), "").expect("written");
-        assert!(found(&dir).is_some_and(|found| found.contains("stray")));
+    fn nfs_leftovers_are_removed_and_not_corruption() {
+        let dir = create_database();
+        let leftover = keyspace_dir(&dir)
+            .join(SST_DIR)
+            .join(".nfs0000000000d2a1c400000003");
+        fs::write(&leftover, "a table").expect("write");
+        let ssts = list_ssts(dir.path()).expect("read");
+        assert!(ssts.iter().all(|sst| sst.path != leftover));
+        assert_eq!(find_corruption(&dir), None);
+        assert!(!leftover.exists());
+        fs::write(leftover.with_file_name("stray"), "").expect("write");
+        assert!(find_corruption(&dir).is_some_and(|message| message.contains("stray")));
     }
 }

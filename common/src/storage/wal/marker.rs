@@ -1,71 +1,75 @@
-//! The row that ties a batch to its place in the journal.
+//! The sequence marker: a row in every batch that ties the batch to its position in the WAL.
 
-/// The key of the row, in whichever keyspace its writer likes. No other row may use it.
-pub const SEAL_KEY: &[u8] = b"\0seal";
+/// Key of the marker row, in a keyspace of the writer's choice. No other row may use this key.
+pub const MARKER_KEY: &[u8] = b"\0seal";
 
-/// The one version of the row so far.
+/// Format version of the row.
 const VERSION: u8 = 1;
 
-/// How far fjall's counter may run ahead between a writer's look at it and the batch: its background work draws from the
-/// same counter, a few numbers at a time.
+/// Maximum advance of fjall's sequence number between the writer reading it and committing the
+/// batch. fjall's background work draws a few numbers at a time from the same counter.
 const MAX_SEQNO_LEAD: u64 = 1 << 20;
 
-/// How many batches may follow the last one on disk before their seals are no longer believed. That is many minutes of them; and the
-/// fewer there may be, the harder it is to make up a seal.
+/// Maximum distance between a batch and the last durable batch for its marker to be trusted. This
+/// is many minutes' worth of batches. A lower limit makes markers harder to forge.
 const MAX_UNSYNCED: u64 = 1 << 20;
 
-/// What a batch says about itself, inside its checksum.
+/// Per-batch metadata that is covered by the batch's checksum.
 ///
-/// `commit` makes a missing batch visible, `durable` tells whether the missing one had been fsynced, and `floor` guards
-/// the sequence number, by which fjall decides on recovery whether it already has a batch.
+/// `batch_number` reveals a missing batch, and `masked_durable` shows whether that batch had been
+/// fsynced. `min_seqno` protects the sequence number, which fjall uses during recovery to decide
+/// whether it already has a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seal {
-    /// The number of this batch: one more than the batch before it, over the life of the database.
-    pub commit: u64,
-    /// The last batch that was known to be on disk when this one was written, as
-    /// [`Acknowledged::attest`](super::Acknowledged::attest) has it.
-    pub durable: u64,
-    /// Fjall's next sequence number (`Database::seqno`) just before the batch was committed.
-    pub floor: u64,
+pub struct SequenceMarker {
+    /// Number of this batch. Increases by one per batch over the lifetime of the database.
+    pub batch_number: u64,
+    /// Number of the last batch known to be durable when this one was written, masked by
+    /// [`AckFile::mask`](super::AckFile::mask).
+    pub masked_durable: u64,
+    /// fjall's next sequence number (`Database::seqno`) just before the batch was committed.
+    pub min_seqno: u64,
 }
 
-impl Seal {
+impl SequenceMarker {
     /// Length of the encoded row, in bytes.
     pub const BYTES: usize = 25;
 
-    /// The row's value.
+    /// Encodes the marker as a row value.
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut row = [0; Self::BYTES];
         row[0] = VERSION;
-        row[1..9].copy_from_slice(&self.commit.to_be_bytes());
-        row[9..17].copy_from_slice(&self.durable.to_be_bytes());
-        row[17..].copy_from_slice(&self.floor.to_be_bytes());
+        row[1..9].copy_from_slice(&self.batch_number.to_be_bytes());
+        row[9..17].copy_from_slice(&self.masked_durable.to_be_bytes());
+        row[17..].copy_from_slice(&self.min_seqno.to_be_bytes());
         row
     }
 
-    /// The seal in a row's value, if there is one of a known version.
+    /// Decodes a row value. Returns `None` if its length or version is wrong.
     pub fn decode(row: &[u8]) -> Option<Self> {
         let (&version, fields) = row.split_first()?;
         let (words, rest) = fields.as_chunks::<8>();
         match words {
-            [commit, durable, floor] if version == VERSION && rest.is_empty() => Some(Self {
-                commit: u64::from_be_bytes(*commit),
-                durable: u64::from_be_bytes(*durable),
-                floor: u64::from_be_bytes(*floor),
-            }),
+            [batch_number, durable, min_seqno] if version == VERSION && rest.is_empty() => {
+                Some(Self {
+                    batch_number: u64::from_be_bytes(*batch_number),
+                    masked_durable: u64::from_be_bytes(*durable),
+                    min_seqno: u64::from_be_bytes(*min_seqno),
+                })
+            }
             _ => None,
         }
     }
 
-    /// Whether a batch with this seal can bear the sequence number `seqno`.
-    pub(super) fn admits(&self, seqno: u64) -> bool {
-        seqno >= self.floor && seqno - self.floor < MAX_SEQNO_LEAD
+    /// Returns true if `seqno` is plausible for a batch with this marker.
+    pub(super) fn allows_seqno(&self, seqno: u64) -> bool {
+        seqno >= self.min_seqno && seqno - self.min_seqno < MAX_SEQNO_LEAD
     }
 
-    /// The last batch that was known to be on disk; none if whoever wrote the seal did not know `secret`.
-    pub(super) fn durable_by(&self, secret: u64) -> Option<u64> {
-        let durable = self.durable ^ secret;
-        let unsynced = self.commit.checked_sub(durable)?;
+    /// Returns the number of the last durable batch, or `None` if the marker was not written with
+    /// `secret`.
+    pub(super) fn unmask_durable(&self, secret: u64) -> Option<u64> {
+        let durable = self.masked_durable ^ secret;
+        let unsynced = self.batch_number.checked_sub(durable)?;
         (1..=MAX_UNSYNCED).contains(&unsynced).then_some(durable)
     }
 }
@@ -74,19 +78,19 @@ impl Seal {
 mod tests {
     use proptest::prelude::*;
 
-    use super::Seal;
+    use super::SequenceMarker;
 
     proptest! {
         #[test]
-        fn reads_back(commit: u64, durable: u64, floor: u64) {
-            let seal = Seal { commit, durable, floor };
-            prop_assert_eq!(Seal::decode(&seal.encode()), Some(seal));
+        fn round_trips(batch_number: u64, durable: u64, min_seqno: u64) {
+            let marker = SequenceMarker { batch_number, masked_durable: durable, min_seqno };
+            prop_assert_eq!(SequenceMarker::decode(&marker.encode()), Some(marker));
         }
 
         #[test]
-        fn refuses_anything_else(row in prop::collection::vec(any::<u8>(), 0..40)) {
-            let known = row.len() == Seal::BYTES && row[0] == 1;
-            prop_assert_eq!(Seal::decode(&row).is_some(), known);
+        fn invalid_encoding_is_rejected(row in prop::collection::vec(any::<u8>(), 0..40)) {
+            let is_valid = row.len() == SequenceMarker::BYTES && row[0] == 1;
+            prop_assert_eq!(SequenceMarker::decode(&row).is_some(), is_valid);
         }
     }
 }

@@ -1,27 +1,32 @@
-//! The check that a fjall database must pass before it is opened.
+//! WAL verification: detects corruption in a fjall database before it is opened.
 //!
-//! Fjall replays its journal up to the first batch that does not read back and takes that for the torn end of a crash.
-//! When a *bit* has gone bad in the middle, that silently drops every later batch, fsynced or not: a vote could be taken
-//! back, an acknowledged write lost. So [`check`] reads the framing of every journal file itself, before fjall does:
+//! fjall replays its WAL (which it calls the journal) up to the first invalid batch and treats that
+//! batch as a torn write. A flipped bit in the middle of the WAL therefore silently drops all later
+//! batches, fsynced or not, which could revoke a vote or lose an acknowledged write. To prevent
+//! this, [`check`] parses every WAL file before fjall does:
 //!
 //! ```text
-//! journal file   <id>.jnl, ids consecutive, the highest is active; zeroes may follow its end
-//! batch          start, items, end
-//! start          u8 = 1, u32 item count, u64 sequence number
-//! item           u8 = 2, u8 value type, u8 compression, u64 keyspace, u16 key length, u32 value length,
-//!                u32 stored length, key, stored value
-//! clear          u8 = 4, u64 keyspace
-//! end            u8 = 3, u64 xxh3 of the items, "FJL" 3
+//! WAL file  <id>.jnl; IDs are consecutive, the highest is active; may be zero-padded
+//! batch     start, items, end
+//! start     u8 = 1, u32 item count, u64 sequence number
+//! item      u8 = 2, u8 value type, u8 compression, u64 keyspace, u16 key length,
+//!           u32 value length, u32 stored length, key, stored value
+//! clear     u8 = 4, u64 keyspace
+//! end       u8 = 3, u64 xxh3 of the items, "FJL" 3
 //! ```
 //!
-//! (integers little endian). The start of a batch is outside the checksum, and framing alone can't tell a batch that was
-//! never fsynced from one that was. Both gaps are closed by a row that whoever writes the database puts into each batch,
-//! its [`Seal`]. Clients' values lie in a journal as they are, and may hold whole batches: so what a seal says of others counts only if
-//! it is known to be of this database's own writer ([`Acknowledged`]).
+//! Integers are little-endian. The checksum does not cover the start of a batch, and the framing
+//! does not show whether a batch was fsynced. To close both gaps, the writer adds a
+//! [`SequenceMarker`] row to every batch. Client values are stored verbatim and may contain
+//! valid-looking batches, so a marker is trusted as evidence about other batches only if this
+//! database's own writer produced it (see [`AckFile`]).
 //!
-//! What is found is one of three things ([`Outcome`]): nothing wrong; a torn tail, which is cut back to the last whole
-//! batch, because it was never acknowledged; or damage, after which the directory
-//! must not be used again.
+//! The check has three possible results ([`WalCheckResult`]):
+//!
+//! * The WAL is clean.
+//! * The WAL has a torn tail. It was never acknowledged, so the file is truncated to the last
+//!   complete batch.
+//! * The database is corrupt, and the directory must not be used again.
 
 mod ack_file;
 mod batch;
@@ -35,113 +40,136 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use self::ack_file::Acknowledged;
-use self::ack_file::Noted;
-pub use self::error::{OpenError, is_damage};
-pub use self::manifest::{Defect, Table, tables, verify};
-pub use self::marker::{SEAL_KEY, Seal};
-use self::scan::{Chain, Tail};
+pub use self::ack_file::AckFile;
+use self::ack_file::AckFileContents;
+pub use self::error::{OpenError, is_corruption};
+pub use self::manifest::{FileCorruption, ManifestSst, list_ssts, verify_sst};
+pub use self::marker::{MARKER_KEY, SequenceMarker};
+use self::scan::{ScanResult, SequenceValidator};
 
-/// Fjall's own names in a database directory.
+/// Names of fjall's files in a database directory.
 const VERSION_MARKER: &str = "version";
 const LOCK_FILE: &str = "lock";
-/// What fjall writes into its version marker: "FJL" and one byte.
+/// Length of fjall's version marker: "FJL" and one byte.
 const VERSION_MARKER_BYTES: u64 = 4;
 
-/// What [`check`] found.
+/// Result of [`check`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// Every batch reads back.
+pub enum WalCheckResult {
+    /// All batches are valid.
     Clean,
-    /// The active journal ended in a batch that was never durable. The file has been truncated
+    /// The active WAL file ended in a batch that never became durable. The file has been truncated
     /// and synced.
     TornTail {
-        /// The journal file.
+        /// The WAL file.
         file: PathBuf,
-        /// Its length now, in bytes.
+        /// New length of the file, in bytes.
         offset: u64,
     },
-    /// A batch that had been made durable does not read back. Nothing has been changed.
-    Damaged {
-        /// The file with the damage, or the directory when a file is missing.
+    /// A durable batch or a manifest is invalid or missing. No data has been modified.
+    Corrupt {
+        /// The corrupt file, or the directory if a file is missing.
         file: PathBuf,
-        /// Where it begins, in bytes.
+        /// Byte offset at which the corruption starts.
         offset: u64,
-        /// What was found there.
-        why: String,
+        /// Description of the corruption.
+        reason: String,
     },
 }
 
-impl Outcome {
-    /// Turns damage into the error that refuses to open the database.
+impl WalCheckResult {
+    /// Returns [`OpenError::Corrupt`] if corruption was found. A torn tail is only logged.
     pub fn require_intact(self) -> Result<(), OpenError> {
         match self {
             Self::Clean => Ok(()),
             Self::TornTail { file, offset } => {
-                tracing::info!(file = %file.display(), offset, "truncated an unacknowledged WAL tail");
+                tracing::info!(file = %file.display(), offset, "truncated an unacknowledged WAL \
+                    tail");
                 Ok(())
             }
-            Self::Damaged { file, offset, why } => Err(OpenError::Damaged { file, offset, why }),
+            Self::Corrupt {
+                file,
+                offset,
+                reason,
+            } => Err(OpenError::Corrupt {
+                file,
+                offset,
+                reason,
+            }),
         }
     }
 }
 
-/// Checks the fjall database in `dir`, which must not be open and has `keyspaces` keyspaces: its manifests ([`tables`]), then its
-/// journals. A directory without a database is clean. Reads every journal file once, in constant memory.
-pub fn check(dir: &Path, keyspaces: usize) -> Result<Outcome, OpenError> {
+/// Checks the manifests (see [`list_ssts`]) and then the WAL of the fjall database in `dir`, which
+/// must be closed and have `keyspaces` keyspaces. A directory without a database is clean. Reads
+/// every WAL file once, in constant memory.
+pub fn check(dir: &Path, keyspaces: usize) -> Result<WalCheckResult, OpenError> {
     let _lock = lock(dir)?;
     if !is_created(dir)? {
-        return forget_unfinished_creation(dir);
+        return clean_up_incomplete_creation(dir);
     }
-    let journals = journals(dir)?;
-    if let Some(outcome) = missing_journal(dir, &journals) {
-        return Ok(outcome);
+    let wal_files = list_wal_files(dir)?;
+    if let Some(result) = check_missing_wal(dir, &wal_files) {
+        return Ok(result);
     }
-    let is_written = first_written(&journals)?.is_some();
-    if let Some(Defect { file, why }) = manifest::check(dir, keyspaces, is_written)? {
-        return Ok(Outcome::Damaged { file, offset: 0, why });
+    let has_wal_data = first_nonempty_wal(&wal_files)?.is_some();
+    if let Some(FileCorruption { file, reason }) = manifest::check(dir, keyspaces, has_wal_data)? {
+        return Ok(WalCheckResult::Corrupt {
+            file,
+            offset: 0,
+            reason,
+        });
     }
-    manifest::forget_removed(dir)?;
-    scan_all(&journals, Chain::new(Noted::find(dir)))
+    manifest::remove_nfs_leftovers(dir)?;
+    scan_all(
+        &wal_files,
+        SequenceValidator::new(AckFileContents::load(dir)),
+    )
 }
 
-/// The part of [`check`] that reads the journals of a database, without its manifests.
-pub fn check_journals(dir: &Path) -> Result<Outcome, OpenError> {
-    scan_all(&journals(dir)?, Chain::new(Noted::find(dir)))
+/// Like [`check`], but checks only the WAL files and not the manifests.
+pub fn check_wal_files(dir: &Path) -> Result<WalCheckResult, OpenError> {
+    scan_all(
+        &list_wal_files(dir)?,
+        SequenceValidator::new(AckFileContents::load(dir)),
+    )
 }
 
-fn scan_all(journals: &[(u64, PathBuf)], mut chain: Chain) -> Result<Outcome, OpenError> {
-    let mut outcome = Outcome::Clean;
-    for (position, (_, path)) in journals.iter().enumerate() {
-        let is_active = position + 1 == journals.len();
+fn scan_all(
+    wal_files: &[(u64, PathBuf)],
+    mut validator: SequenceValidator,
+) -> Result<WalCheckResult, OpenError> {
+    let mut result = WalCheckResult::Clean;
+    for (position, (_, path)) in wal_files.iter().enumerate() {
+        let is_active = position + 1 == wal_files.len();
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .open(path)
             .map_err(|e| OpenError::io(path, e))?;
-        match scan::scan(&file, &mut chain, is_active).map_err(|e| OpenError::io(path, e))? {
-            Tail::Whole => {}
-            Tail::Torn { at } => {
-                let truncated = file.set_len(at).and_then(|()| file.sync_all());
-                truncated.map_err(|e| OpenError::io(path, e))?;
-                outcome = Outcome::TornTail {
+        match scan::scan(&file, &mut validator, is_active).map_err(|e| OpenError::io(path, e))? {
+            ScanResult::Clean => {}
+            ScanResult::Torn { offset: at } => {
+                let truncate_result = file.set_len(at).and_then(|()| file.sync_all());
+                truncate_result.map_err(|e| OpenError::io(path, e))?;
+                result = WalCheckResult::TornTail {
                     file: path.clone(),
                     offset: at,
                 };
             }
-            Tail::Damaged { at, why } => {
-                return Ok(Outcome::Damaged {
+            ScanResult::Corrupt { offset: at, reason } => {
+                return Ok(WalCheckResult::Corrupt {
                     file: path.clone(),
                     offset: at,
-                    why,
+                    reason,
                 });
             }
         }
     }
-    Ok(outcome)
+    Ok(result)
 }
 
-/// Whether fjall finished creating a database here: its version marker is the last thing it writes.
+/// Returns true if fjall finished creating a database in `dir`. It writes the version marker last.
 fn is_created(dir: &Path) -> Result<bool, OpenError> {
     let marker = dir.join(VERSION_MARKER);
     match marker.metadata() {
@@ -151,49 +179,53 @@ fn is_created(dir: &Path) -> Result<bool, OpenError> {
     }
 }
 
-/// Removes what a creation that was cut short left behind, which fjall itself would stumble over. Nothing was ever
-/// written to such a database, so a journal with content is damage instead: its marker got lost.
-fn forget_unfinished_creation(dir: &Path) -> Result<Outcome, OpenError> {
+/// Removes the files of an interrupted database creation, which would make fjall fail. Such a
+/// database has never been written to, so any WAL data or keyspace means that the version marker
+/// was lost, which is corruption.
+fn clean_up_incomplete_creation(dir: &Path) -> Result<WalCheckResult, OpenError> {
     if !dir.try_exists().map_err(|e| OpenError::io(dir, e))? {
-        return Ok(Outcome::Clean);
+        return Ok(WalCheckResult::Clean);
     }
-    let journals = journals(dir)?;
-    let written = match first_written(&journals)? {
+    let wal_files = list_wal_files(dir)?;
+    let nonempty_file = match first_nonempty_wal(&wal_files)? {
         None => manifest::first_keyspace(dir)?,
-        written => written,
+        nonempty_file => nonempty_file,
     };
-    if let Some(file) = written {
-        return Ok(Outcome::Damaged {
+    if let Some(file) = nonempty_file {
+        return Ok(WalCheckResult::Corrupt {
             file,
             offset: 0,
-            why: "the version marker of its database is missing".to_owned(),
+            reason: "the database's version marker is missing".to_owned(),
         });
     }
-    let leftovers = journals
+    let leftovers = wal_files
         .into_iter()
         .map(|(_, path)| path)
         .chain([dir.join(VERSION_MARKER)]);
     for path in leftovers {
         match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(OpenError::io(&path, error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(OpenError::io(&path, error));
+            }
             _ => {}
         }
     }
-    Ok(Outcome::Clean)
+    Ok(WalCheckResult::Clean)
 }
 
-/// The first journal that has any content.
-fn first_written(journals: &[(u64, PathBuf)]) -> Result<Option<PathBuf>, OpenError> {
-    for (_, path) in journals {
+/// Returns the first WAL file that contains data.
+fn first_nonempty_wal(wal_files: &[(u64, PathBuf)]) -> Result<Option<PathBuf>, OpenError> {
+    for (_, path) in wal_files {
         let file = File::open(path).map_err(|e| OpenError::io(path, e))?;
-        if !scan::is_blank(&file).map_err(|e| OpenError::io(path, e))? {
+        if !scan::is_all_zeroes(&file).map_err(|e| OpenError::io(path, e))? {
             return Ok(Some(path.clone()));
         }
     }
     Ok(None)
 }
 
-/// Takes the lock that fjall takes while a database is open, so that a journal in use is never cut.
+/// Acquires the lock that fjall holds while a database is open, so that a WAL in use is never
+/// truncated.
 fn lock(dir: &Path) -> Result<Option<File>, OpenError> {
     let path = dir.join(LOCK_FILE);
     let file = match OpenOptions::new().read(true).write(true).open(&path) {
@@ -203,14 +235,16 @@ fn lock(dir: &Path) -> Result<Option<File>, OpenError> {
     };
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(OpenError::Locked { dir: dir.to_owned() }),
+        Err(TryLockError::WouldBlock) => Err(OpenError::Locked {
+            dir: dir.to_owned(),
+        }),
         Err(TryLockError::Error(error)) => Err(OpenError::io(&path, error)),
     }
 }
 
-/// The journal files in the order in which they were written.
-fn journals(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
-    let mut journals = Vec::new();
+/// Returns the IDs and paths of the WAL files, oldest first.
+fn list_wal_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
+    let mut wal_files = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(|e| OpenError::io(dir, e))? {
         let path = entry.map_err(|e| OpenError::io(dir, e))?.path();
         let id = path
@@ -219,29 +253,30 @@ fn journals(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
             .and_then(|name| name.strip_suffix(".jnl"))
             .and_then(|id| id.parse().ok());
         if let Some(id) = id {
-            journals.push((id, path));
+            wal_files.push((id, path));
         }
     }
-    journals.sort();
-    Ok(journals)
+    wal_files.sort();
+    Ok(wal_files)
 }
 
-/// Fjall deletes journals oldest first and always keeps the active one, so there is never a gap.
-fn missing_journal(dir: &Path, journals: &[(u64, PathBuf)]) -> Option<Outcome> {
-    let gap = journals
+/// Reports a missing WAL file. fjall deletes WAL files oldest first and always keeps the active
+/// one, so the IDs never have a gap.
+fn check_missing_wal(dir: &Path, wal_files: &[(u64, PathBuf)]) -> Option<WalCheckResult> {
+    let gap = wal_files
         .windows(2)
         .map(|pair| (pair[0].0.saturating_add(1), pair[1].0))
-        .find(|(expected, found)| expected != found)
+        .find(|(expected, actual)| expected != actual)
         .map(|(expected, _)| expected);
-    let why = match gap {
-        Some(id) => format!("its journal {id}.jnl is missing"),
-        None if journals.is_empty() => "its journal is missing".to_owned(),
+    let reason = match gap {
+        Some(id) => format!("WAL file {id}.jnl is missing"),
+        None if wal_files.is_empty() => "all WAL files are missing".to_owned(),
         None => return None,
     };
-    Some(Outcome::Damaged {
+    Some(WalCheckResult::Corrupt {
         file: dir.to_owned(),
         offset: 0,
-        why,
+        reason,
     })
 }
 

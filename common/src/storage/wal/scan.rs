@@ -1,155 +1,177 @@
-//! Walks the batches of a journal file and judges what stands after the last whole one.
+//! Scans the batches of a WAL file and classifies an invalid tail as a torn write or as corruption.
 
 use std::fs::File;
 use std::io;
 
-use super::ack_file::Noted;
-use super::batch::{self, Batch, Flaw};
-use super::cursor::Cursor;
-use super::marker::Seal;
+use super::ack_file::AckFileContents;
+use super::batch::{self, BatchReadError, WalBatch};
+use super::cursor::FileCursor;
+use super::marker::SequenceMarker;
 
-/// How many times the length of a file the search for later batches may read. Values can be made to look like
-/// batches; past this bound the search gives up and calls it damage, unless all that was acknowledged is there.
+/// Read budget of the search for later batches, as a multiple of the file length. Values can be
+/// crafted to look like batches. When the budget runs out, the search reports corruption, unless
+/// all acknowledged batches have been read.
 const MAX_SEARCH_FACTOR: u64 = 8;
 
-/// What the batches read so far demand of the next one.
+/// Checks that each batch continues the sequence of the batches before it.
 #[derive(Debug, Default)]
-pub(super) struct Chain {
-    seqno: Option<u64>,
-    commit: Option<u64>,
-    noted: Noted,
+pub(super) struct SequenceValidator {
+    last_seqno: Option<u64>,
+    last_batch: Option<u64>,
+    ack_state: AckFileContents,
 }
 
-/// How a journal file ends.
+/// Result of scanning one WAL file.
 #[derive(Debug)]
-pub(super) enum Tail {
-    /// In a whole batch, and zeroes at most.
-    Whole,
-    /// At `at`, before a batch that was never made durable.
-    Torn { at: u64 },
-    /// In a batch that had been made durable.
-    Damaged { at: u64, why: String },
+pub(super) enum ScanResult {
+    /// The file holds only valid batches, possibly followed by zeroes.
+    Clean,
+    /// The data from `offset` onwards never became durable.
+    Torn { offset: u64 },
+    /// The batch at `offset` was durable but is invalid.
+    Corrupt { offset: u64, reason: String },
 }
 
-impl Chain {
-    pub(super) fn new(noted: Noted) -> Self {
+impl SequenceValidator {
+    pub(super) fn new(ack_state: AckFileContents) -> Self {
         Self {
-            noted,
+            ack_state,
             ..Self::default()
         }
     }
 
-    /// Takes the next whole batch.
-    fn follow(&mut self, batch: &Batch) -> Result<(), &'static str> {
-        if self.seqno.is_some_and(|last| batch.seqno <= last) {
-            return Err("a sequence number does not follow the one before");
+    /// Validates the next batch and advances past it.
+    fn advance(&mut self, batch: &WalBatch) -> Result<(), &'static str> {
+        if self.last_seqno.is_some_and(|last| batch.seqno <= last) {
+            return Err("sequence number is not greater than the previous one");
         }
-        if let Some(seal) = batch.seal {
-            if !seal.admits(batch.seqno) {
-                return Err("a sequence number does not match its seal");
+        if let Some(marker) = batch.marker {
+            if !marker.allows_seqno(batch.seqno) {
+                return Err("sequence number does not match the batch's sequence marker");
             }
             if self
-                .commit
-                .is_some_and(|last| last.checked_add(1) != Some(seal.commit))
+                .last_batch
+                .is_some_and(|last| last.checked_add(1) != Some(marker.batch_number))
             {
-                return Err("the batch before this one is missing");
+                return Err("the previous batch is missing");
             }
-            self.commit = Some(seal.commit);
-        } else if self.commit.is_some() {
-            return Err("a batch has no seal");
+            self.last_batch = Some(marker.batch_number);
+        } else if self.last_batch.is_some() {
+            return Err("batch has no sequence marker");
         }
-        self.seqno = Some(batch.seqno);
+        self.last_seqno = Some(batch.seqno);
         Ok(())
     }
 
-    /// Whether all that is known to have been acknowledged has been read.
-    fn is_complete(&self) -> bool {
-        let acknowledged = self.noted.commit;
-        acknowledged.is_some_and(|acknowledged| self.commit.unwrap_or(0) >= acknowledged)
+    /// Returns true if the last acknowledged batch is known and has been read.
+    fn has_all_acknowledged(&self) -> bool {
+        let acknowledged = self.ack_state.batch_number;
+        acknowledged.is_some_and(|acknowledged| self.last_batch.unwrap_or(0) >= acknowledged)
     }
 
-    /// Whether a whole batch that stands *after* a broken one shows that the broken one had been durable.
-    fn is_testified_by(&self, later: &Batch) -> bool {
-        let durable = later.seal.and_then(|seal| self.known_durable(&seal));
-        Some(later.seqno) > self.seqno && durable > Some(self.commit.unwrap_or(0))
+    /// Returns true if `later_batch`, a valid batch found *after* an invalid one, proves that the
+    /// invalid one had been durable.
+    fn proves_durable(&self, later_batch: &WalBatch) -> bool {
+        let durable = later_batch
+            .marker
+            .and_then(|marker| self.known_durable(&marker));
+        Some(later_batch.seqno) > self.last_seqno && durable > Some(self.last_batch.unwrap_or(0))
     }
 
-    /// The last batch that was durable when the seal was written, if the seal is this database's.
-    /// If the secret is lost, no seal of the database's writer passes.
-    fn known_durable(&self, seal: &Seal) -> Option<u64> {
-        seal.durable_by(self.noted.secret.unwrap_or(0))
+    /// Returns the last batch that was durable when `marker` was written, or `None` if the marker
+    /// is not from this database. If the secret is lost, none of the database's own markers pass.
+    fn known_durable(&self, marker: &SequenceMarker) -> Option<u64> {
+        marker.unmask_durable(self.ack_state.secret.unwrap_or(0))
     }
 }
 
-/// Reads a journal. Only the active one may end in a torn batch: fjall syncs a journal before it
-/// starts the next.
-pub(super) fn scan(file: &File, chain: &mut Chain, is_active: bool) -> io::Result<Tail> {
-    let mut cursor = Cursor::new(file)?;
+/// Scans a WAL file. Only the active file may end in a torn batch, because fjall syncs a file
+/// before it starts the next.
+pub(super) fn scan(
+    file: &File,
+    validator: &mut SequenceValidator,
+    is_active: bool,
+) -> io::Result<ScanResult> {
+    let mut cursor = FileCursor::new(file)?;
     loop {
-        let at = cursor.position();
-        let why = match batch::read(&mut cursor) {
-            Ok(batch) => match chain.follow(&batch) {
+        let offset = cursor.position();
+        let reason = match batch::read(&mut cursor) {
+            Ok(batch) => match validator.advance(&batch) {
                 Ok(()) => continue,
-                Err(why) => {
-                    return Ok(Tail::Damaged {
-                        at,
-                        why: why.to_owned(),
+                Err(reason) => {
+                    return Ok(ScanResult::Corrupt {
+                        offset,
+                        reason: reason.to_owned(),
                     });
                 }
             },
-            Err(Flaw::Broken(why)) => why,
-            Err(Flaw::Io(error)) => return Err(error),
+            Err(BatchReadError::Invalid(reason)) => reason,
+            Err(BatchReadError::Io(error)) => return Err(error),
         };
-        cursor.seek(at);
+        cursor.seek(offset);
         if !cursor.find(|byte| byte != 0)? {
-            return Ok(Tail::Whole);
+            return Ok(ScanResult::Clean);
         }
         if !is_active {
-            return Ok(Tail::Damaged {
-                at,
-                why: format!("{why}, in a journal that had been synced"),
+            return Ok(ScanResult::Corrupt {
+                offset,
+                reason: format!("{reason}; this WAL file was already synced"),
             });
         }
-        return Ok(match find_testimony(&mut cursor, at, chain)? {
-            Some(testimony) => Tail::Damaged {
-                at,
-                why: format!("{why}; {testimony}"),
+        return Ok(
+            match find_durability_evidence(&mut cursor, offset, validator)? {
+                Some(evidence) => ScanResult::Corrupt {
+                    offset,
+                    reason: format!("{reason}; {evidence}"),
+                },
+                None => ScanResult::Torn { offset },
             },
-            None => Tail::Torn { at },
-        });
+        );
     }
 }
 
-/// Whether nothing was ever written to the file.
-pub(super) fn is_blank(file: &File) -> io::Result<bool> {
-    Ok(!Cursor::new(file)?.find(|byte| byte != 0)?)
+/// Returns true if the file has never been written to.
+pub(super) fn is_all_zeroes(file: &File) -> io::Result<bool> {
+    Ok(!FileCursor::new(file)?.find(|byte| byte != 0)?)
 }
 
-/// Looks behind the broken batch at `broken` for a whole one that shows it had been durable.
-fn find_testimony(cursor: &mut Cursor<'_>, broken: u64, chain: &Chain) -> io::Result<Option<String>> {
+/// Searches after the invalid batch at `invalid_offset` for a valid batch which proves that it had
+/// been durable. Returns a description of the evidence.
+fn find_durability_evidence(
+    cursor: &mut FileCursor<'_>,
+    invalid_offset: u64,
+    validator: &SequenceValidator,
+) -> io::Result<Option<String>> {
     let mut budget = cursor.len().saturating_mul(MAX_SEARCH_FACTOR);
-    cursor.seek(broken + 1);
+    cursor.seek(invalid_offset + 1);
     while cursor.find(|byte| byte == 1)? {
         let candidate = cursor.position();
         cursor.seek(candidate);
-        if batch::may_start(cursor)? {
+        if batch::looks_like_start(cursor)? {
             cursor.seek(candidate);
             match batch::read(cursor) {
-                Ok(later) if chain.is_testified_by(&later) => {
-                    return Ok(Some(format!("a later batch, at byte {candidate}, is whole")));
+                Ok(later_batch) if validator.proves_durable(&later_batch) => {
+                    return Ok(Some(format!(
+                        "a later batch at byte {candidate} proves that this one was durable"
+                    )));
                 }
-                Ok(later) => {
-                    cursor.seek(later.end);
+                Ok(later_batch) => {
+                    cursor.seek(later_batch.end);
                     continue;
                 }
-                Err(Flaw::Broken(_)) => budget = budget.saturating_sub(cursor.position() - candidate),
-                Err(Flaw::Io(error)) => return Err(error),
+                Err(BatchReadError::Invalid(_)) => {
+                    budget = budget.saturating_sub(cursor.position() - candidate)
+                }
+                Err(BatchReadError::Io(error)) => return Err(error),
             }
             if budget == 0 {
-                if chain.is_complete() {
+                if validator.has_all_acknowledged() {
                     return Ok(None);
                 }
-                return Ok(Some("too much of what follows looks like batches".to_owned()));
+                return Ok(Some(
+                    "search limit reached: too much of the remaining data resembles batches"
+                        .to_owned(),
+                ));
             }
         }
         cursor.seek(candidate + 1);

@@ -1,38 +1,39 @@
-//! Processes of simulated machines that end at a step of theirs: see [`failpoint`](crate::testing::failpoint).
+//! Crashes simulated processes at crash points. See [`failpoint`](crate::testing::failpoint).
 //!
-//! What ends is what the step's task would do next, and at the same moment the process's disks and its network: its other tasks run on
-//! to the end of the millisecond, and nothing of what they do is seen by anybody.
+//! A crash stops the task that reached the crash point and, at the same instant, detaches the
+//! process's disks and network. Its other tasks run until the end of the millisecond, but their
+//! effects are not visible.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use super::World;
-use super::volume::Crash;
+use super::SimWorld;
+use super::volume::CrashKind;
 use crate::testing::failpoint::Step;
 
-/// What a task panics with whose process has fallen.
+/// The panic payload of the task that reaches an armed crash point.
 #[derive(Debug)]
-pub struct Fallen;
+pub struct InjectedCrash;
 
-/// Who is to end where, and who has.
+/// Tracks armed crash points and crashed machines.
 #[derive(Default)]
-pub struct Falls {
-    /// Directories of machines.
-    homes: HashMap<IpAddr, PathBuf>,
-    /// How often each step is still to be reached before whoever reaches it falls.
+pub struct CrashInjector {
+    /// The data directory of each machine.
+    data_dirs: HashMap<IpAddr, PathBuf>,
+    /// For each armed crash point, the number of hits remaining until the crash.
     armed: BTreeMap<Step, u64>,
-    fallen: BTreeMap<IpAddr, Step>,
+    crashed: BTreeMap<IpAddr, Step>,
 }
 
-impl Falls {
-    /// A machine's process starts, with its disks below `home`.
-    pub fn start(&mut self, machine: IpAddr, home: &Path) {
-        self.homes.insert(machine, home.to_owned());
-        self.fallen.remove(&machine);
+impl CrashInjector {
+    /// Records that a machine's process has started, with its disks under `data_dir`.
+    pub fn start(&mut self, machine: IpAddr, data_dir: &Path) {
+        self.data_dirs.insert(machine, data_dir.to_owned());
+        self.crashed.remove(&machine);
     }
 
-    /// Has whoever reaches the step for the `nth` time from now fall; none arms it no more.
+    /// Arms `step` to crash the process that makes the `nth` hit from now. `None` disarms it.
     pub fn arm(&mut self, step: Step, nth: Option<u64>) {
         match nth {
             Some(nth) => self.armed.insert(step, nth),
@@ -40,47 +41,54 @@ impl Falls {
         };
     }
 
-    /// Where a machine's process has fallen that was not started again since.
-    pub fn fallen(&self, machine: IpAddr) -> Option<Step> {
-        self.fallen.get(&machine).copied()
+    /// Returns the crash point at which a machine's process crashed, unless it has been restarted
+    /// since.
+    pub fn crashed_at(&self, machine: IpAddr) -> Option<Step> {
+        self.crashed.get(&machine).copied()
     }
 
-    /// Counts, and tells the home of a machine that falls now.
-    fn falls(&mut self, machine: IpAddr, step: Step) -> Option<PathBuf> {
-        let home = self.homes.get(&machine)?;
-        if self.fallen.contains_key(&machine) {
+    /// Counts a hit. Returns the machine's data directory if it must crash now.
+    fn check_crash(&mut self, machine: IpAddr, step: Step) -> Option<PathBuf> {
+        let data_dir = self.data_dirs.get(&machine)?;
+        if self.crashed.contains_key(&machine) {
             return None;
         }
-        let left = self.armed.get_mut(&step)?;
-        *left = left.saturating_sub(1);
-        if *left > 0 {
+        let remaining = self.armed.get_mut(&step)?;
+        *remaining = remaining.saturating_sub(1);
+        if *remaining > 0 {
             return None;
         }
         self.armed.remove(&step);
-        self.fallen.insert(machine, step);
-        Some(home.clone())
+        self.crashed.insert(machine, step);
+        Some(data_dir.clone())
     }
 }
 
-impl World {
-    /// A machine has done a step.
+impl SimWorld {
+    /// Records that a machine reached a crash point, and crashes it if the point is due.
     pub(crate) fn reached(&self, machine: IpAddr, step: Step) {
-        let Some(home) = self.falls().falls(machine, step) else {
+        let Some(data_dir) = self.crash_injector().check_crash(machine, step) else {
             return;
         };
         self.network().stop(machine, false);
         {
             let (mut volumes, mut random) = (self.volumes(), self.random());
-            volumes.crash(&home, Crash::Process, &mut *random);
+            volumes.crash(&data_dir, CrashKind::Process, &mut *random);
         }
-        // No further word of this task's; unless it is being dropped already.
+        // Stop this task from running any further, unless it is already unwinding.
         if !std::thread::panicking() {
-            std::panic::panic_any(Fallen);
+            std::panic::panic_any(InjectedCrash);
         }
     }
 }
 
-/// Whether the process that runs now has fallen: what it writes is not seen.
-pub(crate) fn has_fallen() -> bool {
-    super::here().is_some_and(|here| here.world.falls().fallen(here.machine).is_some())
+/// Returns true if the current process has crashed, in which case its writes are not visible.
+pub(crate) fn has_crashed() -> bool {
+    super::current_machine().is_some_and(|context| {
+        context
+            .world
+            .crash_injector()
+            .crashed_at(context.machine)
+            .is_some()
+    })
 }

@@ -1,12 +1,14 @@
-//! Several machines in one thread: what a simulation puts in the place of network, disk and wall clock.
+//! Deterministic simulation: many machines on one thread, with a simulated network, disk and wall
+//! clock.
 //!
-//! The code of stores, placement members and routers is the same as in production. Each simulated machine has a runtime of its
-//! own, with one thread and a paused clock, and whoever drives the simulation lets one after the other run for a millisecond
-//! of simulated time. While a machine runs ([`World::run`]), connections go through the world's [`network`], databases lie on
-//! its [`volume`]s, the wall clock is its own, and work that would go to another thread is done at once. So nothing depends on the
-//! machine that this runs on, and the same seed gives the same run.
+//! Stores, placement members and routers run the same code as in production. Each simulated machine
+//! has its own single-threaded runtime with a paused clock, and the test driver runs the machines
+//! one at a time for one millisecond of simulated time each. While a machine runs
+//! ([`SimWorld::run`]), its connections use the simulated [`network`], its databases are stored on
+//! a simulated [`volume`], it has its own wall clock, and work for other threads runs inline.
+//! Nothing depends on the host, so the same seed produces the same run.
 //!
-//! Outside of [`World::run`], with this feature on, everything is as it is without it.
+//! Outside [`SimWorld::run`], enabling this feature does not change behaviour.
 
 #[cfg(feature = "failpoints")]
 pub mod crash_points;
@@ -22,97 +24,97 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use self::network::Network;
+use self::network::SimNetwork;
 use self::volume::Volumes;
 
 thread_local! {
-    static HERE: RefCell<Option<Here>> = const { RefCell::new(None) };
+    static CURRENT_MACHINE: RefCell<Option<MachineContext>> = const { RefCell::new(None) };
 }
 
-/// A simulated world.
-pub struct World {
-    network: Mutex<Network>,
+/// The state shared by all machines in a simulation.
+pub struct SimWorld {
+    network: Mutex<SimNetwork>,
     volumes: Mutex<Volumes>,
     #[cfg(feature = "failpoints")]
-    falls: Mutex<crash_points::Falls>,
-    /// Draws for all that has no generator of its own.
+    crash_injector: Mutex<crash_points::CrashInjector>,
+    /// Random number generator for everything that has none of its own.
     random: Mutex<StdRng>,
 }
 
-/// The machine that runs now.
+/// The simulated machine that is currently running.
 #[derive(Clone)]
-pub(crate) struct Here {
-    pub(crate) world: Arc<World>,
+pub(crate) struct MachineContext {
+    pub(crate) world: Arc<SimWorld>,
     pub(crate) machine: IpAddr,
     wall_ms: u64,
 }
 
-impl World {
-    /// A world without machines.
+impl SimWorld {
+    /// Creates a world with no machines.
     pub fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
-            network: Mutex::new(Network::new(StdRng::seed_from_u64(seed ^ 0x6e65_7477))),
+            network: Mutex::new(SimNetwork::new(StdRng::seed_from_u64(seed ^ 0x6e65_7477))),
             volumes: Mutex::new(Volumes::default()),
             #[cfg(feature = "failpoints")]
-            falls: Mutex::default(),
+            crash_injector: Mutex::default(),
             random: Mutex::new(StdRng::seed_from_u64(seed ^ 0x7261_6e64)),
         })
     }
 
-    /// Its network, to be broken and to be moved on.
-    pub fn network(&self) -> parking_lot::MutexGuard<'_, Network> {
+    /// Returns the network, for injecting faults and advancing time.
+    pub fn network(&self) -> parking_lot::MutexGuard<'_, SimNetwork> {
         self.network.lock()
     }
 
-    /// Its disks.
+    /// Returns the simulated disks.
     pub fn volumes(&self) -> parking_lot::MutexGuard<'_, Volumes> {
         self.volumes.lock()
     }
 
-    /// Processes that are to end at a step of theirs.
+    /// Returns the crash injector, which crashes processes at armed crash points.
     #[cfg(feature = "failpoints")]
-    pub fn falls(&self) -> parking_lot::MutexGuard<'_, crash_points::Falls> {
-        self.falls.lock()
+    pub fn crash_injector(&self) -> parking_lot::MutexGuard<'_, crash_points::CrashInjector> {
+        self.crash_injector.lock()
     }
 
-    /// Its randomness.
+    /// Returns the shared random number generator.
     pub fn random(&self) -> parking_lot::MutexGuard<'_, StdRng> {
         self.random.lock()
     }
 
-    /// Does something as a machine whose wall clock shows `wall_ms`.
+    /// Runs `work` as `machine`, with its wall clock set to `wall_ms`.
     pub fn run<T>(self: &Arc<Self>, machine: IpAddr, wall_ms: u64, work: impl FnOnce() -> T) -> T {
-        let here = Here {
+        let context = MachineContext {
             world: self.clone(),
             machine,
             wall_ms,
         };
-        let before = HERE.replace(Some(here));
-        let _back = Back(before);
+        let previous = CURRENT_MACHINE.replace(Some(context));
+        let _restore = RestoreGuard(previous);
         work()
     }
 }
 
-/// Restores who ran before, also when the work panics.
-struct Back(Option<Here>);
+/// Restores the previous machine context on drop, even if the work panics.
+struct RestoreGuard(Option<MachineContext>);
 
-impl Drop for Back {
+impl Drop for RestoreGuard {
     fn drop(&mut self) {
-        HERE.set(self.0.take());
+        CURRENT_MACHINE.set(self.0.take());
     }
 }
 
-/// The machine that runs now, if one does.
-pub(crate) fn here() -> Option<Here> {
-    HERE.with_borrow(Clone::clone)
+/// Returns the currently running machine, if any.
+pub(crate) fn current_machine() -> Option<MachineContext> {
+    CURRENT_MACHINE.with_borrow(Clone::clone)
 }
 
-/// Whether a simulated machine runs now.
-pub fn is_on() -> bool {
-    HERE.with_borrow(Option::is_some)
+/// Returns true if a simulated machine is currently running.
+pub fn is_active() -> bool {
+    CURRENT_MACHINE.with_borrow(Option::is_some)
 }
 
-/// The wall clock of the machine that runs now, milliseconds since the Unix epoch.
+/// Returns the current machine's wall clock, in milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> Option<u64> {
-    HERE.with_borrow(|here| here.as_ref().map(|here| here.wall_ms))
+    CURRENT_MACHINE.with_borrow(|context| context.as_ref().map(|context| context.wall_ms))
 }

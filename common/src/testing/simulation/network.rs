@@ -1,5 +1,6 @@
-//! A network that can be broken: connections that keep their order and lose nothing unless they are reset, over links that delay, are cut,
-//! or lose packets, which are then sent again as TCP does.
+//! A simulated network with fault injection. Connections deliver data in order and lose nothing
+//! unless they are reset. The links beneath them can add latency, be partitioned, or drop packets,
+//! which are then retransmitted as in TCP.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -12,29 +13,29 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// Bytes of a direction that may be under way and unread.
+/// Maximum bytes in flight or unread in one direction of a connection.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Time until a lost packet is sent again; it doubles with each loss in a row,
-const RESEND_MS: u64 = 200;
-/// up to this.
-const MAX_RESEND_MS: u64 = 3_200;
-/// First port of those that dial.
+/// Initial retransmission timeout. It doubles with each consecutive loss.
+const RETRANSMIT_MS: u64 = 200;
+/// Maximum retransmission timeout.
+const MAX_RETRANSMIT_MS: u64 = 3_200;
+/// Start of the ephemeral port range.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
-/// Connections that wait for being accepted.
+/// Maximum number of connections waiting to be accepted by one listener.
 const BACKLOG: usize = 1_024;
 
-/// How a link behaves.
+/// Latency and packet loss of a link.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Weather {
-    /// A packet takes at least so long, milliseconds.
+pub struct LinkConditions {
+    /// Minimum packet latency, in milliseconds.
     pub min_ms: u64,
-    /// And at most so long.
+    /// Maximum packet latency, in milliseconds.
     pub max_ms: u64,
-    /// The share of packets that are lost, and sent again.
+    /// Fraction of packets that are lost and retransmitted.
     pub loss: f64,
 }
 
-impl Default for Weather {
+impl Default for LinkConditions {
     fn default() -> Self {
         Self {
             min_ms: 0,
@@ -44,245 +45,249 @@ impl Default for Weather {
     }
 }
 
-/// All connections of a world.
-pub struct Network {
+/// All listeners and connections in a simulation.
+pub struct SimNetwork {
     now: u64,
     random: StdRng,
-    weather: Weather,
-    /// Who is not heard by whom.
-    cut: BTreeSet<(IpAddr, IpAddr)>,
-    /// Machines that do not run. What is sent to them is lost without a word.
-    dark: BTreeSet<IpAddr>,
-    listeners: BTreeMap<SocketAddr, Arc<Mutex<Backlog>>>,
+    conditions: LinkConditions,
+    /// One-way partitions, as `(from, to)` pairs.
+    partitions: BTreeSet<(IpAddr, IpAddr)>,
+    /// Machines that are powered off. Packets sent to them are dropped silently.
+    powered_off: BTreeSet<IpAddr>,
+    listeners: BTreeMap<SocketAddr, Arc<Mutex<AcceptQueue>>>,
     pipes: BTreeMap<u64, Arc<Mutex<Pipe>>>,
-    /// When a pipe, by number, or a dial has something to do next.
+    /// Scheduled events, as `(time, ID of a pipe or dial)`.
     due: BTreeSet<(u64, u64)>,
-    dials: BTreeMap<u64, Dial>,
-    next: u64,
+    dials: BTreeMap<u64, PendingDial>,
+    next_id: u64,
     next_port: u16,
-    /// Packets that arrived.
+    /// Number of packets delivered.
     delivered: u64,
 }
 
-/// Connections that wait for being accepted.
+/// Connections waiting to be accepted.
 #[derive(Default)]
-pub(crate) struct Backlog {
-    waiting: VecDeque<Ends>,
+pub(crate) struct AcceptQueue {
+    waiting: VecDeque<ConnEnd>,
     acceptor: Option<Waker>,
 }
 
-impl Backlog {
-    pub(crate) fn accept(&mut self, waker: &Waker) -> Option<Ends> {
-        let next = self.waiting.pop_front();
-        if next.is_none() {
+impl AcceptQueue {
+    pub(crate) fn accept(&mut self, waker: &Waker) -> Option<ConnEnd> {
+        let conn = self.waiting.pop_front();
+        if conn.is_none() {
             self.acceptor = Some(waker.clone());
         }
-        next
+        conn
     }
 }
 
 /// One end of a connection.
-pub(crate) struct Ends {
+pub(crate) struct ConnEnd {
     pub(crate) reading: Arc<Mutex<Pipe>>,
     pub(crate) writing: Arc<Mutex<Pipe>>,
     pub(crate) local: SocketAddr,
     pub(crate) peer: SocketAddr,
 }
 
-/// Somebody who waits for a connection.
-struct Dial {
+/// A connection attempt in progress.
+struct PendingDial {
     from: SocketAddr,
     to: SocketAddr,
-    tries: u32,
-    outcome: Arc<Mutex<Dialing>>,
+    attempts: u32,
+    state: Arc<Mutex<DialState>>,
 }
 
-/// How a dial went.
+/// The result of a connection attempt and the task waiting for it.
 #[derive(Default)]
-pub(crate) struct Dialing {
-    pub(crate) done: Option<io::Result<Ends>>,
+pub(crate) struct DialState {
+    pub(crate) result: Option<io::Result<ConnEnd>>,
     pub(crate) dialer: Option<Waker>,
 }
 
 /// One direction of a connection.
 pub(crate) struct Pipe {
-    number: u64,
-    /// The other direction.
-    back: u64,
+    id: u64,
+    /// The ID of the pipe in the opposite direction.
+    reverse_id: u64,
     from: IpAddr,
     to: IpAddr,
-    /// On their way, in order, each with when it arrives; none is the end.
-    flying: VecDeque<(u64, Option<Bytes>)>,
-    flying_bytes: usize,
+    /// Packets in flight, in order, each with its arrival time. `None` is the end of the stream
+    /// (FIN).
+    in_flight: VecDeque<(u64, Option<Bytes>)>,
+    in_flight_bytes: usize,
     losses: u32,
     arrived: VecDeque<Bytes>,
     arrived_bytes: usize,
-    /// Nothing will come after what has arrived.
+    /// The end of the stream has arrived.
     ended: bool,
-    /// Broken, as seen by who reads and by who writes.
+    /// The connection was reset. Both the reader and the writer see an error.
     reset: bool,
-    /// Nobody reads any more.
-    unread: bool,
+    /// The reader is gone.
+    reader_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
 
-impl Network {
+impl SimNetwork {
     pub(super) fn new(random: StdRng) -> Self {
         Self {
             now: 0,
             random,
-            weather: Weather::default(),
-            cut: BTreeSet::new(),
-            dark: BTreeSet::new(),
+            conditions: LinkConditions::default(),
+            partitions: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
             due: BTreeSet::new(),
             dials: BTreeMap::new(),
-            next: 1,
+            next_id: 1,
             next_port: FIRST_EPHEMERAL_PORT,
             delivered: 0,
         }
     }
 
-    /// Packets that have arrived so far.
+    /// Returns the number of packets delivered so far.
     pub fn delivered(&self) -> u64 {
         self.delivered
     }
 
-    /// From now on, all links behave like this.
-    pub fn set_weather(&mut self, weather: Weather) {
-        self.weather = weather;
+    /// Sets the latency and loss of all links.
+    pub fn set_link_conditions(&mut self, conditions: LinkConditions) {
+        self.conditions = conditions;
     }
 
-    /// From now on, `to` does not hear `from`.
-    pub fn cut(&mut self, from: IpAddr, to: IpAddr) {
-        self.cut.insert((from, to));
+    /// Creates a one-way partition that drops packets from `from` to `to`.
+    pub fn partition(&mut self, from: IpAddr, to: IpAddr) {
+        self.partitions.insert((from, to));
     }
 
-    /// All hear each other again.
+    /// Removes all partitions.
     pub fn heal(&mut self) {
-        self.cut.clear();
+        self.partitions.clear();
     }
 
-    /// Breaks every connection between two machines: both ends learn it, and what was on its way is lost.
+    /// Resets every connection between two machines. Both ends see the reset, and in-flight data is
+    /// lost.
     pub fn reset(&mut self, one: IpAddr, other: IpAddr) {
-        self.break_where(|pipe| [(one, other), (other, one)].contains(&(pipe.from, pipe.to)));
+        self.reset_where(|pipe| [(one, other), (other, one)].contains(&(pipe.from, pipe.to)));
     }
 
-    /// The machine stops. With `silent`, as when its power is cut, nobody is told; otherwise its kernel ends its connections.
+    /// Stops a machine. With `silent`, as in a power failure, its peers are not notified. Otherwise
+    /// its kernel resets its connections.
     pub fn stop(&mut self, machine: IpAddr, silent: bool) {
-        self.listeners.retain(|at, _| at.ip() != machine);
+        self.listeners.retain(|addr, _| addr.ip() != machine);
         self.dials.retain(|_, dial| dial.from.ip() != machine);
         if silent {
-            self.dark.insert(machine);
+            self.powered_off.insert(machine);
             for pipe in self.pipes.values() {
                 let mut pipe = pipe.lock();
                 if pipe.from == machine {
-                    // What it had not sent, it never will.
-                    pipe.flying.clear();
-                    pipe.flying_bytes = 0;
+                    // Data that the machine had not yet delivered is lost.
+                    pipe.in_flight.clear();
+                    pipe.in_flight_bytes = 0;
                 }
                 if pipe.to == machine {
-                    pipe.unread = true;
+                    pipe.reader_closed = true;
                 }
             }
         } else {
-            self.break_where(|pipe| pipe.from == machine || pipe.to == machine);
+            self.reset_where(|pipe| pipe.from == machine || pipe.to == machine);
         }
     }
 
-    /// The machine runs (again).
+    /// Starts or restarts a machine.
     pub fn start(&mut self, machine: IpAddr) {
-        self.dark.remove(&machine);
+        self.powered_off.remove(&machine);
     }
 
-    fn break_where(&mut self, is_meant: impl Fn(&Pipe) -> bool) {
+    fn reset_where(&mut self, predicate: impl Fn(&Pipe) -> bool) {
         self.pipes.retain(|_, pipe| {
             let mut pipe = pipe.lock();
-            let meant = is_meant(&pipe);
-            if meant {
-                pipe.break_off();
+            let matched = predicate(&pipe);
+            if matched {
+                pipe.abort();
             }
-            !meant
+            !matched
         });
     }
 
-    /// Moves on to `now`, in milliseconds, and delivers what is due.
+    /// Advances time to `now`, in milliseconds, and delivers everything that is due.
     pub fn advance(&mut self, now: u64) {
         self.now = now;
-        while let Some((due, number)) = self.due.first().copied() {
+        while let Some((due, id)) = self.due.first().copied() {
             if due > now {
                 break;
             }
             self.due.pop_first();
-            if self.dials.contains_key(&number) {
-                self.try_to_connect(number);
-            } else if let Some(pipe) = self.pipes.get(&number).cloned() {
+            if self.dials.contains_key(&id) {
+                self.try_to_connect(id);
+            } else if let Some(pipe) = self.pipes.get(&id).cloned() {
                 self.deliver(&pipe);
             }
         }
     }
 
-    fn is_cut(&self, from: IpAddr, to: IpAddr) -> bool {
-        self.cut.contains(&(from, to))
+    fn is_partitioned(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.partitions.contains(&(from, to))
     }
 
     fn latency(&mut self) -> u64 {
-        self.random
-            .random_range(self.weather.min_ms..=self.weather.max_ms.max(self.weather.min_ms))
+        self.random.random_range(
+            self.conditions.min_ms..=self.conditions.max_ms.max(self.conditions.min_ms),
+        )
     }
 
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn allocate_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
     }
 
     fn deliver(&mut self, shared: &Arc<Mutex<Pipe>>) {
         let mut pipe = shared.lock();
-        while let Some((due, _)) = pipe.flying.front() {
+        while let Some((due, _)) = pipe.in_flight.front() {
             let due = *due;
             if due > self.now {
-                self.due.insert((due, pipe.number));
+                self.due.insert((due, pipe.id));
                 return;
             }
-            let lost = self.is_cut(pipe.from, pipe.to)
-                || self.dark.contains(&pipe.to)
-                || (self.weather.loss > 0.0 && self.random.random_bool(self.weather.loss));
+            let lost = self.is_partitioned(pipe.from, pipe.to)
+                || self.powered_off.contains(&pipe.to)
+                || (self.conditions.loss > 0.0 && self.random.random_bool(self.conditions.loss));
             if lost {
-                let wait = (RESEND_MS << pipe.losses.min(8)).min(MAX_RESEND_MS);
+                let delay = (RETRANSMIT_MS << pipe.losses.min(8)).min(MAX_RETRANSMIT_MS);
                 pipe.losses += 1;
-                let again = self.now + wait;
-                for (due, _) in &mut pipe.flying {
-                    *due = (*due).max(again);
+                let retry_at = self.now + delay;
+                for (due, _) in &mut pipe.in_flight {
+                    *due = (*due).max(retry_at);
                 }
-                self.due.insert((again, pipe.number));
+                self.due.insert((retry_at, pipe.id));
                 return;
             }
             pipe.losses = 0;
-            let packet = pipe.flying.pop_front().and_then(|(_, packet)| packet);
-            if pipe.unread && packet.is_none() {
-                let number = pipe.number;
+            let packet = pipe.in_flight.pop_front().and_then(|(_, packet)| packet);
+            if pipe.reader_closed && packet.is_none() {
+                let id = pipe.id;
                 drop(pipe);
-                self.pipes.remove(&number);
+                self.pipes.remove(&id);
                 return;
             }
-            if pipe.unread {
-                // As a kernel answers for who is gone: the connection is broken off.
-                let back = pipe.back;
-                pipe.break_off();
-                let number = pipe.number;
+            if pipe.reader_closed {
+                // Like a kernel that receives data for a closed socket, reset the connection.
+                let back = pipe.reverse_id;
+                pipe.abort();
+                let id = pipe.id;
                 drop(pipe);
                 if let Some(back) = self.pipes.remove(&back) {
-                    back.lock().break_off();
+                    back.lock().abort();
                 }
-                self.pipes.remove(&number);
+                self.pipes.remove(&id);
                 return;
             }
             self.delivered += 1;
             match packet {
                 Some(bytes) => {
-                    pipe.flying_bytes -= bytes.len();
+                    pipe.in_flight_bytes -= bytes.len();
                     pipe.arrived_bytes += bytes.len();
                     pipe.arrived.push_back(bytes);
                 }
@@ -292,171 +297,183 @@ impl Network {
         }
     }
 
-    pub(crate) fn listen(&mut self, at: SocketAddr) -> io::Result<(SocketAddr, Arc<Mutex<Backlog>>)> {
-        let at = if at.port() == 0 {
-            SocketAddr::new(at.ip(), self.ephemeral_port())
+    pub(crate) fn listen(
+        &mut self,
+        addr: SocketAddr,
+    ) -> io::Result<(SocketAddr, Arc<Mutex<AcceptQueue>>)> {
+        let addr = if addr.port() == 0 {
+            SocketAddr::new(addr.ip(), self.ephemeral_port())
         } else {
-            at
+            addr
         };
-        if self.listeners.contains_key(&at) {
+        if self.listeners.contains_key(&addr) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let backlog = Arc::<Mutex<Backlog>>::default();
-        self.listeners.insert(at, backlog.clone());
-        Ok((at, backlog))
+        let backlog = Arc::<Mutex<AcceptQueue>>::default();
+        self.listeners.insert(addr, backlog.clone());
+        Ok((addr, backlog))
     }
 
-    pub(crate) fn unlisten(&mut self, at: &SocketAddr, backlog: &Arc<Mutex<Backlog>>) {
+    pub(crate) fn unlisten(&mut self, addr: &SocketAddr, backlog: &Arc<Mutex<AcceptQueue>>) {
         if self
             .listeners
-            .get(at)
-            .is_some_and(|now| Arc::ptr_eq(now, backlog))
+            .get(addr)
+            .is_some_and(|current| Arc::ptr_eq(current, backlog))
         {
-            self.listeners.remove(at);
+            self.listeners.remove(addr);
         }
     }
 
     fn ephemeral_port(&mut self) -> u16 {
-        self.next_port = self.next_port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
+        self.next_port = self
+            .next_port
+            .checked_add(1)
+            .unwrap_or(FIRST_EPHEMERAL_PORT);
         self.next_port
     }
 
-    pub(crate) fn dial(&mut self, from: IpAddr, to: SocketAddr) -> Arc<Mutex<Dialing>> {
-        let outcome = Arc::<Mutex<Dialing>>::default();
-        let number = self.number();
-        let dial = Dial {
+    pub(crate) fn dial(&mut self, from: IpAddr, to: SocketAddr) -> Arc<Mutex<DialState>> {
+        let state = Arc::<Mutex<DialState>>::default();
+        let id = self.allocate_id();
+        let dial = PendingDial {
             from: SocketAddr::new(from, self.ephemeral_port()),
             to,
-            tries: 0,
-            outcome: outcome.clone(),
+            attempts: 0,
+            state: state.clone(),
         };
-        self.dials.insert(number, dial);
+        self.dials.insert(id, dial);
         let due = self.now + 1 + self.latency();
-        self.due.insert((due, number));
-        outcome
+        self.due.insert((due, id));
+        state
     }
 
-    /// A SYN and its answer, at once: what gets through one way is taken to come back, unless that way is cut.
-    fn try_to_connect(&mut self, number: u64) {
-        let Some(mut dial) = self.dials.remove(&number) else {
+    /// Simulates a SYN and its reply in one step. If the SYN gets through, so does the reply,
+    /// unless the reverse direction is partitioned.
+    fn try_to_connect(&mut self, id: u64) {
+        let Some(mut dial) = self.dials.remove(&id) else {
             return;
         };
-        if Arc::strong_count(&dial.outcome) == 1 {
-            return; // Nobody waits any more.
+        if Arc::strong_count(&dial.state) == 1 {
+            return; // The dialer has given up.
         }
         let (from, to) = (dial.from.ip(), dial.to.ip());
-        if self.is_cut(from, to) || self.is_cut(to, from) || self.dark.contains(&to) {
-            let wait = (1_000 << dial.tries.min(3)).min(MAX_RESEND_MS);
-            dial.tries += 1;
-            self.dials.insert(number, dial);
-            self.due.insert((self.now + wait, number));
+        if self.is_partitioned(from, to)
+            || self.is_partitioned(to, from)
+            || self.powered_off.contains(&to)
+        {
+            let delay = (1_000 << dial.attempts.min(3)).min(MAX_RETRANSMIT_MS);
+            dial.attempts += 1;
+            self.dials.insert(id, dial);
+            self.due.insert((self.now + delay, id));
             return;
         }
-        let done = match self.listeners.get(&dial.to).cloned() {
+        let result = match self.listeners.get(&dial.to).cloned() {
             Some(backlog) if backlog.lock().waiting.len() < BACKLOG => {
-                let (ours, theirs) = self.connect(dial.from, dial.to);
+                let (client_end, server_end) = self.connect(dial.from, dial.to);
                 let mut backlog = backlog.lock();
-                backlog.waiting.push_back(theirs);
+                backlog.waiting.push_back(server_end);
                 wake(&mut backlog.acceptor);
-                Ok(ours)
+                Ok(client_end)
             }
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         };
-        let mut outcome = dial.outcome.lock();
-        outcome.done = Some(done);
-        wake(&mut outcome.dialer);
+        let mut state = dial.state.lock();
+        state.result = Some(result);
+        wake(&mut state.dialer);
     }
 
-    fn connect(&mut self, from: SocketAddr, to: SocketAddr) -> (Ends, Ends) {
-        let (forth, back) = (self.number(), self.number());
-        let there = self.pipe(forth, back, from.ip(), to.ip());
-        let back = self.pipe(back, forth, to.ip(), from.ip());
-        let ours = Ends {
+    fn connect(&mut self, from: SocketAddr, to: SocketAddr) -> (ConnEnd, ConnEnd) {
+        let (forward_id, back) = (self.allocate_id(), self.allocate_id());
+        let forward = self.new_pipe(forward_id, back, from.ip(), to.ip());
+        let back = self.new_pipe(back, forward_id, to.ip(), from.ip());
+        let client_end = ConnEnd {
             reading: back.clone(),
-            writing: there.clone(),
+            writing: forward.clone(),
             local: from,
             peer: to,
         };
-        let theirs = Ends {
-            reading: there,
+        let server_end = ConnEnd {
+            reading: forward,
             writing: back,
             local: to,
             peer: from,
         };
-        (ours, theirs)
+        (client_end, server_end)
     }
 
-    fn pipe(&mut self, number: u64, back: u64, from: IpAddr, to: IpAddr) -> Arc<Mutex<Pipe>> {
+    fn new_pipe(&mut self, id: u64, reverse_id: u64, from: IpAddr, to: IpAddr) -> Arc<Mutex<Pipe>> {
         let pipe = Arc::new(Mutex::new(Pipe {
-            number,
-            back,
+            id,
+            reverse_id,
             from,
             to,
-            flying: VecDeque::new(),
-            flying_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             losses: 0,
             arrived: VecDeque::new(),
             arrived_bytes: 0,
             ended: false,
             reset: false,
-            unread: false,
+            reader_closed: false,
             reader: None,
             writer: None,
         }));
-        self.pipes.insert(number, pipe.clone());
+        self.pipes.insert(id, pipe.clone());
         pipe
     }
 
-    /// Sends a packet, or the end, down a pipe.
+    /// Sends a packet on a pipe. `None` ends the stream.
     pub(crate) fn send(&mut self, pipe: &mut Pipe, packet: Option<Bytes>) {
-        let behind = pipe.flying.back().map_or(0, |(due, _)| *due);
-        let due = (self.now + self.latency()).max(behind);
-        if pipe.flying.is_empty() {
-            self.due.insert((due, pipe.number));
+        let previous_due = pipe.in_flight.back().map_or(0, |(due, _)| *due);
+        let due = (self.now + self.latency()).max(previous_due);
+        if pipe.in_flight.is_empty() {
+            self.due.insert((due, pipe.id));
         }
-        pipe.flying_bytes += packet.as_ref().map_or(0, Bytes::len);
-        pipe.flying.push_back((due, packet));
+        pipe.in_flight_bytes += packet.as_ref().map_or(0, Bytes::len);
+        pipe.in_flight.push_back((due, packet));
     }
 
-    /// Nobody reads what comes out of a pipe any more.
-    pub(crate) fn forget(&mut self, pipe: &mut Pipe) {
-        pipe.unread = true;
+    /// Closes the reading end of a pipe and discards unread data.
+    pub(crate) fn close_reader(&mut self, pipe: &mut Pipe) {
+        pipe.reader_closed = true;
         pipe.arrived.clear();
         pipe.arrived_bytes = 0;
-        let over = pipe.flying.is_empty() && (pipe.ended || pipe.reset);
-        if over {
-            self.pipes.remove(&pipe.number);
+        let finished = pipe.in_flight.is_empty() && (pipe.ended || pipe.reset);
+        if finished {
+            self.pipes.remove(&pipe.id);
         }
     }
 }
 
 impl Pipe {
-    fn break_off(&mut self) {
+    fn abort(&mut self) {
         self.reset = true;
-        self.flying.clear();
-        self.flying_bytes = 0;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
         wake(&mut self.reader);
         wake(&mut self.writer);
     }
 
-    /// Room for more to be sent; none while there is no room, and then whoever asks is woken.
-    pub(crate) fn room(&mut self, waker: &Waker) -> Option<io::Result<usize>> {
+    /// Returns the number of bytes that can be sent. If the window is full, returns `None` and
+    /// registers `waker`.
+    pub(crate) fn poll_capacity(&mut self, waker: &Waker) -> Option<io::Result<usize>> {
         if self.reset {
             return Some(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        match WINDOW_BYTES.saturating_sub(self.flying_bytes + self.arrived_bytes) {
+        match WINDOW_BYTES.saturating_sub(self.in_flight_bytes + self.arrived_bytes) {
             0 => {
                 self.writer = Some(waker.clone());
                 None
             }
-            room => Some(Ok(room)),
+            capacity => Some(Ok(capacity)),
         }
     }
 
-    /// What has arrived, at most so much; empty at the end, and none while there is nothing, and then whoever asks is woken.
-    pub(crate) fn read(&mut self, most: usize, waker: &Waker) -> Option<io::Result<Bytes>> {
+    /// Reads up to `limit` bytes; an empty result is the end of the stream. If no data is
+    /// available, returns `None` and registers `waker`.
+    pub(crate) fn read(&mut self, limit: usize, waker: &Waker) -> Option<io::Result<Bytes>> {
         if let Some(first) = self.arrived.front_mut() {
-            let bytes = first.split_to(most.min(first.len()));
+            let bytes = first.split_to(limit.min(first.len()));
             if first.is_empty() {
                 self.arrived.pop_front();
             }

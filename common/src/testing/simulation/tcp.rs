@@ -1,4 +1,5 @@
-//! TCP as tokio has it, or over a simulated network when a simulated machine runs.
+//! TCP types that use the simulated network while a simulated machine is running, and tokio's
+//! sockets otherwise.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,127 +13,133 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{self, ToSocketAddrs, tcp};
 
-use super::network::{Backlog, Ends, Pipe};
-use super::{World, here};
+use super::network::{AcceptQueue, ConnEnd, Pipe};
+use super::{SimWorld, current_machine};
 
-/// A listener.
+/// A TCP listener.
 pub enum TcpListener {
-    /// The operating system's.
+    /// An operating system socket.
     Real(net::TcpListener),
-    /// A simulated one.
-    Simulated(Listening),
+    /// A simulated socket.
+    Simulated(SimListener),
 }
 
-/// A connection.
+/// A TCP connection.
 #[derive(Debug)]
 pub enum TcpStream {
-    /// The operating system's.
+    /// An operating system socket.
     Real(net::TcpStream),
-    /// A simulated one.
-    Simulated(Connection),
+    /// A simulated socket.
+    Simulated(SimConnection),
 }
 
-/// The reading half of a connection.
+/// The read half of a connection.
 #[derive(Debug)]
 pub enum OwnedReadHalf {
-    /// The operating system's.
+    /// An operating system socket.
     Real(tcp::OwnedReadHalf),
-    /// A simulated one.
-    Simulated(Reading),
+    /// A simulated socket.
+    Simulated(SimReadHalf),
 }
 
-/// The writing half of a connection.
+/// The write half of a connection.
 #[derive(Debug)]
 pub enum OwnedWriteHalf {
-    /// The operating system's.
+    /// An operating system socket.
     Real(tcp::OwnedWriteHalf),
-    /// A simulated one.
-    Simulated(Writing),
+    /// A simulated socket.
+    Simulated(SimWriteHalf),
 }
 
 /// A simulated listener.
-pub struct Listening {
-    world: Arc<World>,
-    at: SocketAddr,
-    backlog: Arc<Mutex<Backlog>>,
+pub struct SimListener {
+    world: Arc<SimWorld>,
+    addr: SocketAddr,
+    backlog: Arc<Mutex<AcceptQueue>>,
 }
 
 /// A simulated connection.
 #[derive(Debug)]
-pub struct Connection {
-    reading: Reading,
-    writing: Writing,
+pub struct SimConnection {
+    read_half: SimReadHalf,
+    write_half: SimWriteHalf,
     local: SocketAddr,
     peer: SocketAddr,
 }
 
-/// What comes in over one.
-pub struct Reading {
-    world: Arc<World>,
+/// The read half of a simulated connection.
+pub struct SimReadHalf {
+    world: Arc<SimWorld>,
     pipe: Arc<Mutex<Pipe>>,
 }
 
-/// What goes out over one.
-pub struct Writing {
-    world: Arc<World>,
+/// The write half of a simulated connection.
+pub struct SimWriteHalf {
+    world: Arc<SimWorld>,
     pipe: Arc<Mutex<Pipe>>,
     ended: bool,
 }
 
 impl TcpListener {
-    /// Takes an address.
+    /// Binds a listener to `addr`.
     ///
     /// # Errors
-    /// It can't be had.
-    pub async fn bind(at: impl ToSocketAddrs + ToString) -> io::Result<Self> {
-        let Some(here) = here() else {
-            return Ok(Self::Real(net::TcpListener::bind(at).await?));
+    /// Fails if the address is invalid or in use.
+    pub async fn bind(addr: impl ToSocketAddrs + ToString) -> io::Result<Self> {
+        let Some(current) = current_machine() else {
+            return Ok(Self::Real(net::TcpListener::bind(addr).await?));
         };
-        let (at, backlog) = here.world.network().listen(parse(&at.to_string())?)?;
-        Ok(Self::Simulated(Listening {
-            world: here.world,
-            at,
+        let (addr, backlog) = current
+            .world
+            .network()
+            .listen(parse_addr(&addr.to_string())?)?;
+        Ok(Self::Simulated(SimListener {
+            world: current.world,
+            addr,
             backlog,
         }))
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// The operating system doesn't say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Real(listener) => listener.local_addr(),
-            Self::Simulated(listening) => Ok(listening.at),
+            Self::Simulated(listener) => Ok(listener.addr),
         }
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Errors
-    /// The operating system gave none.
+    /// Fails if the operating system's `accept` fails.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match self {
             Self::Real(listener) => {
                 let (stream, peer) = listener.accept().await?;
                 Ok((TcpStream::Real(stream), peer))
             }
-            Self::Simulated(listening) => {
+            Self::Simulated(listener) => {
                 let next = poll_fn(|context| {
-                    let next = listening.backlog.lock().accept(context.waker());
+                    let next = listener.backlog.lock().accept(context.waker());
                     next.map_or(Poll::Pending, Poll::Ready)
                 });
-                let ends = next.await;
-                let peer = ends.peer;
-                Ok((Connection::stream(listening.world.clone(), ends), peer))
+                let conn_end = next.await;
+                let peer = conn_end.peer;
+                Ok((
+                    SimConnection::stream(listener.world.clone(), conn_end),
+                    peer,
+                ))
             }
         }
     }
 }
 
-impl Drop for Listening {
+impl Drop for SimListener {
     fn drop(&mut self) {
-        self.world.network().unlisten(&self.at, &self.backlog);
+        self.world.network().unlisten(&self.addr, &self.backlog);
     }
 }
 
@@ -144,44 +151,46 @@ impl std::fmt::Debug for TcpListener {
     }
 }
 
-/// Brings a connection that another runtime accepted into the one in which this is called. A simulated one is woken wherever
-/// it is used.
+/// Moves a connection accepted on another runtime to the current one. A simulated connection works
+/// on any runtime and is returned unchanged.
 ///
 /// # Errors
-/// The operating system watches no more descriptors.
+/// Fails if the socket cannot be registered with the reactor.
 pub fn adopt(connection: TcpStream) -> io::Result<TcpStream> {
     match connection {
-        TcpStream::Real(stream) => Ok(TcpStream::Real(net::TcpStream::from_std(stream.into_std()?)?)),
+        TcpStream::Real(stream) => Ok(TcpStream::Real(net::TcpStream::from_std(
+            stream.into_std()?,
+        )?)),
         simulated => Ok(simulated),
     }
 }
 
 impl TcpStream {
-    /// Connects.
+    /// Connects to `to`.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// Fails if the address is invalid or the connection is refused.
     pub async fn connect(to: impl ToSocketAddrs + ToString) -> io::Result<Self> {
-        let Some(here) = here() else {
+        let Some(current) = current_machine() else {
             return Ok(Self::Real(net::TcpStream::connect(to).await?));
         };
-        let to = parse(&to.to_string())?;
-        let dialing = here.world.network().dial(here.machine, to);
-        let ends = poll_fn(|context| {
-            let mut dialing = dialing.lock();
-            let done = dialing.done.take();
-            if done.is_none() {
-                dialing.dialer = Some(context.waker().clone());
+        let to = parse_addr(&to.to_string())?;
+        let dial_state = current.world.network().dial(current.machine, to);
+        let conn_end = poll_fn(|context| {
+            let mut dial_state = dial_state.lock();
+            let result = dial_state.result.take();
+            if result.is_none() {
+                dial_state.dialer = Some(context.waker().clone());
             }
-            done.map_or(Poll::Pending, Poll::Ready)
+            result.map_or(Poll::Pending, Poll::Ready)
         });
-        Ok(Connection::stream(here.world, ends.await?))
+        Ok(SimConnection::stream(current.world, conn_end.await?))
     }
 
-    /// Who is at the other end.
+    /// Returns the remote address.
     ///
     /// # Errors
-    /// The operating system doesn't say.
+    /// Fails if the operating system cannot report the address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Real(stream) => stream.peer_addr(),
@@ -189,10 +198,10 @@ impl TcpStream {
         }
     }
 
-    /// Where this end is.
+    /// Returns the local address.
     ///
     /// # Errors
-    /// The operating system doesn't say.
+    /// Fails if the operating system cannot report the address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Real(stream) => stream.local_addr(),
@@ -200,10 +209,10 @@ impl TcpStream {
         }
     }
 
-    /// Has small packets sent without delay.
+    /// Sets `TCP_NODELAY`, so that small packets are sent without delay.
     ///
     /// # Errors
-    /// The peer has left.
+    /// Can fail if the peer has disconnected.
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
         match self {
             Self::Real(stream) => stream.set_nodelay(nodelay),
@@ -211,15 +220,15 @@ impl TcpStream {
         }
     }
 
-    /// Writes what can be written now.
+    /// Writes as much as possible without waiting.
     ///
     /// # Errors
-    /// Nothing can be, or the peer has left.
+    /// Fails if the write would block or the peer has disconnected.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Real(stream) => stream.try_write(bytes),
             Self::Simulated(connection) => {
-                let Writing { world, pipe, .. } = &connection.writing;
+                let SimWriteHalf { world, pipe, .. } = &connection.write_half;
                 world
                     .network()
                     .send(&mut pipe.lock(), Some(Bytes::copy_from_slice(bytes)));
@@ -228,37 +237,44 @@ impl TcpStream {
         }
     }
 
-    /// Its two halves.
+    /// Splits the connection into its read and write halves.
     pub fn into_split(self) -> (OwnedReadHalf, OwnedWriteHalf) {
         match self {
             Self::Real(stream) => {
-                let (reading, writing) = stream.into_split();
-                (OwnedReadHalf::Real(reading), OwnedWriteHalf::Real(writing))
+                let (read_half, write_half) = stream.into_split();
+                (
+                    OwnedReadHalf::Real(read_half),
+                    OwnedWriteHalf::Real(write_half),
+                )
             }
-            Self::Simulated(Connection { reading, writing, .. }) => (
-                OwnedReadHalf::Simulated(reading),
-                OwnedWriteHalf::Simulated(writing),
+            Self::Simulated(SimConnection {
+                read_half,
+                write_half,
+                ..
+            }) => (
+                OwnedReadHalf::Simulated(read_half),
+                OwnedWriteHalf::Simulated(write_half),
             ),
         }
     }
 }
 
-impl Connection {
-    fn stream(world: Arc<World>, ends: Ends) -> TcpStream {
-        let Ends {
-            reading,
-            writing,
+impl SimConnection {
+    fn stream(world: Arc<SimWorld>, conn_end: ConnEnd) -> TcpStream {
+        let ConnEnd {
+            reading: read_half,
+            writing: write_half,
             local,
             peer,
-        } = ends;
+        } = conn_end;
         TcpStream::Simulated(Self {
-            reading: Reading {
+            read_half: SimReadHalf {
                 world: world.clone(),
-                pipe: reading,
+                pipe: read_half,
             },
-            writing: Writing {
+            write_half: SimWriteHalf {
                 world,
-                pipe: writing,
+                pipe: write_half,
                 ended: false,
             },
             local,
@@ -267,14 +283,14 @@ impl Connection {
     }
 }
 
-impl Drop for Reading {
+impl Drop for SimReadHalf {
     fn drop(&mut self) {
         let mut network = self.world.network();
-        network.forget(&mut self.pipe.lock());
+        network.close_reader(&mut self.pipe.lock());
     }
 }
 
-impl Writing {
+impl SimWriteHalf {
     fn end(&mut self) {
         if !self.ended {
             self.ended = true;
@@ -284,25 +300,25 @@ impl Writing {
     }
 }
 
-impl Drop for Writing {
+impl Drop for SimWriteHalf {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-impl std::fmt::Debug for Reading {
+impl std::fmt::Debug for SimReadHalf {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Reading")
+        f.write_str("SimReadHalf")
     }
 }
 
-impl std::fmt::Debug for Writing {
+impl std::fmt::Debug for SimWriteHalf {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Writing")
+        f.write_str("SimWriteHalf")
     }
 }
 
-impl AsyncRead for Reading {
+impl AsyncRead for SimReadHalf {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -319,19 +335,23 @@ impl AsyncRead for Reading {
     }
 }
 
-impl AsyncWrite for Writing {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+impl AsyncWrite for SimWriteHalf {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.ended {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        // The network first, then the pipe: the order in which the network itself takes them.
+        // Lock the network before the pipe, in the same order as the network itself does.
         let mut network = self.world.network();
         let mut pipe = self.pipe.lock();
-        match pipe.room(context.waker()) {
+        match pipe.poll_capacity(context.waker()) {
             None => Poll::Pending,
             Some(Err(error)) => Poll::Ready(Err(error)),
-            Some(Ok(room)) => {
-                let sent = Bytes::copy_from_slice(&bytes[..bytes.len().min(room)]);
+            Some(Ok(capacity)) => {
+                let sent = Bytes::copy_from_slice(&bytes[..bytes.len().min(capacity)]);
                 let len = sent.len();
                 if len > 0 {
                     network.send(&mut pipe, Some(sent));
@@ -346,9 +366,11 @@ impl AsyncWrite for Writing {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut all = bytes::BytesMut::new();
-        slices.iter().for_each(|slice| all.extend_from_slice(slice));
-        self.poll_write(context, all.chunk())
+        let mut joined = bytes::BytesMut::new();
+        slices
+            .iter()
+            .for_each(|slice| joined.extend_from_slice(slice));
+        self.poll_write(context, joined.chunk())
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -365,19 +387,23 @@ impl AsyncWrite for Writing {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for SimConnection {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().reading).poll_read(context, buffer)
+        Pin::new(&mut self.get_mut().read_half).poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Connection {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().writing).poll_write(context, bytes)
+impl AsyncWrite for SimConnection {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().write_half).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -385,7 +411,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().writing).poll_write_vectored(context, slices)
+        Pin::new(&mut self.get_mut().write_half).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -397,12 +423,12 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().writing).poll_shutdown(context)
+        Pin::new(&mut self.get_mut().write_half).poll_shutdown(context)
     }
 }
 
-/// Forwards reading to whichever it is.
-macro_rules! reads {
+/// Implements `AsyncRead` by delegating to the real or simulated socket.
+macro_rules! impl_async_read {
     ($name:ident) => {
         impl AsyncRead for $name {
             fn poll_read(
@@ -419,8 +445,8 @@ macro_rules! reads {
     };
 }
 
-/// Forwards writing to whichever it is.
-macro_rules! writes {
+/// Implements `AsyncWrite` by delegating to the real or simulated socket.
+macro_rules! impl_async_write {
     ($name:ident) => {
         impl AsyncWrite for $name {
             fn poll_write(
@@ -441,7 +467,9 @@ macro_rules! writes {
             ) -> Poll<io::Result<usize>> {
                 match self.get_mut() {
                     Self::Real(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-                    Self::Simulated(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+                    Self::Simulated(socket) => {
+                        Pin::new(socket).poll_write_vectored(context, slices)
+                    }
                 }
             }
 
@@ -459,7 +487,10 @@ macro_rules! writes {
                 }
             }
 
-            fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+            fn poll_shutdown(
+                self: Pin<&mut Self>,
+                context: &mut Context<'_>,
+            ) -> Poll<io::Result<()>> {
                 match self.get_mut() {
                     Self::Real(socket) => Pin::new(socket).poll_shutdown(context),
                     Self::Simulated(socket) => Pin::new(socket).poll_shutdown(context),
@@ -469,16 +500,16 @@ macro_rules! writes {
     };
 }
 
-reads!(TcpStream);
-reads!(OwnedReadHalf);
-writes!(TcpStream);
-writes!(OwnedWriteHalf);
+impl_async_read!(TcpStream);
+impl_async_read!(OwnedReadHalf);
+impl_async_write!(TcpStream);
+impl_async_write!(OwnedWriteHalf);
 
-fn parse(address: &str) -> io::Result<SocketAddr> {
+fn parse_addr(address: &str) -> io::Result<SocketAddr> {
     address.parse().map_err(|_| {
         io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{address:?} is no address of a simulation"),
+            format!("{address:?} is not a valid simulation address: expected IP:PORT"),
         )
     })
 }

@@ -1,8 +1,9 @@
-//! Disks in memory, which lose what was not synced when the power goes.
+//! Simulated in-memory disks that lose unsynced writes in a crash.
 //!
-//! A volume is what an LSM database looks like from above: keyspaces of ordered rows, changed by whole batches, each a record of one
-//! journal. A sync makes every batch so far last. A crash keeps what was synced and, of the batches behind it, as many from
-//! the first on as chance has it: the journal's pages reach the disk in order or not at all, and half a batch is none.
+//! A volume models an LSM database at its API: keyspaces of ordered rows, modified by atomic
+//! batches that are each one record in a shared WAL. A sync makes all earlier batches durable. A
+//! crash keeps the synced batches and a random prefix of the rest, because WAL pages reach the disk
+//! in order and a torn batch is discarded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::Included;
@@ -19,96 +20,99 @@ pub type Rows = Arc<BTreeMap<Bytes, Bytes>>;
 /// Keyspaces by name.
 type Keyspaces = BTreeMap<String, Rows>;
 
-/// A row of a batch: keyspace, key, and the value or its removal.
-pub type Change = (String, Bytes, Option<Bytes>);
+/// One change in a batch: the keyspace, the key, and the new value or `None` for a delete.
+pub type RowChange = (String, Bytes, Option<Bytes>);
 
-/// A database's disk.
+/// The simulated disk of one database.
 #[derive(Debug, Default)]
 pub struct Volume {
-    now: Keyspaces,
+    current: Keyspaces,
     synced: Keyspaces,
-    /// Batches behind what was synced; so many of them have left the process.
-    unsynced: Vec<Vec<Change>>,
+    /// Batches written since the last sync. The first `flushed` of them have reached the operating
+    /// system.
+    unsynced: Vec<Vec<RowChange>>,
     flushed: usize,
     seqno: u64,
-    /// Syncs over the life of the volume.
+    /// Total number of syncs.
     syncs: u64,
 }
 
-/// How a process ended.
+/// The way a process crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Crash {
-    /// It was killed: what it had given to the operating system is there.
+pub enum CrashKind {
+    /// The process was killed. Writes that reached the operating system survive.
     Process,
-    /// The machine lost its power.
-    Power,
+    /// The machine lost power. Only synced writes are guaranteed to survive.
+    PowerLoss,
 }
 
-/// Every disk of a world.
+/// All disks in a simulation, by directory.
 #[derive(Default)]
 pub struct Volumes(HashMap<PathBuf, Arc<Mutex<Volume>>>);
 
 impl Volumes {
-    /// The disk of a directory; an empty one at first.
-    pub fn of(&mut self, dir: &Path) -> Arc<Mutex<Volume>> {
+    /// Returns the volume for a directory, creating an empty one on first use.
+    pub fn for_dir(&mut self, dir: &Path) -> Arc<Mutex<Volume>> {
         self.0.entry(dir.to_owned()).or_default().clone()
     }
 
-    /// Whoever used the disks below `dir` has crashed. The disks that the dead process held are not these any more.
-    pub fn crash(&mut self, dir: &Path, crash: Crash, random: &mut impl Rng) {
-        let mut below: Vec<_> = self
+    /// Simulates a crash of the process that uses the volumes under `dir`. The volumes are replaced
+    /// with recovered copies, so the dead process's handles no longer affect them.
+    pub fn crash(&mut self, dir: &Path, crash: CrashKind, random: &mut impl Rng) {
+        let mut paths: Vec<_> = self
             .0
             .keys()
             .filter(|path| path.starts_with(dir))
             .cloned()
             .collect();
-        below.sort();
-        for path in below {
+        paths.sort();
+        for path in paths {
             let Some(volume) = self.0.get_mut(&path) else {
                 continue;
             };
-            let left = volume.lock().after(crash, random);
-            *volume = Arc::new(Mutex::new(left));
+            let recovered = volume.lock().after_crash(crash, random);
+            *volume = Arc::new(Mutex::new(recovered));
         }
     }
 
-    /// The disks below `dir` are replaced by empty ones.
+    /// Replaces the volumes under `dir` with empty ones.
     pub fn wipe(&mut self, dir: &Path) {
         self.0.retain(|path, _| !path.starts_with(dir));
     }
 }
 
 impl Volume {
-    /// The rows of a keyspace now.
+    /// Returns the current rows of a keyspace.
     pub fn rows(&self, keyspace: &str) -> Rows {
-        self.now.get(keyspace).cloned().unwrap_or_default()
+        self.current.get(keyspace).cloned().unwrap_or_default()
     }
 
-    /// The number that the next batch will have.
+    /// Returns the sequence number of the next batch.
     pub fn seqno(&self) -> u64 {
         self.seqno
     }
 
-    /// How often it was synced.
+    /// Returns the number of syncs so far.
     pub fn syncs(&self) -> u64 {
         self.syncs
     }
 
-    /// Writes a batch, which is not synced.
-    pub fn commit(&mut self, batch: Vec<Change>) {
-        apply(&mut self.now, &batch);
+    /// Writes a batch without syncing it.
+    pub fn commit(&mut self, batch: Vec<RowChange>) {
+        apply(&mut self.current, &batch);
         self.unsynced.push(batch);
         self.seqno += 1;
     }
 
-    /// Gives what was written to the operating system.
+    /// Passes all written batches to the operating system, so that they survive a process crash.
     pub fn flush(&mut self) {
         self.flushed = self.unsynced.len();
     }
 
-    /// Makes what was written last.
+    /// Makes all written batches durable.
     pub fn sync(&mut self) {
-        // Not a copy of all: what shares its rows with a copy is copied whole by the next change.
+        // Replay the batches instead of cloning `current`: shared rows would be copied in full by
+        // the next write.
         for batch in self.unsynced.drain(..) {
             apply(&mut self.synced, &batch);
         }
@@ -116,34 +120,35 @@ impl Volume {
         self.syncs += 1;
     }
 
-    /// The keyspace's tables are written anew without the rows from `first` to `last`, and no crash brings those back. Batches that are not
-    /// synced may still have them, as a journal has.
-    pub fn forget(&mut self, keyspace: &str, first: &[u8], last: &[u8]) {
-        for keyspaces in [&mut self.now, &mut self.synced] {
+    /// Simulates rewriting the keyspace's SSTs without the rows from `first` to `last`, inclusive.
+    /// The removal survives any crash, but unsynced batches may still contain those rows, as a WAL
+    /// would.
+    pub fn drop_range(&mut self, keyspace: &str, first: &[u8], last: &[u8]) {
+        for keyspaces in [&mut self.current, &mut self.synced] {
             let Some(rows) = keyspaces.get_mut(keyspace) else {
                 continue;
             };
-            let found = rows.range::<[u8], _>((Included(first), Included(last)));
-            let gone: Vec<Bytes> = found.map(|(key, _)| key.clone()).collect();
-            for key in gone {
+            let rows_in_range = rows.range::<[u8], _>((Included(first), Included(last)));
+            let removed_keys: Vec<Bytes> = rows_in_range.map(|(key, _)| key.clone()).collect();
+            for key in removed_keys {
                 Arc::make_mut(rows).remove(&key);
             }
         }
     }
 
-    fn after(&self, crash: Crash, random: &mut impl Rng) -> Self {
-        let least = match crash {
-            Crash::Process => self.flushed,
-            Crash::Power => 0,
+    fn after_crash(&self, crash: CrashKind, random: &mut impl Rng) -> Self {
+        let min_kept = match crash {
+            CrashKind::Process => self.flushed,
+            CrashKind::PowerLoss => 0,
         };
-        let kept = random.random_range(least..=self.unsynced.len());
-        let mut left = self.synced.clone();
+        let kept = random.random_range(min_kept..=self.unsynced.len());
+        let mut recovered = self.synced.clone();
         for batch in &self.unsynced[..kept] {
-            apply(&mut left, batch);
+            apply(&mut recovered, batch);
         }
         Self {
-            now: left.clone(),
-            synced: left,
+            current: recovered.clone(),
+            synced: recovered,
             unsynced: Vec::new(),
             flushed: 0,
             seqno: self.seqno,
@@ -152,7 +157,7 @@ impl Volume {
     }
 }
 
-fn apply(keyspaces: &mut Keyspaces, batch: &[Change]) {
+fn apply(keyspaces: &mut Keyspaces, batch: &[RowChange]) {
     for (keyspace, key, value) in batch {
         let rows = Arc::make_mut(keyspaces.entry(keyspace.clone()).or_default());
         match value {
@@ -169,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    fn put(key: &'static str) -> Vec<Change> {
+    fn put(key: &'static str) -> Vec<RowChange> {
         vec![("rows".to_owned(), Bytes::from(key), Some(Bytes::from(key)))]
     }
 
@@ -178,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() {
+    fn power_loss_keeps_synced_batches_and_a_prefix() {
         let mut volume = Volume::default();
         volume.commit(put("a"));
         volume.sync();
@@ -189,26 +194,26 @@ mod tests {
         let mut seen = BTreeMap::new();
         for _ in 0..100 {
             *seen
-                .entry(keys(&volume.after(Crash::Power, &mut random)))
+                .entry(keys(&volume.after_crash(CrashKind::PowerLoss, &mut random)))
                 .or_insert(0) += 1;
         }
         let all: Vec<_> = seen.into_keys().collect();
         assert_eq!(all, [vec!["a"], vec!["a", "b"], vec!["a", "b", "c"]]);
         for _ in 0..100 {
-            assert!(keys(&volume.after(Crash::Process, &mut random)).len() >= 2);
+            assert!(keys(&volume.after_crash(CrashKind::Process, &mut random)).len() >= 2);
         }
     }
 
     #[test]
-    fn what_tables_leave_out_is_gone_after_a_power_cut_too() {
+    fn dropped_range_stays_dropped_after_power_loss() {
         let mut volume = Volume::default();
         for key in ["a", "b", "c", "d"] {
             volume.commit(put(key));
         }
         volume.sync();
-        volume.forget("rows", b"b", b"c");
+        volume.drop_range("rows", b"b", b"c");
         assert_eq!(keys(&volume), ["a", "d"]);
-        let left = volume.after(Crash::Power, &mut StdRng::seed_from_u64(1));
-        assert_eq!(keys(&left), ["a", "d"]);
+        let recovered = volume.after_crash(CrashKind::PowerLoss, &mut StdRng::seed_from_u64(1));
+        assert_eq!(keys(&recovered), ["a", "d"]);
     }
 }

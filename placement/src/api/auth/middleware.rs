@@ -1,15 +1,17 @@
-//! Who may use the admin API: each request is checked here once, before its handler.
+//! Authentication and authorization middleware of the admin API. Each request is checked once,
+//! before its handler.
 //!
-//! | request | needs |
+//! | Request | Requires |
 //! |---|---|
-//! | `/health`, `/ready`, `/metrics`, `/openapi.json`, the console's own files | nothing: there are no keys in them |
-//! | `/v1/session` | nothing: it says who asks, and lets people in |
-//! | `/router/…` | nothing here: it goes to a router with its token, and the router decides |
-//! | other GET, `POST /v1/plan` | reading all keys, since bounds of ranges are keys |
-//! | everything else, and `/v1/tokens` in any way | an admin |
+//! | `/health`, `/ready`, `/metrics`, `/openapi.json`, console files | nothing: they contain no keys |
+//! | `/v1/session` | nothing: it identifies the caller and handles login |
+//! | `/router/…` | nothing here: the router authorizes the forwarded token |
+//! | other GET, `POST /v1/plan` | read access to all keys, because range bounds are keys |
+//! | everything else, and any request to `/v1/tokens` | admin |
 //!
-//! A member that does not lead checks, and hands the request on; the leading one checks again. A certificate can't be handed
-//! on, so the member says in a header whom it has seen, and is believed if it shows a placement member's certificate itself.
+//! A follower checks a request before forwarding it, and the leader checks it again. A client
+//! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
+//! leader trusts that header only from a peer with a placement member's certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,68 +23,77 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::Rules;
+use holdfast_common::proto::access::AccessRules;
 use holdfast_common::rpc::Role;
-use holdfast_common::security::acl::{Action, Denied, Principal, Table, Target};
-use holdfast_common::security::tls::{Identity, Kind, Remote};
+use holdfast_common::security::acl::{
+    AccessAction, AccessDenied, AccessTable, AccessTarget, Principal,
+};
+use holdfast_common::security::tls::{CertIdentity, IdentityKind, RemotePeer};
 use holdfast_common::types::key::Span;
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::session::Held;
-use crate::api::Admin;
+use super::session::SessionKey;
+use crate::api::AdminState;
 use crate::api::problem::Problem;
 
-/// Whom a member has seen that hands a request on.
-const SEEN: HeaderName = HeaderName::from_static("x-holdfast-identity");
+/// Carries the client's certificate identity in a forwarded request.
+const IDENTITY_HEADER: HeaderName = HeaderName::from_static("x-holdfast-identity");
 
-/// A request with a token that this member has not heard of: it may have been made a moment ago. The leading member decides,
-/// and nobody else may act on it.
+/// Marks a request whose token is unknown to this follower, possibly because it was just created.
+/// The request may only be forwarded to the leader, which decides.
 #[derive(Clone, Copy)]
-pub(crate) struct Unvouched;
+pub(crate) struct UnverifiedToken;
 
-/// How often a stream asks whether its reader may still read it.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Interval at which an event stream rechecks its client's permission.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The rules as of their last change, ready to be asked.
+/// Caches the access table for the current version of the rules.
 #[derive(Default)]
-pub(crate) struct Guard {
-    demanded: bool,
-    table: Mutex<Option<(u64, Arc<Table>)>>,
+pub(crate) struct Authorizer {
+    always_required: bool,
+    table: Mutex<Option<(u64, Arc<AccessTable>)>>,
 }
 
-impl Guard {
-    /// One that asks for credentials even before the rules do, if `demanded`.
-    pub(crate) fn new(demanded: bool) -> Self {
+impl Authorizer {
+    /// Creates an authorizer. With `always_required`, it requires credentials even if the rules do
+    /// not.
+    pub(crate) fn new(always_required: bool) -> Self {
         Self {
-            demanded,
+            always_required,
             table: Mutex::default(),
         }
     }
 }
 
-impl Admin {
-    /// Whether this member leads.
-    pub(crate) fn leads(&self) -> bool {
-        self.member.get().is_some_and(|member| member.lead().is_ok())
+impl AdminState {
+    /// Returns true if this member is the leader.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.member
+            .get()
+            .is_some_and(|member| member.leader_state().is_ok())
     }
 
-    /// Whether the rules let in everybody, as far as this member knows. Routers go by them alone, whatever is demanded here.
-    pub(crate) fn is_open(&self) -> bool {
+    /// Returns true if this member's copy of the rules requires no credentials. Ignores the local
+    /// override, because routers follow only the rules.
+    pub(crate) fn is_auth_disabled(&self) -> bool {
         let member = self.member.get();
-        member.is_none_or(|member| !member.group.shared().state().access.rules.required)
+        member.is_none_or(|member| !member.group.shared().state().access.rules.auth_required)
     }
 
-    /// What this member knows of who may do what.
-    pub(crate) fn table(&self) -> Arc<Table> {
-        let state = self.member.get().map(|member| member.group.shared().state());
-        let none = Rules::default();
-        let rules = state.as_ref().map_or(&none, |state| &state.access.rules);
-        let mut table = self.guard.table.lock();
+    /// Returns the access table for this member's current rules.
+    pub(crate) fn access_table(&self) -> Arc<AccessTable> {
+        let state = self
+            .member
+            .get()
+            .map(|member| member.group.shared().state());
+        let empty = AccessRules::default();
+        let rules = state.as_ref().map_or(&empty, |state| &state.access.rules);
+        let mut table = self.authorizer.table.lock();
         match &*table {
             Some((version, table)) if *version == rules.version => table.clone(),
             _ => {
-                let fresh = Arc::new(Table::new(rules, self.guard.demanded));
+                let fresh = Arc::new(AccessTable::new(rules, self.authorizer.always_required));
                 *table = Some((rules.version, fresh.clone()));
                 fresh
             }
@@ -90,58 +101,66 @@ impl Admin {
     }
 }
 
-/// What a request needs; none when anyone may make it.
-fn needed(method: &Method, path: &str) -> Option<Action> {
+/// Returns the permission that a request requires, or `None` if it is public.
+fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     let is_api = path.starts_with("/v1/") || path.starts_with("/api/");
     match path {
         _ if !is_api => None,
         "/v1/session" => None,
-        path if path.starts_with("/v1/tokens") || path.starts_with("/api/") => Some(Action::Administer),
-        "/v1/plan" => Some(Action::Read),
-        _ if method.is_safe() => Some(Action::Read),
-        _ => Some(Action::Administer),
+        path if path.starts_with("/v1/tokens") || path.starts_with("/api/") => {
+            Some(AccessAction::Administer)
+        }
+        "/v1/plan" => Some(AccessAction::Read),
+        _ if method.is_safe() => Some(AccessAction::Read),
+        _ => Some(AccessAction::Administer),
     }
 }
 
-/// Lets a request through to its handler, or not.
-pub(crate) async fn check(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
+/// Middleware that authenticates and authorizes a request.
+pub(crate) async fn authorize(
+    State(admin): State<AdminState>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let remote = remote(&request);
-    let identity = seen(request.headers(), remote.identity.as_ref());
-    request.headers_mut().remove(SEEN);
-    let Some(action) = needed(request.method(), request.uri().path()) else {
+    let identity = effective_identity(request.headers(), remote.identity.as_ref());
+    request.headers_mut().remove(IDENTITY_HEADER);
+    let Some(action) = required_action(request.method(), request.uri().path()) else {
         return next.run(request).await;
     };
-    let table = admin.table();
+    let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
-    let admitted = table.admit(header, identity.as_ref(), clock::wall_ms());
-    let verdict = admitted.and_then(|principal| {
+    let authenticated = table.authenticate(header, identity.as_ref(), clock::wall_ms());
+    let result = authenticated.and_then(|principal| {
         let everything = Span::everything();
         let target = match action {
-            Action::Administer => Target::Cluster,
-            _ => Target::Span(&everything),
+            AccessAction::Administer => AccessTarget::Cluster,
+            _ => AccessTarget::Span(&everything),
         };
-        let permitted = principal.permits(action, target);
+        let permitted = principal.authorize(action, target);
         if let Err(denied) = permitted {
             audit(&request, &remote, &principal.to_string(), Err(denied));
         }
         permitted.map(|()| principal)
     });
-    match verdict {
+    match result {
         Ok(principal) => {
-            if action == Action::Administer || !request.method().is_safe() {
+            if action == AccessAction::Administer || !request.method().is_safe() {
                 audit(&request, &remote, &principal.to_string(), Ok(()));
             }
             if let Some(value) =
                 identity.and_then(|identity| HeaderValue::from_str(&identity.to_string()).ok())
             {
-                request.headers_mut().insert(SEEN, value);
+                request.headers_mut().insert(IDENTITY_HEADER, value);
             }
-            let held = request.extensions().get::<Held>().copied();
-            while_permitted(next.run(request).await, admin, (principal, held))
+            let session_key = request.extensions().get::<SessionKey>().copied();
+            while_permitted(next.run(request).await, admin, (principal, session_key))
         }
-        Err(Denied::Unknown) if request.uri().path().starts_with("/v1/") && !admin.leads() => {
-            request.extensions_mut().insert(Unvouched);
+        Err(AccessDenied::Unknown)
+            if request.uri().path().starts_with("/v1/") && !admin.is_leader() =>
+        {
+            request.extensions_mut().insert(UnverifiedToken);
             next.run(request).await
         }
         Err(denied) => {
@@ -153,55 +172,78 @@ pub(crate) async fn check(State(admin): State<Admin>, mut request: Request, next
     }
 }
 
-/// Who is at the other end of a request's connection.
-pub(crate) fn remote(request: &Request) -> Remote {
-    let remote = request.extensions().get::<ConnectInfo<Remote>>();
-    let nobody = || Remote {
+/// Returns the peer address and certificate identity of the request's connection.
+pub(crate) fn remote(request: &Request) -> RemotePeer {
+    let remote = request.extensions().get::<ConnectInfo<RemotePeer>>();
+    let unknown = || RemotePeer {
         addr: None,
         identity: None,
     };
-    remote.map_or_else(nobody, |ConnectInfo(remote)| remote.clone())
+    remote.map_or_else(unknown, |ConnectInfo(remote)| remote.clone())
 }
 
-/// Whose certificate counts: that of the connection, or the one that a placement member says it has seen.
-fn seen(headers: &HeaderMap, of_connection: Option<&Identity>) -> Option<Identity> {
-    let identity = of_connection?;
-    let told = headers
-        .get(SEEN)
-        .and_then(|value| value.to_str().ok()?.parse::<Identity>().ok());
-    match (identity.kind, told) {
-        (Kind::Node(Role::Placement), Some(told)) if told.cluster == identity.cluster => Some(told),
+/// Returns the identity to authorize: the connection's own, or the one forwarded by a placement
+/// member.
+fn effective_identity(
+    headers: &HeaderMap,
+    peer_identity: Option<&CertIdentity>,
+) -> Option<CertIdentity> {
+    let identity = peer_identity?;
+    let forwarded = headers
+        .get(IDENTITY_HEADER)
+        .and_then(|value| value.to_str().ok()?.parse::<CertIdentity>().ok());
+    match (identity.kind, forwarded) {
+        (IdentityKind::Node(Role::Placement), Some(forwarded))
+            if forwarded.cluster == identity.cluster =>
+        {
+            Some(forwarded)
+        }
         _ => Some(identity.clone()),
     }
 }
 
-/// Ends a stream whose reader may not read it any more.
+/// Ends an event stream once its client's credential or session is no longer valid.
 fn while_permitted(
     response: Response,
-    admin: Admin,
-    (principal, held): (Principal, Option<Held>),
+    admin: AdminState,
+    (principal, session_key): (Principal, Option<SessionKey>),
 ) -> Response {
-    let says = response.headers().get(header::CONTENT_TYPE);
-    if says.is_none_or(|says| says != "text/event-stream") {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if content_type.is_none_or(|content_type| content_type != "text/event-stream") {
         return response;
     }
     let ended = async move {
-        let mut looks = clock::every(LOOK_AGAIN);
-        let logged_in = || held.is_none_or(|held| admin.sessions.is_open(held, clock::now()));
-        while logged_in() && admin.table().reconsider(&principal, clock::wall_ms()).is_ok() {
-            looks.tick().await;
+        let mut ticks = clock::every(RECHECK_INTERVAL);
+        let logged_in = || {
+            session_key.is_none_or(|session_key| admin.sessions.is_open(session_key, clock::now()))
+        };
+        while logged_in()
+            && admin
+                .access_table()
+                .revalidate(&principal, clock::wall_ms())
+                .is_ok()
+        {
+            ticks.tick().await;
         }
     };
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(Box::pin(ended))))
 }
 
-/// One line for each change and each refusal: never a token, and of the path no query, where keys may stand.
-pub(crate) fn audit(request: &Request, remote: &Remote, principal: &str, verdict: Result<(), Denied>) {
-    let decision = verdict.err().map_or("allowed", Denied::as_str);
+/// Writes the audit log line for a change or a denial. Never logs tokens, or the query string,
+/// which may contain keys.
+pub(crate) fn audit(
+    request: &Request,
+    remote: &RemotePeer,
+    principal: &str,
+    result: Result<(), AccessDenied>,
+) {
+    let decision = result.err().map_or("allowed", AccessDenied::as_str);
     counter!("holdfast_access_decisions_total", "decision" => decision).increment(1);
     let from = remote.addr.map(|addr| addr.to_string()).unwrap_or_default();
     let request_id = request.headers().get(crate::api::REQUEST_ID);
-    let request_id = request_id.and_then(|id| id.to_str().ok()).unwrap_or_default();
+    let request_id = request_id
+        .and_then(|id| id.to_str().ok())
+        .unwrap_or_default();
     tracing::info!(
         target: "audit",
         principal,
@@ -221,9 +263,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_to_be_harmless_needs_an_admin() {
-        let get = |path| needed(&Method::GET, path);
-        let post = |path| needed(&Method::POST, path);
+    fn requests_need_an_admin_unless_known_to_be_safe() {
+        let get = |path| required_action(&Method::GET, path);
+        let post = |path| required_action(&Method::POST, path);
         for path in [
             "/health",
             "/ready",
@@ -244,26 +286,37 @@ mod tests {
             "/v1/config",
             "/v1/made-later",
         ] {
-            assert_eq!(get(path), Some(Action::Read), "{path}");
-            assert_eq!(post(path), Some(Action::Administer), "{path}");
+            assert_eq!(get(path), Some(AccessAction::Read), "{path}");
+            assert_eq!(post(path), Some(AccessAction::Administer), "{path}");
         }
-        assert_eq!(post("/v1/plan"), Some(Action::Read));
+        assert_eq!(post("/v1/plan"), Some(AccessAction::Read));
         for path in ["/v1/tokens", "/v1/tokens/7", "/api/control/nodes"] {
-            assert_eq!(get(path), Some(Action::Administer), "{path}");
+            assert_eq!(get(path), Some(AccessAction::Administer), "{path}");
         }
     }
 
     #[test]
-    fn only_a_placement_member_is_believed_about_whom_it_has_seen() {
-        let identity = |kind, name| Identity::new(ClusterId(7), kind, name).expect("a name");
-        let admin = identity(Kind::Node(Role::Admin), "ops");
+    fn only_placement_members_can_forward_an_identity() {
+        let identity =
+            |kind, name| CertIdentity::new(ClusterId(7), kind, name).expect("valid name");
+        let admin = identity(IdentityKind::Node(Role::Admin), "ops");
         let mut headers = HeaderMap::new();
-        headers.insert(SEEN, HeaderValue::from_str(&admin.to_string()).expect("a header"));
-        let whose = |kind| seen(&headers, Some(&identity(kind, "x")));
-        assert_eq!(whose(Kind::Node(Role::Placement)), Some(admin.clone()));
-        for kind in [Kind::Client, Kind::Node(Role::Router), Kind::Node(Role::Store)] {
-            assert_eq!(whose(kind), Some(identity(kind, "x")));
+        headers.insert(
+            IDENTITY_HEADER,
+            HeaderValue::from_str(&admin.to_string()).expect("valid header value"),
+        );
+        let identity_via = |kind| effective_identity(&headers, Some(&identity(kind, "x")));
+        assert_eq!(
+            identity_via(IdentityKind::Node(Role::Placement)),
+            Some(admin.clone())
+        );
+        for kind in [
+            IdentityKind::Client,
+            IdentityKind::Node(Role::Router),
+            IdentityKind::Node(Role::Store),
+        ] {
+            assert_eq!(identity_via(kind), Some(identity(kind, "x")));
         }
-        assert_eq!(seen(&headers, None), None);
+        assert_eq!(effective_identity(&headers, None), None);
     }
 }

@@ -1,441 +1,537 @@
-//! What the admin API takes and answers, an entry an operation.
+//! Table of the admin API's operations, with their parameters and responses.
 
 use utoipa::openapi::path::HttpMethod;
 
-/// A member of a body, or a parameter of a query.
-pub(super) type Member = (&'static str, Kind, &'static str);
+/// A body property or query parameter: name, type and description.
+pub(super) type Field = (&'static str, FieldType, &'static str);
 
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
-    Text,
-    Number,
-    Flag,
+pub(super) enum FieldType {
+    String,
+    Integer,
+    Boolean,
     Object,
-    Texts,
-    Numbers,
+    StringArray,
+    IntegerArray,
 }
 
-/// An operation of the API.
-pub(super) struct Entry {
+/// One API operation.
+pub(super) struct Endpoint {
     pub(super) method: HttpMethod,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
-    pub(super) query: &'static [Member],
-    pub(super) body: &'static [Member],
-    /// A body that makes sense.
+    pub(super) query: &'static [Field],
+    pub(super) body: &'static [Field],
+    /// A valid example body.
     pub(super) example: &'static str,
-    pub(super) answers: &'static [(u16, &'static str)],
+    pub(super) responses: &'static [(u16, &'static str)],
     pub(super) problems: &'static [u16],
 }
 
-const WAIT: Member = (
+const WAIT: Field = (
     "wait",
-    Kind::Flag,
-    "Answer when the change has ended, at most after a minute",
+    FieldType::Boolean,
+    "Wait for the change to finish before responding, for up to an hour",
 );
-const DRY_RUN: Member = ("dry_run", Kind::Flag, "Only say what it would take");
-const LIMIT: Member = ("limit", Kind::Number, "Most items");
-const CURSOR: Member = ("cursor", Kind::Text, "Where an earlier list ended");
-const LOST: &[Member] = &[
-    ("lost_stores", Kind::Numbers, "The stores that are gone for good"),
+const DRY_RUN: Field = (
+    "dry_run",
+    FieldType::Boolean,
+    "Return the plan without applying it",
+);
+const LIMIT: Field = (
+    "limit",
+    FieldType::Integer,
+    "Maximum number of items to return",
+);
+const CURSOR: Field = (
+    "cursor",
+    FieldType::String,
+    "`next_cursor` from the previous page",
+);
+const RECOVER_BODY: &[Field] = &[
+    (
+        "lost_stores",
+        FieldType::IntegerArray,
+        "IDs of the stores that are permanently lost",
+    ),
     (
         "create_empty",
-        Kind::Flag,
-        "Begin a range anew of which no replica is left, with nothing in it",
+        FieldType::Boolean,
+        "Recreate ranges that have no surviving replica as empty ranges",
     ),
 ];
 
-const CHANGED: &[(u16, &str)] = &[
-    (200, "How the change ended"),
-    (202, "The change was planned; the operator"),
+const OPERATOR_RESPONSES: &[(u16, &str)] = &[
+    (200, "The change has ended; the body has its final state"),
+    (202, "The change was accepted; the body is its operator"),
 ];
-const SHOWN: &[(u16, &str)] = &[(200, "As it is")];
-const LISTED: &[(u16, &str)] = &[(200, "A page: items, and next_cursor or null")];
+const OBJECT_RESPONSES: &[(u16, &str)] = &[(200, "The current state")];
+const PAGE_RESPONSES: &[(u16, &str)] = &[(
+    200,
+    "A page of `items`, with `next_cursor` (null on the last page)",
+)];
 
-const READING: &[u16] = &[400, 401, 403, 503, 504];
-const FINDING: &[u16] = &[400, 401, 403, 404, 503, 504];
-const CHANGING: &[u16] = &[400, 401, 403, 404, 409, 413, 429, 503, 504];
+const READ_ERRORS: &[u16] = &[400, 401, 403, 503, 504];
+const LOOKUP_ERRORS: &[u16] = &[400, 401, 403, 404, 503, 504];
+const MUTATION_ERRORS: &[u16] = &[400, 401, 403, 404, 409, 413, 429, 503, 504];
 
-const fn get(path: &'static str, summary: &'static str) -> Entry {
-    Entry {
+const fn get(path: &'static str, summary: &'static str) -> Endpoint {
+    Endpoint {
         method: HttpMethod::Get,
         path,
         summary,
         query: &[],
         body: &[],
         example: "",
-        answers: SHOWN,
-        problems: READING,
+        responses: OBJECT_RESPONSES,
+        problems: READ_ERRORS,
     }
 }
 
-const fn list(path: &'static str, summary: &'static str) -> Entry {
-    Entry {
+const fn list(path: &'static str, summary: &'static str) -> Endpoint {
+    Endpoint {
         query: &[LIMIT, CURSOR],
-        answers: LISTED,
+        responses: PAGE_RESPONSES,
         ..get(path, summary)
     }
 }
 
-const fn find(path: &'static str, summary: &'static str) -> Entry {
-    Entry {
-        problems: FINDING,
+const fn lookup(path: &'static str, summary: &'static str) -> Endpoint {
+    Endpoint {
+        problems: LOOKUP_ERRORS,
         ..get(path, summary)
     }
 }
 
-const fn change(path: &'static str, summary: &'static str, body: &'static [Member]) -> Entry {
-    Entry {
+const fn mutation(path: &'static str, summary: &'static str, body: &'static [Field]) -> Endpoint {
+    Endpoint {
         method: HttpMethod::Post,
         query: &[WAIT],
         body,
-        answers: CHANGED,
-        problems: CHANGING,
+        responses: OPERATOR_RESPONSES,
+        problems: MUTATION_ERRORS,
         ..get(path, summary)
     }
 }
 
-const fn own(path: &'static str, summary: &'static str) -> Entry {
-    Entry {
+const fn local(path: &'static str, summary: &'static str) -> Endpoint {
+    Endpoint {
         problems: &[],
         ..get(path, summary)
     }
 }
 
-const fn control(path: &'static str, summary: &'static str) -> Entry {
-    Entry {
+const fn control(path: &'static str, summary: &'static str) -> Endpoint {
+    Endpoint {
         method: HttpMethod::Post,
         problems: &[400, 401, 403, 404, 409, 503, 504],
         ..get(path, summary)
     }
 }
 
-/// Every operation, in the order in which one meets them.
-pub(super) const TABLE: &[Entry] = &[
+/// All operations, in documentation order.
+pub(super) const ENDPOINTS: &[Endpoint] = &[
     get(
         "/v1/cluster",
-        "The cluster: members, leader, health and the reasons for it, counts",
+        "Get cluster status: members, leader, health with reasons, and counts",
     ),
-    Entry {
-        answers: &[(
+    Endpoint {
+        responses: &[(
             200,
-            "Server-sent events: `state` tells everything at first and then what is new, in parts while `more` is true; \
-             `figures` are samples of traffic and latency; `beat` says that nothing has changed",
+            "Server-sent events. `state` carries the full state first and then changes, in parts \
+             while `more` is true; `stats` carries traffic and latency samples; `beat` is a \
+             keepalive",
         )],
-        ..get("/v1/live", "The cluster as it changes")
+        ..get("/v1/live", "Stream cluster changes")
     },
-    Entry {
+    Endpoint {
         example: r#"{"to": "p2"}"#,
-        ..change(
+        ..mutation(
             "/v1/placement/transfer-leader",
-            "Hand the lead of the placement driver over",
-            &[("to", Kind::Text, "The member's name")],
+            "Transfer placement leadership to another member",
+            &[("to", FieldType::String, "Name of the member")],
         )
     },
-    Entry {
+    Endpoint {
         query: &[],
-        answers: &[(200, "All members, in the order in which each is to name them")],
+        responses: &[(200, "All members, in the order to use for `--members`")],
         example: r#"{"members": ["p2=10.0.0.12:7450", "p3=10.0.0.13:7450"]}"#,
-        ..change(
+        ..mutation(
             "/v1/placement/add",
-            "Let more members join the placement driver",
+            "Add placement members",
             &[(
                 "members",
-                Kind::Texts,
-                "NAME=RPC of each; there must be 1, 3 or 5 with them",
+                FieldType::StringArray,
+                "New members as NAME=RPC; the resulting total must be 1, 3 or 5",
             )],
         )
     },
-    Entry {
+    Endpoint {
         query: &[],
-        answers: SHOWN,
+        responses: OBJECT_RESPONSES,
         example: r#"{"name": "p2"}"#,
-        ..change(
+        ..mutation(
             "/v1/placement/remove",
-            "Remove a member of the placement driver",
-            &[("name", Kind::Text, "The member's name")],
+            "Remove a placement member",
+            &[("name", FieldType::String, "Name of the member")],
         )
     },
-    list("/v1/stores", "The stores"),
-    find("/v1/stores/{id}", "One store"),
-    Entry {
+    list("/v1/stores", "List stores"),
+    lookup("/v1/stores/{id}", "Get a store"),
+    Endpoint {
         query: &[WAIT, DRY_RUN],
-        ..change(
+        ..mutation(
             "/v1/stores/{id}/drain",
-            "Move every leadership away from a store",
+            "Drain a store: transfer all of its leaders away",
             &[],
         )
     },
-    Entry {
+    Endpoint {
         query: &[WAIT, DRY_RUN],
-        ..change(
+        ..mutation(
             "/v1/stores/{id}/decommission",
-            "Move everything away from a store, for good",
+            "Decommission a store: move all replicas away and remove it permanently",
             &[],
         )
     },
-    Entry {
+    Endpoint {
         query: &[WAIT, DRY_RUN],
-        ..change("/v1/stores/{id}/resume", "Take a store back into service", &[])
+        ..mutation("/v1/stores/{id}/resume", "Return a store to service", &[])
     },
-    Entry {
+    Endpoint {
         query: &[],
-        answers: &[(
+        responses: &[(
             200,
-            "Every move, the bytes, the time, the rules that would be broken, and the stores that can't leave",
+            "The planned moves, bytes to copy, estimated time, rule violations, and stores that \
+             cannot be removed",
         )],
         example: r#"{"add_stores": 1, "remove_stores": [2]}"#,
-        ..change(
+        ..mutation(
             "/v1/plan",
-            "What would happen if stores came, left or failed",
+            "Simulate adding, removing or losing stores",
             &[
-                ("add_stores", Kind::Number, "How many stores come"),
-                ("labels", Kind::Object, "Their labels"),
-                ("remove_stores", Kind::Numbers, "Stores that are decommissioned"),
+                ("add_stores", FieldType::Integer, "Number of stores to add"),
+                ("labels", FieldType::Object, "Labels of the added stores"),
+                (
+                    "remove_stores",
+                    FieldType::IntegerArray,
+                    "IDs of the stores to decommission",
+                ),
                 (
                     "fail",
-                    Kind::Texts,
-                    "What fails: `store=3`, or a label such as `zone=b`",
+                    FieldType::StringArray,
+                    "Stores to fail: `store=3`, or a label such as `zone=b`",
                 ),
-                ("bytes_per_second", Kind::Number, "How fast a move copies"),
+                (
+                    "bytes_per_second",
+                    FieldType::Integer,
+                    "Copy rate of replica moves",
+                ),
             ],
         )
     },
-    Entry {
+    Endpoint {
         query: &[
-            ("key", Kind::Text, "Only the range that holds this key"),
-            ("start", Kind::Text, "From the range that holds this key on"),
+            (
+                "key",
+                FieldType::String,
+                "Return only the range that contains this key",
+            ),
+            (
+                "start",
+                FieldType::String,
+                "Start at the range that contains this key",
+            ),
             LIMIT,
             CURSOR,
         ],
-        ..list("/v1/ranges", "The ranges in order of their keys")
+        ..list("/v1/ranges", "List ranges in key order")
     },
-    find("/v1/ranges/{id}", "One range"),
-    Entry {
+    lookup("/v1/ranges/{id}", "Get a range"),
+    Endpoint {
         example: r#"{"key": "m"}"#,
-        ..change(
+        ..mutation(
             "/v1/ranges/split",
-            "Split a range at a key, or in the middle of its data; or ranges at many keys",
+            "Split a range at a key or at the middle of its data, or presplit at many keys",
             &[
-                ("key", Kind::Text, "The key at which the right part begins"),
-                ("key_base64", Kind::Text, "The same, when it is not UTF-8"),
-                ("range_id", Kind::Number, "The range to split in the middle"),
-                ("keys", Kind::Texts, "Many keys; the answer is a job"),
-                ("keys_base64", Kind::Texts, "The same, when they are not UTF-8"),
+                ("key", FieldType::String, "Start key of the right half"),
+                (
+                    "key_base64",
+                    FieldType::String,
+                    "`key` in base64, for keys that are not UTF-8",
+                ),
+                (
+                    "range_id",
+                    FieldType::Integer,
+                    "Range to split at the middle of its data",
+                ),
+                (
+                    "keys",
+                    FieldType::StringArray,
+                    "Keys to presplit at; the response is a job",
+                ),
+                (
+                    "keys_base64",
+                    FieldType::StringArray,
+                    "`keys` in base64, for keys that are not UTF-8",
+                ),
                 (
                     "scatter",
-                    Kind::Flag,
-                    "Spread the parts over the stores, with many keys",
+                    FieldType::Boolean,
+                    "With `keys`, scatter the resulting ranges across stores",
                 ),
             ],
         )
     },
-    find("/v1/presplits/{id}", "How far a split at many keys is"),
-    Entry {
+    lookup("/v1/presplits/{id}", "Get the progress of a presplit job"),
+    Endpoint {
         example: r#"{"from_store": 1, "to_store": 4}"#,
-        ..change(
+        ..mutation(
             "/v1/ranges/{id}/move",
             "Move a replica",
             &[
-                ("from_store", Kind::Number, "The store that holds it"),
-                ("to_store", Kind::Number, "The store that is to hold it"),
+                ("from_store", FieldType::Integer, "Source store"),
+                ("to_store", FieldType::Integer, "Destination store"),
             ],
         )
     },
-    Entry {
+    Endpoint {
         example: r#"{"to_store": 2}"#,
-        ..change(
+        ..mutation(
             "/v1/ranges/{id}/transfer-leader",
-            "Hand the lead of a range over",
-            &[("to_store", Kind::Number, "The store that is to lead")],
+            "Transfer the leadership of a range",
+            &[("to_store", FieldType::Integer, "Store of the new leader")],
         )
     },
-    change(
+    mutation(
         "/v1/ranges/{id}/merge",
-        "Merge a range with its right neighbour",
+        "Merge a range with its right neighbor",
         &[],
     ),
-    change("/v1/ranges/{id}/scatter", "Spread the replicas of a range", &[]),
-    Entry {
+    mutation(
+        "/v1/ranges/{id}/scatter",
+        "Scatter the replicas of a range across stores",
+        &[],
+    ),
+    Endpoint {
         query: &[],
-        answers: &[(200, "What each replica holds, and whether that is the same")],
-        problems: FINDING,
-        ..change(
+        responses: &[(200, "The checksum of each replica, and whether they match")],
+        problems: LOOKUP_ERRORS,
+        ..mutation(
             "/v1/ranges/{id}/check",
-            "Compare the replicas of a range, at one entry of its log",
+            "Run a consistency check: compare the replicas of a range at the same log index",
             &[],
         )
     },
-    Entry {
+    Endpoint {
         query: &[WAIT, DRY_RUN],
         example: r#"{"lost_stores": [2, 3]}"#,
-        ..change(
+        ..mutation(
             "/v1/ranges/{id}/recover",
-            "Have a range that lost its majority go on with what survives",
-            LOST,
+            "Unsafe recovery: restart a range that lost its quorum from a surviving replica",
+            RECOVER_BODY,
         )
     },
-    Entry {
+    Endpoint {
         query: &[WAIT, DRY_RUN],
         example: r#"{"lost_stores": [2, 3]}"#,
-        ..change(
+        ..mutation(
             "/v1/recover",
-            "The same, for every range that lost its majority",
-            LOST,
+            "Unsafe recovery of every range that lost its quorum",
+            RECOVER_BODY,
         )
     },
-    list("/v1/operators", "The operators, under way and ended"),
-    find("/v1/operators/{id}", "One operator"),
-    Entry {
+    list(
+        "/v1/operators",
+        "List running and recently finished operators",
+    ),
+    lookup("/v1/operators/{id}", "Get an operator"),
+    Endpoint {
         method: HttpMethod::Delete,
-        ..change("/v1/operators/{id}", "Cancel an operator", &[])
+        ..mutation("/v1/operators/{id}", "Cancel an operator", &[])
     },
-    list("/v1/decisions", "What the schedulers did and rejected, and why"),
-    get("/v1/config", "The live settings"),
-    Entry {
+    list(
+        "/v1/decisions",
+        "List accepted and rejected scheduler decisions, with reasons",
+    ),
+    get("/v1/config", "Get the live settings"),
+    Endpoint {
         method: HttpMethod::Patch,
         query: &[],
-        answers: SHOWN,
+        responses: OBJECT_RESPONSES,
         example: r#"{"schedulers": {"balance": false}}"#,
-        ..change(
+        ..mutation(
             "/v1/config",
             "Change live settings",
             &[(
                 "schedulers",
-                Kind::Object,
-                "Which schedulers run; and any other setting of GET /v1/config",
+                FieldType::Object,
+                "Enables or disables schedulers. Any other setting from GET /v1/config is also \
+                 accepted",
             )],
         )
     },
-    Entry {
+    Endpoint {
         query: &[
             (
                 "metric",
-                Kind::Text,
+                FieldType::String,
                 "`reads`, `writes`, `read_bytes` or `written_bytes`",
             ),
             (
                 "from",
-                Kind::Number,
-                "Unix time, seconds; an hour before `to` if left out",
+                FieldType::Integer,
+                "Unix time in seconds; defaults to one hour before `to`",
             ),
-            ("to", Kind::Number, "Unix time, seconds; now if left out"),
+            (
+                "to",
+                FieldType::Integer,
+                "Unix time in seconds; defaults to now",
+            ),
         ],
-        ..get("/v1/heatmap", "Load by key range and time")
+        ..get("/v1/heatmap", "Get load by key range and time")
     },
-    get("/v1/tokens", "The credentials, without what proves them"),
-    Entry {
+    get("/v1/tokens", "List credentials, without their secrets"),
+    Endpoint {
         query: &[],
-        answers: &[(201, "The credential, and its token, which is shown here alone")],
+        responses: &[(
+            201,
+            "The credential and its token. The token is never shown again",
+        )],
         example: r#"{"name": "reports", "role": "read-only", "prefixes": ["orders/"], "ttl_seconds": 86400}"#,
-        ..change(
+        ..mutation(
             "/v1/tokens",
-            "Make a credential; the first closes the cluster to those without one",
+            "Create a credential. The first one enables authentication for the cluster",
             &[
-                ("name", Kind::Text, "For people, and for the audit log"),
-                ("role", Kind::Text, "`admin`, `read-write` or `read-only`"),
+                (
+                    "name",
+                    FieldType::String,
+                    "Display name, also used in the audit log",
+                ),
+                (
+                    "role",
+                    FieldType::String,
+                    "`admin`, `read-write` or `read-only`",
+                ),
                 (
                     "prefixes",
-                    Kind::Texts,
-                    "The keys that it is for; all, if left out",
+                    FieldType::StringArray,
+                    "Key prefixes that the credential can access; defaults to all keys",
                 ),
-                ("prefixes_base64", Kind::Texts, "Further ones, of any bytes"),
+                (
+                    "prefixes_base64",
+                    FieldType::StringArray,
+                    "Additional prefixes, in base64",
+                ),
                 (
                     "ttl_seconds",
-                    Kind::Number,
-                    "How long it is good; without end, if left out",
+                    FieldType::Integer,
+                    "Lifetime in seconds; by default the credential does not expire",
                 ),
                 (
                     "certificate",
-                    Kind::Text,
-                    "The name in a client certificate that proves it, in place of a token",
+                    FieldType::String,
+                    "Name in the client certificate that authenticates this credential instead of \
+                     a token",
                 ),
                 (
                     "limits",
-                    Kind::Object,
-                    "`requests_per_second`, `bytes_per_second`, `concurrent_requests`, at each router; 0 for none",
+                    FieldType::Object,
+                    "Per-router rate limits: `requests_per_second`, `bytes_per_second`, \
+                     `concurrent_requests`; 0 means unlimited",
                 ),
             ],
         )
     },
-    Entry {
+    Endpoint {
         method: HttpMethod::Delete,
         query: &[],
-        answers: &[(
+        responses: &[(
             204,
-            "It is revoked; every router that hears the placement driver knows within seconds",
+            "Revoked. Routers connected to the placement driver apply this within seconds",
         )],
-        ..change("/v1/tokens/{id}", "Revoke a credential", &[])
+        ..mutation("/v1/tokens/{id}", "Revoke a credential", &[])
     },
-    Entry {
+    Endpoint {
         problems: &[400, 503],
-        ..get("/v1/session", "Who asks, and what that one may do; for everybody")
+        ..get(
+            "/v1/session",
+            "Get the caller's identity and permissions; requires no credential",
+        )
     },
-    Entry {
+    Endpoint {
         query: &[],
-        answers: &[(200, "Who that is; the session's cookie comes with it")],
+        responses: &[(200, "The caller's identity; sets the session cookie")],
         example: r#"{"token": "hf_…"}"#,
         problems: &[400, 401, 403, 413, 503],
-        ..change(
+        ..mutation(
             "/v1/session",
-            "Begin a session of a browser; needs the header `x-holdfast-console`, as does everything that it changes",
+            "Start a browser session. This and every mutating request in the session need the \
+             `x-holdfast-console` header",
             &[(
                 "token",
-                Kind::Text,
-                "What it stands for: it ends when that is revoked",
+                FieldType::String,
+                "Token that the session stands for; revoking it ends the session",
             )],
         )
     },
-    Entry {
+    Endpoint {
         method: HttpMethod::Delete,
         query: &[],
-        answers: &[(204, "The session has ended, if there was one")],
+        responses: &[(204, "The session has ended, if there was one")],
         problems: &[400, 403, 503],
-        ..change("/v1/session", "End the session", &[])
+        ..mutation("/v1/session", "End the session", &[])
     },
-    get("/v1/auth", "Whether requests need a credential"),
-    Entry {
+    get("/v1/auth", "Get whether authentication is required"),
+    Endpoint {
         method: HttpMethod::Put,
         query: &[],
-        answers: SHOWN,
+        responses: OBJECT_RESPONSES,
         example: r#"{"required": true}"#,
-        ..change(
+        ..mutation(
             "/v1/auth",
-            "Set whether requests need a credential",
-            &[("required", Kind::Flag, "Whether they do")],
+            "Enable or disable authentication",
+            &[(
+                "required",
+                FieldType::Boolean,
+                "True if requests need a credential",
+            )],
         )
     },
-    Entry {
+    Endpoint {
         problems: &[401, 403, 404, 503, 504],
         ..get(
             "/api/control/nodes",
-            "The processes that a launcher runs; without one there is 404",
+            "List the launcher's processes; returns 404 without a launcher",
         )
     },
-    Entry {
-        body: &[("node_id", Kind::Text, "The store's name")],
+    Endpoint {
+        body: &[("node_id", FieldType::String, "Name of the store")],
         example: r#"{"node_id": "node5"}"#,
         ..control("/api/control/add", "Add a store to a launcher's cluster")
     },
     control("/api/control/start/{name}", "Start a process"),
-    control("/api/control/stop/{name}", "Stop a process in order"),
+    control("/api/control/stop/{name}", "Stop a process gracefully"),
     control(
         "/api/control/delete/{name}",
-        "Take a store off the cluster, stop it and remove its directory",
+        "Remove a store from the cluster, stop it and delete its directory",
     ),
-    Entry {
-        answers: &[(200, "Word for word what the router answered")],
+    Endpoint {
+        responses: &[(200, "The router's response, unchanged")],
         problems: &[404, 503, 504],
         ..get(
             "/router/{path}",
-            "Ask a router through this member, by any method",
+            "Proxy a request with any method to a router",
         )
     },
-    own("/health", "The process runs"),
-    Entry {
-        answers: &[(200, "It takes part"), (503, "It does not yet, and why")],
-        ..own("/ready", "Requests can be served")
+    local("/health", "Liveness check"),
+    Endpoint {
+        responses: &[
+            (200, "The member is ready"),
+            (503, "The member is not ready; the body has the reason"),
+        ],
+        ..local("/ready", "Readiness check")
     },
-    own("/metrics", "Every metric, for Prometheus"),
-    own("/openapi.json", "This document"),
+    local("/metrics", "Get Prometheus metrics"),
+    local("/openapi.json", "Get this document"),
 ];

@@ -1,37 +1,47 @@
-//! The OpenAPI document of the admin API, made from one table. It is served at `/openapi.json`, and lies in
-//! `docs/reference/api/placement.json`, which a test holds to be the same; another one holds that everything in it is routed.
+//! The OpenAPI document of the admin API, generated from one table and served at `/openapi.json`.
+//!
+//! One test checks that `docs/reference/api/placement.json` matches it, and another that every
+//! operation in it has a route.
 
 mod endpoints;
 
 use std::sync::LazyLock;
 
-use endpoints::{Entry, Kind, TABLE};
+use endpoints::{ENDPOINTS, Endpoint, FieldType};
 use utoipa::openapi::path::{Operation, OperationBuilder, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::Schema;
 use utoipa::openapi::{
-    ArrayBuilder, Components, ContentBuilder, InfoBuilder, ObjectBuilder, OpenApiBuilder, Paths, Ref,
-    Required, ResponseBuilder, Type,
+    ArrayBuilder, Components, ContentBuilder, InfoBuilder, ObjectBuilder, OpenApiBuilder, Paths,
+    Ref, Required, ResponseBuilder, Type,
 };
 
-/// The document.
+/// Returns the document as JSON.
 pub(super) fn document() -> &'static str {
-    static DOCUMENT: LazyLock<String> = LazyLock::new(written);
+    static DOCUMENT: LazyLock<String> = LazyLock::new(build_document);
     &DOCUMENT
 }
 
-fn written() -> String {
+fn build_document() -> String {
     let mut paths = Paths::new();
-    for entry in TABLE {
-        paths.add_path_operation(entry.path, vec![entry.method.clone()], operation(entry));
+    for endpoint in ENDPOINTS {
+        paths.add_path_operation(
+            endpoint.path,
+            vec![endpoint.method.clone()],
+            operation(endpoint),
+        );
     }
-    let about = "The placement driver of a Holdfast cluster: the admin API. Any member answers; one that does not lead hands the \
-                 request on. Errors are application/problem+json.";
-    let info = InfoBuilder::new().title("Holdfast administration").version("1");
+    let description = "Admin API of a Holdfast cluster's placement driver. Any member accepts \
+        requests; followers forward them to the leader. Errors are application/problem+json.";
+    let info = InfoBuilder::new()
+        .title("Holdfast administration")
+        .version("1");
     let mut components = Components::new();
-    components.schemas.insert("Problem".to_owned(), problem().into());
+    components
+        .schemas
+        .insert("Problem".to_owned(), problem_schema().into());
     let document = OpenApiBuilder::new()
-        .info(info.description(Some(about)).build())
+        .info(info.description(Some(description)).build())
         .paths(paths)
         .components(Some(components))
         .build();
@@ -39,11 +49,17 @@ fn written() -> String {
     document.to_pretty_json().unwrap_or_default() + "\n"
 }
 
-fn operation(entry: &Entry) -> Operation {
-    let tag = entry.path.split('/').nth(2).unwrap_or("process");
-    let mut operation = OperationBuilder::new().summary(Some(entry.summary)).tag(tag);
-    for (name, kind) in [("id", Kind::Number), ("name", Kind::Text), ("path", Kind::Text)] {
-        if !entry.path.contains(&format!("{{{name}}}")) {
+fn operation(endpoint: &Endpoint) -> Operation {
+    let tag = endpoint.path.split('/').nth(2).unwrap_or("process");
+    let mut operation = OperationBuilder::new()
+        .summary(Some(endpoint.summary))
+        .tag(tag);
+    for (name, kind) in [
+        ("id", FieldType::Integer),
+        ("name", FieldType::String),
+        ("path", FieldType::String),
+    ] {
+        if !endpoint.path.contains(&format!("{{{name}}}")) {
             continue;
         }
         let parameter = ParameterBuilder::new()
@@ -53,45 +69,45 @@ fn operation(entry: &Entry) -> Operation {
             .schema(Some(schema(kind)));
         operation = operation.parameter(parameter.build());
     }
-    for (name, kind, about) in entry.query {
+    for (name, kind, description) in endpoint.query {
         let parameter = ParameterBuilder::new()
             .name(*name)
             .parameter_in(ParameterIn::Query)
             .required(Required::False)
-            .description(Some(*about))
+            .description(Some(*description))
             .schema(Some(schema(*kind)));
         operation = operation.parameter(parameter.build());
     }
-    if !entry.body.is_empty() {
+    if !endpoint.body.is_empty() {
         let mut object = ObjectBuilder::new();
-        for (name, kind, about) in entry.body {
-            object = object.property(*name, member(*kind, about));
+        for (name, kind, description) in endpoint.body {
+            object = object.property(*name, property_schema(*kind, description));
         }
-        let example: Option<serde_json::Value> = serde_json::from_str(entry.example).ok();
+        let example: Option<serde_json::Value> = serde_json::from_str(endpoint.example).ok();
         let content = ContentBuilder::new()
             .schema(Some(object.build()))
             .example(example);
         let body = RequestBodyBuilder::new().content("application/json", content.build());
         operation = operation.request_body(Some(body.required(Some(Required::True)).build()));
     }
-    let kind = match entry.path {
+    let kind = match endpoint.path {
         "/metrics" => "text/plain",
         "/v1/live" => "text/event-stream",
         _ => "application/json",
     };
-    for (status, about) in entry.answers {
+    for (status, description) in endpoint.responses {
         let schema = schema(if kind == "application/json" {
-            Kind::Object
+            FieldType::Object
         } else {
-            Kind::Text
+            FieldType::String
         });
         let content = ContentBuilder::new().schema(Some(schema));
         let response = ResponseBuilder::new()
-            .description(*about)
+            .description(*description)
             .content(kind, content.build());
         operation = operation.response(status.to_string(), response.build());
     }
-    for status in entry.problems {
+    for status in endpoint.problems {
         let content = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem")));
         let response = ResponseBuilder::new()
             .description(super::problem::titles(*status))
@@ -101,37 +117,40 @@ fn operation(entry: &Entry) -> Operation {
     operation.build()
 }
 
-fn schema(kind: Kind) -> ObjectBuilder {
+fn schema(kind: FieldType) -> ObjectBuilder {
     ObjectBuilder::new().schema_type(match kind {
-        Kind::Text => Type::String,
-        Kind::Number => Type::Integer,
-        Kind::Flag => Type::Boolean,
-        Kind::Object => Type::Object,
-        Kind::Texts | Kind::Numbers => Type::Array,
+        FieldType::String => Type::String,
+        FieldType::Integer => Type::Integer,
+        FieldType::Boolean => Type::Boolean,
+        FieldType::Object => Type::Object,
+        FieldType::StringArray | FieldType::IntegerArray => Type::Array,
     })
 }
 
-/// A member of a body.
-fn member(kind: Kind, about: &str) -> Schema {
+/// Returns the schema of a request body property.
+fn property_schema(kind: FieldType, description: &str) -> Schema {
     let items = match kind {
-        Kind::Texts => Kind::Text,
-        Kind::Numbers => Kind::Number,
-        single => return schema(single).description(Some(about)).build().into(),
+        FieldType::StringArray => FieldType::String,
+        FieldType::IntegerArray => FieldType::Integer,
+        single => return schema(single).description(Some(description)).build().into(),
     };
     let list = ArrayBuilder::new().items(schema(items));
-    list.description(Some(about)).build().into()
+    list.description(Some(description)).build().into()
 }
 
-/// An error, as RFC 9457 has it.
-fn problem() -> Schema {
-    let text = || schema(Kind::Text);
+/// Returns the schema of an error response (RFC 9457).
+fn problem_schema() -> Schema {
+    let text = || schema(FieldType::String);
     ObjectBuilder::new()
         .property("type", text())
         .property("title", text())
-        .property("status", schema(Kind::Number))
+        .property("status", schema(FieldType::Integer))
         .property("detail", text())
-        .property("code", text().description(Some("What went wrong; a closed list")))
-        .property("retryable", schema(Kind::Flag))
+        .property(
+            "code",
+            text().description(Some("Machine-readable error code, from a closed list")),
+        )
+        .property("retryable", schema(FieldType::Boolean))
         .property("request_id", text())
         .required("status")
         .required("code")
@@ -151,7 +170,7 @@ mod tests {
     use utoipa::openapi::path::HttpMethod;
 
     use super::*;
-    use crate::api::{Admin, Posture, Upstreams, routes};
+    use crate::api::{AdminState, AuthOptions, Upstreams, routes};
 
     const COMMITTED: &str = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -159,46 +178,56 @@ mod tests {
     );
 
     #[test]
-    fn the_committed_document_is_the_present_one() {
+    fn committed_document_is_up_to_date() {
         if std::env::var_os("HOLDFAST_BLESS").is_some() {
-            std::fs::create_dir_all(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/api"))
-                .expect("a folder");
-            std::fs::write(COMMITTED, document()).expect("a file");
+            std::fs::create_dir_all(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../docs/reference/api"
+            ))
+            .expect("create directory");
+            std::fs::write(COMMITTED, document()).expect("write file");
         }
         let committed = std::fs::read_to_string(COMMITTED).unwrap_or_default();
         assert!(
             committed == document(),
-            "docs/reference/api/placement.json is out of date: run `just openapi` and commit it"
+            "docs/reference/api/placement.json is out of date: run `just reference` and commit it"
         );
     }
 
     #[tokio::test]
-    async fn everything_in_it_is_routed() {
-        let render: crate::server::process::Render = Arc::new(bytes::Bytes::new);
-        let admin = Admin::new(
+    async fn every_operation_is_routed() {
+        let render: crate::server::process::RenderMetrics = Arc::new(bytes::Bytes::new);
+        let admin = AdminState::new(
             Arc::new(OnceLock::new()),
             Upstreams::new(Vec::new(), None, None),
             render,
-            Posture::default(),
+            AuthOptions::default(),
             CancellationToken::new(),
         );
         let routes = routes(admin);
-        for entry in TABLE {
-            let method = match entry.method {
+        for endpoint in ENDPOINTS {
+            let method = match endpoint.method {
                 HttpMethod::Get => Method::GET,
                 HttpMethod::Post => Method::POST,
                 HttpMethod::Delete => Method::DELETE,
                 HttpMethod::Patch => Method::PATCH,
                 HttpMethod::Put => Method::PUT,
-                _ => panic!("a method that the table does not have"),
+                _ => panic!("unsupported method in the endpoint table"),
             };
-            let path = entry.path.replace("{id}", "1").replace("{name}", "s1");
-            let body = Body::from(entry.example);
-            let request = Request::builder().method(method.clone()).uri(&path).body(body);
-            let answer = routes.clone().oneshot(request.expect("a request")).await;
-            let answer = answer.expect("an answer");
-            let status = answer.status().as_u16();
-            // Without a cluster every route under /v1 says so, and those that hand on have nobody to hand to.
+            let path = endpoint.path.replace("{id}", "1").replace("{name}", "s1");
+            let body = Body::from(endpoint.example);
+            let request = Request::builder()
+                .method(method.clone())
+                .uri(&path)
+                .body(body);
+            let response = routes
+                .clone()
+                .oneshot(request.expect("build request"))
+                .await;
+            let response = response.expect("send request");
+            let status = response.status().as_u16();
+            // Without a cluster, every `/v1` route returns 503, and the proxy routes have no
+            // upstream.
             let expected = match path.as_str() {
                 "/ready" => 503,
                 path if path.starts_with("/v1/") => 503,

@@ -1,4 +1,4 @@
-//! Handing a request to the leading member.
+//! Forwards admin API requests from a follower to the placement leader.
 
 use std::time::Duration;
 
@@ -14,90 +14,103 @@ use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::MemberId;
 use tokio_util::sync::CancellationToken;
 
-use super::relay::{Broken, Hop};
+use super::relay::{ProxyConnection, ProxyError};
 use crate::api::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
 use crate::coordinator::member::Member;
 
-/// Marks a request that was handed on once: it is not handed on again, so that members that disagree about who leads do not
-/// send it in circles.
-const FORWARDED: &str = "x-holdfast-forwarded";
+/// Marks a forwarded request. It is never forwarded again, so members that disagree about the
+/// leader cannot create a loop.
+const FORWARDED_HEADER: &str = "x-holdfast-forwarded";
 
-/// How long the answer of a member is waited for that leads no more: one that still runs gives up by itself.
-const LAST_WORD_WITHIN: Duration = Duration::from_secs(5);
+/// Time to keep waiting for a member that is no longer the leader. If it is still running, it fails
+/// the request by itself.
+const OLD_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often it is looked whether it still leads.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Interval between checks for a leader change.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The leading member's answer, as far as it comes before `shutdown`. `error` is why this member does not answer itself.
+/// Forwards the request and returns the leader's response. An event stream ends at `shutdown`.
+/// `error` is the reason why this member cannot handle the request.
 pub(crate) async fn to_leader(
     member: &Member,
     request: Request,
     error: &Error,
     (tls, shutdown): (Option<&Tls>, &CancellationToken),
 ) -> Result<Response, Problem> {
-    if request.headers().contains_key(FORWARDED) {
+    if request.headers().contains_key(FORWARDED_HEADER) {
         return Err(Problem::unavailable(
-            "the placement members do not agree on who leads; try again",
+            "the placement members disagree about the leader; retry",
         ));
     }
-    let leader = member.group.leader().filter(|leader| *leader != member.number);
+    let leader = member.group.leader().filter(|leader| *leader != member.id);
     let leader = leader.ok_or_else(|| Problem::unavailable(error.to_string()))?;
-    let address = address_of(leader, member).ok_or_else(|| Problem::unavailable(error.to_string()))?;
-    if address_of(member.number, member).is_some_and(|own| own == address) {
+    let address =
+        address_of(leader, member).ok_or_else(|| Problem::unavailable(error.to_string()))?;
+    if address_of(member.id, member).is_some_and(|own| own == address) {
         return Err(Problem::unavailable(format!(
-            "the leading member says that it is at {address}, which is this member's own address: set http or advertise_http to one that others can dial"
+            "the placement leader advertises {address}, which is this member's own address: set \
+             http or advertise_http to an address that other members can reach"
         )));
     }
     let (mut head, body) = request.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES)
         .await
         .map_err(|error| Problem::invalid(error.to_string()))?;
-    head.headers.insert(FORWARDED, HeaderValue::from_static("1"));
-    // The body's, which is whole.
+    head.headers
+        .insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
+    // The length is recomputed from the buffered body.
     head.headers.remove(header::CONTENT_LENGTH);
-    let hop = Hop::connect(&address, tls.map(|tls| (tls, Role::Placement)))
+    let connection = ProxyConnection::connect(&address, tls.map(|tls| (tls, Role::Placement)))
         .await
-        .map_err(broken)?;
-    let answer = tokio::select! {
-        answer = hop.send(Request::from_parts(head, Body::from(body))) => answer.map_err(broken)?,
-        () = replaced(member, leader) => return Err(Problem::outcome_unknown(
-            "the member that was asked leads no more and did not answer",
+        .map_err(proxy_problem)?;
+    let response = tokio::select! {
+        response = connection.send(Request::from_parts(head, Body::from(body))) => response.map_err(proxy_problem)?,
+        () = wait_until_replaced(member, leader) => return Err(Problem::outcome_unknown(
+            "the request was forwarded to a member that lost leadership and did not respond",
         )),
     };
-    Ok(until(answer, shutdown.clone()))
+    Ok(end_stream_on_shutdown(response, shutdown.clone()))
 }
 
-/// Where the member with this number says that its admin API is, as `member` knows it.
-fn address_of(number: MemberId, member: &Member) -> Option<String> {
+/// Returns the advertised admin API address of `member_id`, according to the state of `member`.
+fn address_of(member_id: MemberId, member: &Member) -> Option<String> {
     let state = member.group.shared().state();
-    state.members.get(&number).map(|known| known.http_address.clone())
+    state
+        .members
+        .get(&member_id)
+        .map(|record| record.http_address.clone())
 }
 
-/// Returns when `leader` has not led for a while, as far as this member knows.
-async fn replaced(member: &Member, leader: MemberId) {
-    let mut led = clock::now();
-    while clock::now().duration_since(led) < LAST_WORD_WITHIN {
-        clock::sleep(LOOK_EVERY).await;
+/// Returns once this member has not seen `leader` as the leader for [`OLD_LEADER_TIMEOUT`].
+async fn wait_until_replaced(member: &Member, leader: MemberId) {
+    let mut last_seen_as_leader = clock::now();
+    while clock::now().duration_since(last_seen_as_leader) < OLD_LEADER_TIMEOUT {
+        clock::sleep(LEADER_POLL_INTERVAL).await;
         if member.group.leader() == Some(leader) {
-            led = clock::now();
+            last_seen_as_leader = clock::now();
         }
     }
 }
 
-fn broken(error: Broken) -> Problem {
-    let detail = format!("the leading member at {error}");
+fn proxy_problem(error: ProxyError) -> Problem {
+    let detail = format!("placement leader at {error}");
     match error {
-        Broken::Unreachable { .. } => Problem::unavailable(detail),
-        Broken::Unanswered { .. } => Problem::outcome_unknown(detail),
+        ProxyError::Unreachable { .. } => Problem::unavailable(detail),
+        ProxyError::NoResponse { .. } => Problem::outcome_unknown(detail),
     }
 }
 
-/// A stream that has no end of its own ends when this member stops.
-fn until(answer: Response, shutdown: CancellationToken) -> Response {
-    let says = answer.headers().get(header::CONTENT_TYPE);
-    if says.is_none_or(|says| says != "text/event-stream") {
-        return answer;
+/// Ends an event stream, which would otherwise never end, when this member shuts down.
+fn end_stream_on_shutdown(response: Response, shutdown: CancellationToken) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if content_type.is_none_or(|content_type| content_type != "text/event-stream") {
+        return response;
     }
-    answer.map(|body| Body::from_stream(body.into_data_stream().take_until(shutdown.cancelled_owned())))
+    response.map(|body| {
+        Body::from_stream(
+            body.into_data_stream()
+                .take_until(shutdown.cancelled_owned()),
+        )
+    })
 }

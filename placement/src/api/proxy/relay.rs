@@ -1,4 +1,5 @@
-//! A request handed on to another process, and its answer handed back as it comes.
+//! A minimal HTTP reverse proxy: forwards one request to another process and streams the response
+//! back.
 
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use holdfast_common::env::clock;
 use holdfast_common::rpc::Role;
 use holdfast_common::rpc::tcp::TcpStream;
 use holdfast_common::security::tls::socket::Socket;
-use holdfast_common::security::tls::{Kind, Tls};
+use holdfast_common::security::tls::{IdentityKind, Tls};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Headers of one hop alone.
-const OF_THIS_HOP: [HeaderName; 5] = [
+/// Hop-by-hop headers, which must not be forwarded.
+const HOP_BY_HOP_HEADERS: [HeaderName; 5] = [
     header::CONNECTION,
     header::TRANSFER_ENCODING,
     header::TE,
@@ -25,71 +26,76 @@ const OF_THIS_HOP: [HeaderName; 5] = [
     header::UPGRADE,
 ];
 
-/// What a browser says of itself and of the page that asks. This member has judged it, by a host that is another one's now.
-const OF_THE_BROWSER: [&str; 3] = ["origin", "referer", "sec-fetch-site"];
+/// Headers that describe the page making a request. This member has already checked them, and they
+/// would not match the rewritten `Host`.
+const BROWSER_ORIGIN_HEADERS: [&str; 3] = ["origin", "referer", "sec-fetch-site"];
 
-/// Marks an answer of another process, which is handed back as it is.
+/// Marks a response from another process, which is returned unchanged.
 #[derive(Clone, Copy)]
-pub(crate) struct Verbatim;
+pub(crate) struct Proxied;
 
-/// Why there is no answer.
+/// Reason why a proxied request got no response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
-    /// It was never sent.
-    #[error("{address} can't be reached: {why}")]
+pub(crate) enum ProxyError {
+    /// The request was never sent.
+    #[error("{address} is unreachable: {reason}")]
     Unreachable {
-        /// Where to.
+        /// The target address.
         address: String,
-        /// Why.
-        why: String,
+        /// The underlying error.
+        reason: String,
     },
-    /// It was sent, and may have taken effect.
-    #[error("{address} did not answer: {why}")]
-    Unanswered {
-        /// Where to.
+    /// The request was sent and may have taken effect.
+    #[error("{address} did not respond: {reason}")]
+    NoResponse {
+        /// The target address.
         address: String,
-        /// Why.
-        why: String,
+        /// The underlying error.
+        reason: String,
     },
 }
 
-/// A connection to another process.
-pub(crate) struct Hop {
+/// An HTTP/1.1 connection to another process, used for one request.
+pub(crate) struct ProxyConnection {
     address: String,
     sender: http1::SendRequest<Body>,
 }
 
-impl Hop {
-    /// Connects to `address`, host and port; with TLS, to a process of the cluster with this role alone.
+impl ProxyConnection {
+    /// Connects to `address` (`host:port`). With TLS, the peer must be a process of this cluster
+    /// with the given role.
     ///
     /// # Errors
-    /// [`Broken::Unreachable`].
-    pub(crate) async fn connect(address: &str, secured: Option<(&Tls, Role)>) -> Result<Self, Broken> {
-        let unreachable = |error: &dyn std::fmt::Display| Broken::Unreachable {
+    /// [`ProxyError::Unreachable`].
+    pub(crate) async fn connect(
+        address: &str,
+        tls_role: Option<(&Tls, Role)>,
+    ) -> Result<Self, ProxyError> {
+        let unreachable = |error: &dyn std::fmt::Display| ProxyError::Unreachable {
             address: address.to_owned(),
-            why: error.to_string(),
+            reason: error.to_string(),
         };
-        let connecting = clock::timeout(CONNECT_WITHIN, TcpStream::connect(address)).await;
+        let connecting = clock::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         let stream = connecting
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;
-        let handshake = Socket::connect(stream, secured.map(|(tls, _)| tls));
-        let (stream, proven) = clock::timeout(CONNECT_WITHIN, handshake)
+        let handshake = Socket::connect(stream, tls_role.map(|(tls, _)| tls));
+        let (stream, peer) = clock::timeout(CONNECT_TIMEOUT, handshake)
             .await
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;
-        let wanted = secured.map(|(_, role)| Kind::Node(role));
-        if let (Some(wanted), Some(proven)) = (wanted, proven)
-            && proven.kind != wanted
+        let expected = tls_role.map(|(_, role)| IdentityKind::Node(role));
+        if let (Some(expected), Some(peer)) = (expected, peer)
+            && peer.kind != expected
         {
-            let why = format!("{proven} answers, not a {}", wanted.as_str());
-            return Err(unreachable(&why));
+            let reason = format!("peer is {peer}, expected a {}", expected.as_str());
+            return Err(unreachable(&reason));
         }
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.map_err(|error| unreachable(&error))?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection to another process broke");
+                tracing::debug!(%error, "proxy connection failed");
             }
         });
         Ok(Self {
@@ -98,17 +104,17 @@ impl Hop {
         })
     }
 
-    /// Hands the request on.
+    /// Forwards the request and returns the response.
     ///
     /// # Errors
-    /// [`Broken::Unanswered`].
-    pub(crate) async fn send(mut self, request: Request) -> Result<Response, Broken> {
+    /// [`ProxyError::NoResponse`].
+    pub(crate) async fn send(mut self, request: Request) -> Result<Response, ProxyError> {
         let (mut head, body) = request.into_parts();
-        strip(&mut head.headers);
-        for name in OF_THE_BROWSER {
+        strip_hop_by_hop(&mut head.headers);
+        for name in BROWSER_ORIGIN_HEADERS {
             head.headers.remove(name);
         }
-        // HTTP/2 has the host in it.
+        // An HTTP/2 request has the host in its URI. Keep only the path and query.
         if let Some(path) = head.uri.path_and_query().cloned() {
             head.uri = Uri::from(path);
         }
@@ -116,38 +122,47 @@ impl Hop {
             head.headers.insert(header::HOST, host);
         }
         head.version = Version::HTTP_11;
-        let answer = self.sender.send_request(Request::from_parts(head, body)).await;
-        let broke = |error: hyper::Error| Broken::Unanswered {
+        let response = self
+            .sender
+            .send_request(Request::from_parts(head, body))
+            .await;
+        let no_response = |error: hyper::Error| ProxyError::NoResponse {
             address: self.address,
-            why: error.to_string(),
+            reason: error.to_string(),
         };
-        let mut answer = answer.map_err(broke)?.map(Body::new).into_response();
-        strip(answer.headers_mut());
-        answer.extensions_mut().insert(Verbatim);
-        Ok(answer)
+        let mut response = response
+            .map_err(no_response)?
+            .map(Body::new)
+            .into_response();
+        strip_hop_by_hop(response.headers_mut());
+        response.extensions_mut().insert(Proxied);
+        Ok(response)
     }
 }
 
-fn strip(headers: &mut HeaderMap) {
-    for name in OF_THIS_HOP {
+fn strip_hop_by_hop(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP_HEADERS {
         headers.remove(name);
     }
 }
 
-/// The body at `path` of the process at `address`, if it has the role and answers with success and at most `most` bytes.
+/// Fetches `path` from `address`. Returns `None` unless the peer has the expected role and responds
+/// with success and at most `max_bytes` of UTF-8.
 pub(crate) async fn fetch_text(
     address: &str,
-    secured: Option<(&Tls, Role)>,
+    tls_role: Option<(&Tls, Role)>,
     path: &str,
-    most: usize,
+    max_bytes: usize,
 ) -> Option<String> {
-    let hop = Hop::connect(address, secured).await.ok()?;
+    let connection = ProxyConnection::connect(address, tls_role).await.ok()?;
     let request = Request::builder().uri(path).body(Body::empty()).ok()?;
-    let answer = hop
+    let response = connection
         .send(request)
         .await
         .ok()
-        .filter(|answer| answer.status().is_success())?;
-    let bytes = axum::body::to_bytes(answer.into_body(), most).await.ok()?;
+        .filter(|response| response.status().is_success())?;
+    let bytes = axum::body::to_bytes(response.into_body(), max_bytes)
+        .await
+        .ok()?;
     String::from_utf8(bytes.into()).ok()
 }

@@ -1,5 +1,7 @@
-//! The processes beside the placement driver that the console talks to: a router, for data, and the launcher, for processes.
-//! They are reached through the member that the page came from, so that the page needs nobody else's leave.
+//! Proxies the console's requests to a router (for data) and to the launcher (for process control).
+//!
+//! Both are reached through the member that served the page, so the console makes no cross-origin
+//! requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,115 +13,134 @@ use holdfast_common::rpc::Role;
 use holdfast_common::security::csrf;
 use holdfast_common::security::tls::Tls;
 
-use super::relay::{Broken, Hop};
-use crate::api::Admin;
+use super::relay::{ProxyConnection, ProxyError};
+use crate::api::AdminState;
 use crate::api::problem::Problem;
 
-/// Where they are.
+/// Addresses of the processes that this member proxies to.
 #[derive(Debug, Default)]
 pub struct Upstreams {
-    /// Routers, any of which will do.
+    /// Router addresses. Any router can serve any request.
     pub routers: Vec<String>,
-    /// The launcher's control API, where a launcher runs the cluster.
+    /// Address of the launcher's control API, if a launcher runs the cluster.
     pub control: Option<String>,
-    /// How this member proves to routers and to the leading member who it is.
+    /// TLS identity for connections to routers and the placement leader.
     pub tls: Option<Tls>,
-    turn: AtomicUsize,
+    next_router: AtomicUsize,
 }
 
 impl Upstreams {
-    /// Routers and launcher at these addresses, host and port each.
+    /// Creates the upstreams from `host:port` addresses.
     pub fn new(routers: Vec<String>, control: Option<String>, tls: Option<Tls>) -> Arc<Self> {
-        let turn = AtomicUsize::new(0);
+        let next_router = AtomicUsize::new(0);
         Arc::new(Self {
             routers,
             control,
             tls,
-            turn,
+            next_router,
         })
     }
 
-    /// A connection to a router: the next one that can be reached.
-    async fn router(&self) -> Result<Hop, Problem> {
+    /// Connects to the next reachable router, round-robin.
+    async fn connect_router(&self) -> Result<ProxyConnection, Problem> {
         let count = self.routers.len();
-        let first = self.turn.fetch_add(1, Ordering::Relaxed);
-        let secured = self.tls.as_ref().map(|tls| (tls, Role::Router));
-        let mut last = None;
+        let first = self.next_router.fetch_add(1, Ordering::Relaxed);
+        let tls_role = self.tls.as_ref().map(|tls| (tls, Role::Router));
+        let mut last_error = None;
         for i in 0..count {
-            match Hop::connect(&self.routers[(first.wrapping_add(i)) % count], secured).await {
-                Ok(hop) => return Ok(hop),
-                Err(error) => last = Some(error),
+            match ProxyConnection::connect(&self.routers[(first.wrapping_add(i)) % count], tls_role)
+                .await
+            {
+                Ok(connection) => return Ok(connection),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(match last {
-            Some(error) => Problem::unavailable(format!("no router can be reached; the last was {error}")),
+        Err(match last_error {
+            Some(error) => {
+                Problem::unavailable(format!("no router is reachable; last error: {error}"))
+            }
             None => Problem::not_found(
-                "this member was not told of a router: start it with --routers to look at data here",
+                "no router is configured: start this member with --routers to access data through \
+                 it",
             ),
         })
     }
 }
 
-/// `/router/…`: the same without `/router`, at a router.
-pub(crate) async fn router(State(admin): State<Admin>, request: Request) -> Result<Response, Problem> {
-    let request = moved(request, "/router")?;
-    let hop = admin.upstreams.router().await?;
-    Ok(inert(hop.send(request).await.map_err(broken)?))
+/// Proxies `/router/…` to a router, without the `/router` prefix.
+pub(crate) async fn router(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let request = strip_path_prefix(request, "/router")?;
+    let connection = admin.upstreams.connect_router().await?;
+    Ok(sandbox_response(
+        connection.send(request).await.map_err(proxy_problem)?,
+    ))
 }
 
-/// `/api/control/…`, at the launcher.
-pub(crate) async fn control(State(admin): State<Admin>, request: Request) -> Result<Response, Problem> {
+/// Proxies `/api/control/…` to the launcher.
+pub(crate) async fn control(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
     let address = admin.upstreams.control.as_deref().ok_or_else(|| {
-        Problem::not_found("no launcher runs this cluster: its processes are started and stopped elsewhere")
+        Problem::not_found("no launcher runs this cluster: its processes are managed externally")
     })?;
-    // It listens on loopback, without TLS.
-    let hop = Hop::connect(address, None).await.map_err(broken)?;
-    hop.send(request).await.map_err(broken)
+    // The launcher listens on loopback, without TLS.
+    let connection = ProxyConnection::connect(address, None)
+        .await
+        .map_err(proxy_problem)?;
+    connection.send(request).await.map_err(proxy_problem)
 }
 
-/// Values are anything, and come from where the console comes from: a browser is to run nothing of them.
-fn inert(mut answer: Response) -> Response {
-    let headers = answer.headers_mut();
-    let nothing = HeaderValue::from_static("sandbox; default-src 'none'");
-    headers.insert(header::CONTENT_SECURITY_POLICY, nothing);
+/// Stops browsers from executing the response. Values are arbitrary user data, served from the
+/// console's origin.
+fn sandbox_response(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    let policy = HeaderValue::from_static("sandbox; default-src 'none'");
+    headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
         HeaderValue::from_static("nosniff"),
     );
-    answer
+    response
 }
 
-fn broken(error: Broken) -> Problem {
+fn proxy_problem(error: ProxyError) -> Problem {
     match error {
-        Broken::Unreachable { .. } => Problem::unavailable(error.to_string()),
-        Broken::Unanswered { .. } => Problem::outcome_unknown(error.to_string()),
+        ProxyError::Unreachable { .. } => Problem::unavailable(error.to_string()),
+        ProxyError::NoResponse { .. } => Problem::outcome_unknown(error.to_string()),
     }
 }
 
-/// The request with its path, every byte as it came, less `prefix`.
-fn moved(mut request: Request, prefix: &str) -> Result<Request, Problem> {
+/// Removes `prefix` from the request path and leaves all other bytes unchanged.
+fn strip_path_prefix(mut request: Request, prefix: &str) -> Result<Request, Problem> {
     let target = request
         .uri()
         .path_and_query()
         .map_or("", |target| target.as_str());
-    let rest = target.strip_prefix(prefix).filter(|rest| rest.starts_with('/'));
+    let rest = target
+        .strip_prefix(prefix)
+        .filter(|rest| rest.starts_with('/'));
     let uri = rest.and_then(|rest| rest.parse::<Uri>().ok());
-    *request.uri_mut() = uri.ok_or_else(|| Problem::not_found("there is nothing at this path"))?;
+    *request.uri_mut() = uri.ok_or_else(|| Problem::not_found("unknown path"))?;
     Ok(request)
 }
 
-/// Refuses what another site has a browser send: whoever looks at some page must not thereby change a cluster that their
-/// machine can reach, nor read it where no credential is needed.
-pub(crate) async fn own_pages(
-    State(admin): State<Admin>,
+/// Middleware against CSRF and DNS rebinding. A page on another site must not be able to change a
+/// cluster that the user's machine can reach, or to read it when authentication is disabled.
+pub(crate) async fn reject_cross_site(
+    State(admin): State<AdminState>,
     request: Request,
     next: axum::middleware::Next,
 ) -> Response {
-    if !request.method().is_safe() && csrf::is_foreign(request.headers(), request.uri()) {
-        return Problem::forbidden("this request comes from a page of another site").into_response();
+    if !request.method().is_safe() && csrf::is_cross_site(request.headers(), request.uri()) {
+        return Problem::forbidden("cross-site request rejected").into_response();
     }
-    if !admin.names.cover(request.headers(), request.uri()) && admin.is_open() {
-        return Problem::forbidden(csrf::misnamed("advertise_http")).into_response();
+    if !admin.allowed_hosts.allows(request.headers(), request.uri()) && admin.is_auth_disabled() {
+        return Problem::forbidden(csrf::host_not_allowed_message("advertise_http"))
+            .into_response();
     }
     next.run(request).await
 }
@@ -131,17 +152,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_handed_on_byte_for_byte() {
-        let moved_to = |path: &str| {
+    fn key_is_forwarded_byte_for_byte() {
+        let rewritten = |path: &str| {
             let request = Request::builder().uri(path).body(Body::empty()).unwrap();
-            moved(request, "/router")
+            strip_path_prefix(request, "/router")
                 .map(|request| request.uri().to_string())
                 .ok()
         };
         assert_eq!(
-            moved_to("/router/v1/kv/a%2Fb%FF/../c?ttl=3"),
+            rewritten("/router/v1/kv/a%2Fb%FF/../c?ttl=3"),
             Some("/v1/kv/a%2Fb%FF/../c?ttl=3".into())
         );
-        assert_eq!(moved_to("/routers"), None);
+        assert_eq!(rewritten("/routers"), None);
     }
 }

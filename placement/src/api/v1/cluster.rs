@@ -1,4 +1,5 @@
-//! The cluster as a whole, and the members of the placement driver.
+//! Handlers for cluster status, and for transferring leadership between or removing placement
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,44 +15,48 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster_health::Condition;
+use super::cluster_health::ClusterHealth;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, query};
-use crate::cluster::view::View;
-use crate::fsm::command::{Command, Outcome};
-use crate::membership::reconcile::replica;
+use crate::api::{LeaderContext, query};
+use crate::cluster::view::ClusterView;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::membership::reconcile::replica_id;
 use crate::metrics::store_state;
 
-/// How long a transfer of the leadership is waited for.
-const TRANSFER_WITHIN: Duration = Duration::from_secs(10);
+/// Time to wait for a leadership transfer.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let members = members(&leading);
-    let cluster = leading
+    Query::parse(raw_query.as_deref(), &[])?;
+    let members = members_json(&ctx);
+    let cluster = ctx
         .member
-        .look(&leading.lead, |view| describe(&leading, members, view));
+        .with_view(&ctx.leader_state, |view| cluster_json(&ctx, members, view));
     Ok(Json(cluster).into_response())
 }
 
-pub(crate) fn describe(leading: &Leading, members: Vec<Value>, view: &View<'_>) -> Value {
+pub(crate) fn cluster_json(
+    ctx: &LeaderContext,
+    members: Vec<Value>,
+    view: &ClusterView<'_>,
+) -> Value {
     let mut stores: BTreeMap<&str, usize> = BTreeMap::new();
     for store in view.state.stores.values() {
         *stores
-            .entry(store_state(store.intent, view.health(store.id)))
+            .entry(store_state(store.intent, view.store_health(store.id)))
             .or_default() += 1;
     }
-    let condition = Condition::of(view);
+    let health = ClusterHealth::evaluate(view);
     json!({
-        "id": leading.member.cluster.to_string(),
-        "health": condition.health,
-        "reasons": condition.reasons,
-        "leader": leading.member.name,
+        "id": ctx.member.cluster.to_string(),
+        "health": health.status,
+        "reasons": health.reasons,
+        "leader": ctx.member.name,
         "members": members,
         "counts": {
             "stores": view.state.present_stores().count(),
@@ -60,37 +65,37 @@ pub(crate) fn describe(leading: &Leading, members: Vec<Value>, view: &View<'_>) 
             "operators": view.state.operators.running_len(),
         },
         "stores": stores,
-        "ranges": condition.ranges,
-        "under_replicated_ranges": condition.under,
+        "ranges": health.ranges,
+        "under_replicated_ranges": health.under_replicated,
         "unknown_spans": view.state.map.holes().len(),
-        "divergent_ranges": condition.differ,
+        "divergent_ranges": health.divergent_ranges,
         "replication_factor": view.state.settings.replication_factor,
-        "settled": view.is_settled(),
+        "settled": view.has_all_reports(),
     })
 }
 
-/// The members, with what each is in the group, and whether it answers the leading one.
-pub(crate) fn members(leading: &Leading) -> Vec<Value> {
-    let answering = leading.member.answering();
-    let leader = leading
+/// Returns each member with its Raft role and whether the leader can reach it.
+pub(crate) fn members_json(ctx: &LeaderContext) -> Vec<Value> {
+    let responsive = ctx.member.responsive_members();
+    let leader = ctx
         .member
         .group
         .raft()
         .metrics()
         .borrow_watched()
         .current_leader;
-    let agreed = leading.member.group.shared().membership();
-    let role = |number: MemberId| match replica(&number) {
+    let applied = ctx.member.group.shared().membership();
+    let role = |member_id: MemberId| match replica_id(&member_id) {
         id if leader == Some(id) => "leader",
-        id => part(agreed.membership(), id),
+        id => non_leader_role(applied.membership(), id),
     };
-    let state = leading.member.group.shared().state();
-    let members = state.members.iter().map(|(number, member)| {
+    let state = ctx.member.group.shared().state();
+    let members = state.members.iter().map(|(member_id, member)| {
         json!({
-            "id": number,
+            "id": member_id,
             "name": member.name,
-            "role": role(*number),
-            "answers": answering.contains(&replica(number)),
+            "role": role(*member_id),
+            "reachable": responsive.contains(&replica_id(member_id)),
             "rpc": member.rpc_address,
             "http": member.http_address,
         })
@@ -98,12 +103,16 @@ pub(crate) fn members(leading: &Leading) -> Vec<Value> {
     members.collect()
 }
 
-/// What a member that does not lead is. While a change of votes is under way, both the old voters and the new ones have to
-/// agree to everything: the group can spare nobody in the place of one whose vote is only coming.
-fn part(membership: &Membership, member: ReplicaId) -> &'static str {
+/// Returns the role of a member other than the leader.
+///
+/// In a joint configuration, both the old and the new voters must reach a quorum. A member that is
+/// still being promoted adds no fault tolerance, so it is not shown as a follower yet.
+fn non_leader_role(membership: &Membership, member: ReplicaId) -> &'static str {
     let configs = membership.get_joint_config();
-    let votes = |config: Option<&BTreeSet<ReplicaId>>| config.is_some_and(|voters| voters.contains(&member));
-    match (votes(configs.first()), votes(configs.last())) {
+    let is_voter = |config: Option<&BTreeSet<ReplicaId>>| {
+        config.is_some_and(|voters| voters.contains(&member))
+    };
+    match (is_voter(configs.first()), is_voter(configs.last())) {
         (true, true) => "follower",
         (true, false) => "leaving",
         (false, true) => "joining",
@@ -114,49 +123,51 @@ fn part(membership: &Membership, member: ReplicaId) -> &'static str {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Transfer {
+pub(crate) struct TransferLeaderRequest {
     to: String,
 }
 
 /// `POST /v1/placement/transfer-leader`
 pub(crate) async fn transfer_leader(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &["wait"])?;
-    let Transfer { to } = query::body(&bytes)?;
-    let target = named(&leading, &to)?;
-    let raft = leading.member.group.raft();
-    if target != leading.member.number {
-        let is_voter = raft.voter_ids().any(|voter| voter == replica(&target));
+    Query::parse(raw_query.as_deref(), &["wait"])?;
+    let TransferLeaderRequest { to } = query::parse_body(&bytes)?;
+    let target = find_member(&ctx, &to)?;
+    let raft = ctx.member.group.raft();
+    if target != ctx.member.id {
+        let is_voter = raft.voter_ids().any(|voter| voter == replica_id(&target));
         if !is_voter {
             return Err(Problem::conflict(format!(
-                "{to} has no vote in the placement group yet"
+                "{to} is not a voter in the placement group yet"
             )));
         }
-        // From the order on this member leads no more, and nobody would before the others have missed a leader.
-        if !leading.member.hears(target).await {
+        // This member stops leading as soon as the transfer starts. If the target is down, there is
+        // no leader until an election timeout.
+        if !ctx.member.is_reachable(target).await {
             return Err(Problem::unavailable(format!(
-                "{to} does not answer, and {} goes on leading: start {to} first, or name another member",
-                leading.member.name
+                "{to} is unreachable, so {} remains the leader: start {to} first, or choose \
+                 another member",
+                ctx.member.name
             )));
         }
         raft.trigger()
-            .transfer_leader(replica(&target))
+            .transfer_leader(replica_id(&target))
             .await
             .map_err(|error| Problem::unavailable(error.to_string()))?;
-        let moved = raft.wait(Some(TRANSFER_WITHIN));
-        let moved = moved
+        let transferred = raft.wait(Some(LEADER_TRANSFER_TIMEOUT));
+        let transferred = transferred
             .metrics(
-                |now| now.current_leader == Some(replica(&target)),
-                "the leadership has moved",
+                |metrics| metrics.current_leader == Some(replica_id(&target)),
+                "leadership transfer",
             )
             .await;
-        moved.map_err(|_| {
+        transferred.map_err(|_| {
             Problem::outcome_unknown(format!(
-                "{to} does not lead after {} s",
-                TRANSFER_WITHIN.as_secs()
+                "{to} has not become leader after {} s",
+                LEADER_TRANSFER_TIMEOUT.as_secs()
             ))
         })?;
     }
@@ -165,60 +176,71 @@ pub(crate) async fn transfer_leader(
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Remove {
+pub(crate) struct RemoveMemberRequest {
     name: String,
 }
 
 /// `POST /v1/placement/remove`
 pub(crate) async fn remove_member(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let Remove { name } = query::body(&bytes)?;
-    let number = named(&leading, &name)?;
-    if number == leading.member.number {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let RemoveMemberRequest { name } = query::parse_body(&bytes)?;
+    let member_id = find_member(&ctx, &name)?;
+    if member_id == ctx.member.id {
         return Err(Problem::conflict(format!(
-            "{name} leads: transfer the leadership to another member first"
+            "{name} is the leader: transfer leadership to another member first"
         )));
     }
-    if !is_majority_left(&leading, number).await {
+    if !has_quorum_without(&ctx, member_id).await {
         return Err(Problem::conflict(format!(
-            "without {name} those that answer would be no majority, and nothing could be changed any more: bring another member back first"
+            "removing {name} would leave no reachable quorum: bring another member back first"
         )));
     }
-    match leading
+    match ctx
         .member
         .group
         .propose(&Command::RemoveMember { name: name.clone() })
         .await?
     {
-        Outcome::Found(true) => Ok(Json(json!({"name": name, "state": "removed"})).into_response()),
-        _ => Err(Problem::not_found(format!("there is no member {name}"))),
+        PlacementResult::Applied(true) => {
+            Ok(Json(json!({"name": name, "state": "removed"})).into_response())
+        }
+        _ => Err(Problem::not_found(format!("member {name} not found"))),
     }
 }
 
-/// Whether a majority of the voters other than `gone` answers the one that leads.
-async fn is_majority_left(leading: &Leading, gone: MemberId) -> bool {
-    let member = &leading.member;
+/// Returns true if the leader can reach a quorum of the voters other than `removed`.
+async fn has_quorum_without(ctx: &LeaderContext, removed: MemberId) -> bool {
+    let member = &ctx.member;
     let voters: BTreeSet<ReplicaId> = member.group.raft().voter_ids().collect();
-    // Of those that were removed a moment ago, some still vote.
-    let admitted: Vec<MemberId> = member.group.shared().state().members.keys().copied().collect();
-    let left = admitted
+    // Recently removed members may still be Raft voters, so count only admitted ones.
+    let admitted: Vec<MemberId> = member
+        .group
+        .shared()
+        .state()
+        .members
+        .keys()
+        .copied()
+        .collect();
+    let remaining = admitted
         .into_iter()
-        .filter(|number| *number != gone && voters.contains(&replica(number)));
-    let answers = left.map(|number| async move { number == member.number || member.hears(number).await });
-    let answers = join_all(answers).await;
-    2 * answers.iter().filter(|answers| **answers).count() > answers.len()
+        .filter(|member_id| *member_id != removed && voters.contains(&replica_id(member_id)));
+    let reachable = remaining.map(|member_id| async move {
+        member_id == member.id || member.is_reachable(member_id).await
+    });
+    let reachable = join_all(reachable).await;
+    2 * reachable.iter().filter(|reachable| **reachable).count() > reachable.len()
 }
 
-fn named(leading: &Leading, name: &str) -> Result<MemberId, Problem> {
-    let state = leading.member.group.shared().state();
-    let found = state.members.iter().find(|(_, member)| member.name == name);
-    found
-        .map(|(number, _)| *number)
-        .ok_or_else(|| Problem::not_found(format!("there is no member {name}")))
+fn find_member(ctx: &LeaderContext, name: &str) -> Result<MemberId, Problem> {
+    let state = ctx.member.group.shared().state();
+    let entry = state.members.iter().find(|(_, member)| member.name == name);
+    entry
+        .map(|(member_id, _)| *member_id)
+        .ok_or_else(|| Problem::not_found(format!("member {name} not found")))
 }
 
 #[cfg(test)]
@@ -228,20 +250,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_counts_once_the_change_that_gives_it_is_over() {
+    fn member_is_a_follower_only_after_joint_consensus_ends() {
         let voters = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
-        let parts = |configs: &[&[u64]]| {
+        let roles = |configs: &[&[u64]]| {
             let nodes = (1..=5).map(|id| (ReplicaId(id), Node::default()));
             let configs = configs.iter().map(|ids| voters(ids)).collect();
-            let membership = Membership::new(configs, nodes.collect::<BTreeMap<_, _>>()).expect("valid");
-            [1, 2, 3, 4, 6].map(|id| part(&membership, ReplicaId(id)))
+            let membership =
+                Membership::new(configs, nodes.collect::<BTreeMap<_, _>>()).expect("valid");
+            [1, 2, 3, 4, 6].map(|id| non_leader_role(&membership, ReplicaId(id)))
         };
         assert_eq!(
-            parts(&[&[1, 3]]),
+            roles(&[&[1, 3]]),
             ["follower", "learner", "follower", "learner", "joining"]
         );
         assert_eq!(
-            parts(&[&[1, 2, 3], &[1, 3, 4]]),
+            roles(&[&[1, 2, 3], &[1, 3, 4]]),
             ["follower", "leaving", "follower", "joining", "joining"]
         );
     }

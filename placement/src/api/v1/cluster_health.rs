@@ -1,249 +1,278 @@
-//! How the cluster is, in one word, and why. Pure.
+//! Summarizes cluster health as a status and a list of reasons. Performs no I/O.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
 use super::consistency_check;
-use crate::cluster::view::{Health, View};
-use crate::fsm::state::Store;
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::fsm::state::StoreRecord;
 use crate::metrics::store_state;
 
-/// Stores that a reason names; of more, only the number.
-const MAX_NAMED: usize = 8;
+/// Maximum number of stores named in one reason. The rest are only counted.
+const MAX_LISTED_STORES: usize = 8;
 
-/// How the cluster is.
-pub(crate) struct Condition {
-    /// `ok`; `degraded`: everything is served, with less to spare than there should be; `critical`: something can't be read or written, or is
-    /// not what was written; `unknown`.
-    pub(crate) health: &'static str,
-    /// Why it is not `ok`, the worst first.
+/// Health summary of the cluster.
+pub(crate) struct ClusterHealth {
+    /// One of `ok`, `degraded` (all data is served, with reduced redundancy or headroom),
+    /// `critical` (some data cannot be read or written, or is inconsistent) and `unknown`.
+    pub(crate) status: &'static str,
+    /// Reasons why the status is not `ok`, most severe first.
     pub(crate) reasons: Vec<String>,
-    /// How many ranges there are of each health.
+    /// Number of ranges in each health state.
     pub(crate) ranges: BTreeMap<&'static str, usize>,
-    /// Ranges with fewer replicas that are there than they were asked to have.
-    pub(crate) under: usize,
-    /// Ranges whose replicas hold different data.
-    pub(crate) differ: Vec<Value>,
+    /// Number of ranges with fewer available replicas than the replication factor.
+    pub(crate) under_replicated: usize,
+    /// Ranges whose replicas have diverged.
+    pub(crate) divergent_ranges: Vec<Value>,
 }
 
-impl Condition {
-    /// Judges the cluster as the leading member sees it.
-    pub(crate) fn of(view: &View<'_>) -> Self {
+impl ClusterHealth {
+    /// Evaluates the leader's view of the cluster.
+    pub(crate) fn evaluate(view: &ClusterView<'_>) -> Self {
         let mut ranges: BTreeMap<&'static str, usize> = BTreeMap::new();
         for range in view.state.map.iter() {
             *ranges.entry(view.range_health(range).name()).or_default() += 1;
         }
         let all = view.state.map.iter();
-        let mut condition = Self {
-            health: "unknown",
+        let mut summary = Self {
+            status: "unknown",
             reasons: Vec::new(),
             ranges,
-            under: all.filter(|range| view.is_under_replicated(range)).count(),
-            differ: consistency_check::differing(view),
+            under_replicated: all.filter(|range| view.is_under_replicated(range)).count(),
+            divergent_ranges: consistency_check::divergent_ranges(view),
         };
-        // A new leading member has not heard of everything yet.
-        if !view.is_settled() {
-            condition.reasons = vec!["the leading member has not heard of every store yet".to_owned()];
-            return condition;
+        // A new leader has incomplete information until all stores have reported.
+        if !view.has_all_reports() {
+            summary.reasons = vec![
+                "the new placement leader has not received heartbeats from all stores yet"
+                    .to_owned(),
+            ];
+            return summary;
         }
-        let (failing, lacking) = (condition.failing(view), condition.lacking(view));
-        condition.health = match (failing.is_empty(), lacking.is_empty()) {
+        let (critical, degraded) = (
+            summary.critical_reasons(view),
+            summary.degraded_reasons(view),
+        );
+        summary.status = match (critical.is_empty(), degraded.is_empty()) {
             (false, _) => "critical",
             (true, false) => "degraded",
             (true, true) => "ok",
         };
-        condition.reasons = failing.into_iter().chain(lacking).collect();
-        condition
+        summary.reasons = critical.into_iter().chain(degraded).collect();
+        summary
     }
 
-    /// What clients feel.
-    fn failing(&self, view: &View<'_>) -> Vec<String> {
+    /// Returns the problems that affect clients now.
+    fn critical_reasons(&self, view: &ClusterView<'_>) -> Vec<String> {
         let mut reasons = Vec::new();
-        let strangers = view.reports.strangers.there(view.now);
-        let strangers = listed(strangers.map(|(id, name)| format!("store {id} ({name})")));
-        if !strangers.is_empty() {
+        let unknown_stores = view.reports.unknown_stores.active(view.now);
+        let unknown_stores =
+            join_truncated(unknown_stores.map(|(id, name)| format!("store {id} ({name})")));
+        if !unknown_stores.is_empty() {
             reasons.push(format!(
-                "the placement driver has lost its state, and does not know {strangers}: see HoldfastPlacementForgot in docs/operations/runbook.md"
+                "the placement driver has lost its state and does not know {unknown_stores}: see \
+                 HoldfastPlacementStateLost in docs/operations/runbook.md"
             ));
-        } else if view.state.is_taking_over() {
+        } else if view.state.is_adoption_in_progress() {
             reasons.push(
-                "nobody is known to hold some keys: not every store has joined this driver yet".to_owned(),
+                "some keys have no known range: not all stores have registered since the cluster \
+                 was adopted"
+                    .to_owned(),
             );
         } else if view.state.map.is_empty() {
-            reasons.push("there is no range yet: the first store that joins gets it".to_owned());
+            reasons.push("no range exists yet: the first store to join creates it".to_owned());
         }
         let ranges = view.state.map.iter();
-        let count = ranges.filter(|range| view.is_unserved(range)).count();
+        let count = ranges.filter(|range| view.is_unavailable(range)).count();
         if count > 0 {
             reasons.push(format!(
-                "ranges without a leader or a majority, in which nothing can be read or written: {count}"
+                "unavailable ranges (no leader or no quorum): {count}"
             ));
         }
-        if !self.differ.is_empty() {
-            let count = self.differ.len();
-            reasons.push(format!("ranges whose replicas hold different data: {count}"));
+        if !self.divergent_ranges.is_empty() {
+            let count = self.divergent_ranges.len();
+            reasons.push(format!("ranges with diverged replicas: {count}"));
         }
-        let (leading, _) = full_stores(view);
-        if !leading.is_empty() {
-            let stores = listed(leading.into_iter().map(named));
-            reasons.push(format!("puts are refused for want of room by {stores}"));
+        let (with_leaders, _) = full_stores(view);
+        if !with_leaders.is_empty() {
+            let stores = join_truncated(with_leaders.into_iter().map(store_label));
+            reasons.push(format!(
+                "puts are rejected because the disk is full on {stores}"
+            ));
         }
         reasons
     }
 
-    /// What may come to be felt.
-    fn lacking(&self, view: &View<'_>) -> Vec<String> {
+    /// Returns the problems that do not affect clients yet.
+    fn degraded_reasons(&self, view: &ClusterView<'_>) -> Vec<String> {
         let mut reasons = Vec::new();
-        if self.under > 0 {
-            reasons.push(under_replicated(self.under, view));
+        if self.under_replicated > 0 {
+            reasons.push(under_replicated_reason(self.under_replicated, view));
         }
-        let (_, idle) = full_stores(view);
-        if !idle.is_empty() {
-            let stores = listed(idle.into_iter().map(named));
-            reasons.push(format!("no room is left on {stores}"));
+        let (_, without_leaders) = full_stores(view);
+        if !without_leaders.is_empty() {
+            let stores = join_truncated(without_leaders.into_iter().map(store_label));
+            reasons.push(format!("disk is full on {stores}"));
         }
-        let slow = view.state.living_stores().filter(|store| view.is_slow(store.id));
-        let slow = listed(slow.map(named));
+        let slow = view
+            .state
+            .live_stores()
+            .filter(|store| view.is_slow(store.id));
+        let slow = join_truncated(slow.map(store_label));
         if !slow.is_empty() {
-            reasons.push(format!("the disk does not keep up with the log on {slow}"));
+            reasons.push(format!("slow Raft log disk on {slow}"));
         }
-        let state = |store: &Store| store_state(store.intent, view.health(store.id));
-        let absent = view.state.present_stores().filter(|store| state(store) != "up");
-        let absent = absent.map(|store| format!("{} is {}", named(store), state(store)));
-        let absent = listed(absent);
-        if !absent.is_empty() {
-            reasons.push(absent);
+        let state = |store: &StoreRecord| store_state(store.intent, view.store_health(store.id));
+        let not_up = view
+            .state
+            .present_stores()
+            .filter(|store| state(store) != "up");
+        let not_up = not_up.map(|store| format!("{} is {}", store_label(store), state(store)));
+        let not_up = join_truncated(not_up);
+        if !not_up.is_empty() {
+            reasons.push(not_up);
         }
         reasons
     }
 }
 
-fn under_replicated(count: usize, view: &View<'_>) -> String {
-    let (asked, possible) = (view.state.asked_voters(), view.state.wanted_voters());
-    let mut reason = format!("ranges with fewer replicas than the {asked} of replication_factor: {count}");
-    if possible < asked {
-        reason += &format!(
-            "; there are stores for {possible}: add some, or lower replication_factor if so few are meant"
-        );
+fn under_replicated_reason(count: usize, view: &ClusterView<'_>) -> String {
+    let (configured, possible) = (view.state.replication_factor(), view.state.target_voters());
+    let mut reason =
+        format!("ranges with fewer replicas than replication_factor ({configured}): {count}");
+    if possible < configured {
+        reason +=
+            &format!("; only {possible} can be placed: add stores or lower replication_factor");
     }
     reason
 }
 
-/// Stores that have filled all that they may, and so refuse puts: those that lead ranges, and those that don't.
-fn full_stores<'a>(view: &View<'a>) -> (Vec<&'a Store>, Vec<&'a Store>) {
-    let leaders = view.reports.leaders_by_store();
-    let stores = view.state.living_stores();
+/// Returns the stores that are full and reject puts, split into those with range leaders and those
+/// without.
+fn full_stores<'a>(view: &ClusterView<'a>) -> (Vec<&'a StoreRecord>, Vec<&'a StoreRecord>) {
+    let leaders = view.reports.leader_counts();
+    let stores = view.state.live_stores();
     stores
-        .filter(|store| view.health(store.id) != Health::Down && view.is_full(store.id))
+        .filter(|store| view.store_health(store.id) != StoreHealth::Down && view.is_full(store.id))
         .partition(|store| leaders.contains_key(&store.id))
 }
 
-fn named(store: &Store) -> String {
+fn store_label(store: &StoreRecord) -> String {
     format!("store {} ({})", store.id, store.name)
 }
 
-fn listed(what: impl Iterator<Item = String>) -> String {
-    let mut all: Vec<String> = what.collect();
-    let untold = all.len().saturating_sub(MAX_NAMED);
-    if untold > 0 {
-        all.truncate(MAX_NAMED);
-        all.push(format!("and {untold} more"));
+fn join_truncated(items: impl Iterator<Item = String>) -> String {
+    let mut all: Vec<String> = items.collect();
+    let omitted = all.len().saturating_sub(MAX_LISTED_STORES);
+    if omitted > 0 {
+        all.truncate(MAX_LISTED_STORES);
+        all.push(format!("and {omitted} more"));
     }
     all.join(", ")
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::disk::DiskPace;
+    use holdfast_common::proto::disk::SlowDiskReport;
     use holdfast_common::types::ids::StoreId;
 
     use super::*;
-    use crate::tests::mock_cluster::World;
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn told(world: &World) -> (&'static str, Vec<String>) {
-        let condition = Condition::of(&world.view());
-        (condition.health, condition.reasons)
+    fn health_of(cluster: &MockCluster) -> (&'static str, Vec<String>) {
+        let summary = ClusterHealth::evaluate(&cluster.view());
+        (summary.status, summary.reasons)
     }
 
     #[test]
-    fn nothing_is_told_of_a_cluster_that_is_as_it_was_asked_to_be() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        assert_eq!(told(&world), ("ok", Vec::new()));
+    fn healthy_cluster_has_no_reasons() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        assert_eq!(health_of(&cluster), ("ok", Vec::new()));
     }
 
     #[test]
-    fn a_leadership_that_changes_hands_is_nothing_critical_unless_nobody_takes_it() {
-        for (is_full, at_first) in [(false, "ok"), (true, "critical")] {
-            let mut world = World::new(&["a", "b", "c"]);
-            world.replicate(&[2, 3]);
+    fn leader_change_is_critical_only_without_a_successor() {
+        for (is_full, initial_health) in [(false, "ok"), (true, "critical")] {
+            let mut cluster = MockCluster::new(&["a", "b", "c"]);
+            cluster.replicate(&[2, 3]);
             let store = StoreId(1);
-            let last = world.reports.store(store).unwrap();
-            let mut abdication = world.stores.heartbeat(store, last.incarnation, last.sequence + 1);
-            (abdication.full, abdication.replicas[0].leading) = (is_full, None);
-            world.reports.accept(&abdication, world.now);
-            assert_eq!(told(&world).0, at_first);
+            let last = cluster.reports.store(store).unwrap();
+            let mut step_down =
+                cluster
+                    .stores
+                    .heartbeat(store, last.incarnation, last.sequence + 1);
+            (step_down.full, step_down.replicas[0].leader_stats) = (is_full, None);
+            cluster.reports.apply_heartbeat(&step_down, cluster.now);
+            assert_eq!(health_of(&cluster).0, initial_health);
 
-            // To hear it again begins no new wait.
-            world.now += 2_000;
-            abdication.sequence += 1;
-            world.reports.accept(&abdication, world.now);
-            assert_eq!(told(&world).0, "critical");
+            // Repeating the report does not restart the grace period.
+            cluster.now += 2_000;
+            step_down.sequence += 1;
+            cluster.reports.apply_heartbeat(&step_down, cluster.now);
+            assert_eq!(health_of(&cluster).0, "critical");
         }
     }
 
     #[test]
-    fn a_store_alone_is_not_called_three_replicas() {
-        let mut world = World::new(&["a"]);
-        let (health, reasons) = told(&world);
+    fn single_store_is_under_replicated() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let (health, reasons) = health_of(&cluster);
         assert_eq!((health, reasons.len()), ("degraded", 1), "{reasons:?}");
-        assert!(reasons[0].contains("there are stores for 1"), "{reasons:?}");
-        world.state.settings.replication_factor = 1;
-        assert_eq!(told(&world), ("ok", Vec::new()), "it is meant so");
+        assert!(reasons[0].contains("only 1 can be placed"), "{reasons:?}");
+        cluster.state.settings.replication_factor = 1;
+        assert_eq!(
+            health_of(&cluster),
+            ("ok", Vec::new()),
+            "one replica is now the target"
+        );
     }
 
     #[test]
-    fn a_store_without_room_is_told_and_counts_for_more_where_it_leads() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        world.stores.room.insert(StoreId(2), 0);
-        world.heartbeats();
-        let follower = "no room is left on store 2 (store-2)".to_owned();
-        assert_eq!(told(&world), ("degraded", vec![follower.clone()]));
-        // It leads the only range.
-        world.stores.room.insert(StoreId(1), 0);
-        world.heartbeats();
-        let leader = "puts are refused for want of room by store 1 (store-1)".to_owned();
-        assert_eq!(told(&world), ("critical", vec![leader, follower]));
+    fn full_store_is_critical_only_if_it_has_leaders() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        cluster.stores.usable_bytes.insert(StoreId(2), 0);
+        cluster.heartbeats();
+        let follower = "disk is full on store 2 (store-2)".to_owned();
+        assert_eq!(health_of(&cluster), ("degraded", vec![follower.clone()]));
+        // Store 1 leads the only range.
+        cluster.stores.usable_bytes.insert(StoreId(1), 0);
+        cluster.heartbeats();
+        let leader = "puts are rejected because the disk is full on store 1 (store-1)".to_owned();
+        assert_eq!(health_of(&cluster), ("critical", vec![leader, follower]));
     }
 
     #[test]
-    fn a_slow_disk_is_told_until_its_store_says_no_more_of_it() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        let pace = DiskPace {
+    fn slow_disk_is_reported_until_the_report_expires() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        let report = SlowDiskReport {
             store: StoreId(2),
             is_slow: true,
         };
-        world.reports.note_disk_pace(pace, world.now);
-        let reason = "the disk does not keep up with the log on store 2 (store-2)".to_owned();
-        assert_eq!(told(&world), ("degraded", vec![reason]));
-        world.now += 30_000;
-        world.heartbeats();
-        assert_eq!(told(&world), ("ok", Vec::new()));
+        cluster.reports.record_slow_disk(report, cluster.now);
+        let reason = "slow Raft log disk on store 2 (store-2)".to_owned();
+        assert_eq!(health_of(&cluster), ("degraded", vec![reason]));
+        cluster.now += 30_000;
+        cluster.heartbeats();
+        assert_eq!(health_of(&cluster), ("ok", Vec::new()));
     }
 
     #[test]
-    fn a_driver_that_has_lost_its_state_does_not_ask_for_a_first_store() {
-        let mut world = World::new(&[]);
-        let (health, reasons) = told(&world);
+    fn lost_state_is_not_reported_as_an_empty_cluster() {
+        let mut cluster = MockCluster::new(&[]);
+        let (health, reasons) = health_of(&cluster);
         assert!(
             health == "critical" && reasons[0].contains("first store"),
             "{reasons:?}"
         );
-        world.reports.strangers.note(StoreId(3), "store-3", world.now);
-        let (health, reasons) = told(&world);
+        cluster
+            .reports
+            .unknown_stores
+            .record(StoreId(3), "store-3", cluster.now);
+        let (health, reasons) = health_of(&cluster);
         assert_eq!((health, reasons.len()), ("critical", 1), "{reasons:?}");
         assert!(
             reasons[0].contains("does not know store 3 (store-3)"),
@@ -252,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn of_many_names_some_are_told() {
-        let names = |count: u64| listed((1..=count).map(|number| number.to_string()));
+    fn long_store_lists_are_truncated() {
+        let names = |count: u64| join_truncated((1..=count).map(|number| number.to_string()));
         assert_eq!(names(0), "");
         assert_eq!(names(2), "1, 2");
         assert_eq!(names(10), "1, 2, 3, 4, 5, 6, 7, 8, and 2 more");

@@ -1,4 +1,4 @@
-//! Whether the replicas of a range hold the same: asking for a comparison, and what is known to differ.
+//! Replica consistency checks: runs a check on demand, and lists the ranges known to have diverged.
 
 use std::time::Duration;
 
@@ -6,7 +6,9 @@ use axum::extract::{Path, RawQuery};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use holdfast_common::env::clock;
-use holdfast_common::proto::consistency_check::{Check, Member, Report, Verdict};
+use holdfast_common::proto::consistency_check::{
+    CheckOutcome, CheckReport, ConsistencyCheckRequest, ReplicaCheckResult,
+};
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as NetError, Lane};
@@ -15,93 +17,104 @@ use serde_json::{Value, json};
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, query};
-use crate::cluster::view::View;
+use crate::api::{LeaderContext, query};
+use crate::cluster::view::ClusterView;
 
-/// How long a comparison is waited for. It goes on when nobody waits any more, and what it finds is told all the same.
-const CHECK_WITHIN: Duration = Duration::from_secs(55);
+/// Time to wait for a check. After a timeout the check continues, and its result is still reported.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// `POST /v1/ranges/{id}/check`
-pub(crate) async fn range(
-    Extension(leading): Extension<Leading>,
+pub(crate) async fn check_range(
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let range = RangeId(query::number("id", &id)?);
-    let address = leading.member.look(&leading.lead, |view| {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let range = RangeId(query::parse_number("id", &id)?);
+    let address = ctx.member.with_view(&ctx.leader_state, |view| {
         if view.state.map.get(range).is_none() {
-            return Err(Problem::not_found(format!("there is no range {range}")));
+            return Err(Problem::not_found(format!("range {range} not found")));
         }
         let leader = view.leader(range);
         let store = leader.and_then(|leader| view.state.stores.get(&leader.store));
-        store
-            .map(|store| store.rpc_address.clone())
-            .ok_or_else(|| Problem::unavailable(format!("who leads range {range} is not known at present")))
+        store.map(|store| store.rpc_address.clone()).ok_or_else(|| {
+            Problem::unavailable(format!("the leader of range {range} is currently unknown"))
+        })
     })?;
-    let (body, deadline) = (proto::encode(&Check { range }), clock::now() + CHECK_WITHIN);
-    let client = &leading.member.client;
-    let answer = client
-        .call(&address, Lane::Fast, method::STORE_CHECK, body, deadline)
+    let (body, deadline) = (
+        proto::encode(&ConsistencyCheckRequest { range }),
+        clock::now() + CHECK_TIMEOUT,
+    );
+    let client = &ctx.member.client;
+    let response = client
+        .call(
+            &address,
+            Lane::Fast,
+            method::STORE_CONSISTENCY_CHECK,
+            body,
+            deadline,
+        )
         .await;
-    let answer = answer.map_err(|error| not_answered(&error))?;
-    let compared: Result<Report, StepError> = proto::decode(&answer)
-        .map_err(|error| Problem::unavailable(format!("its leader answers nonsense: {error}")))?;
-    match compared {
-        Ok(report) => Ok(Json(told(&report)).into_response()),
+    let response = response.map_err(|error| rpc_problem(&error))?;
+    let result: Result<CheckReport, StepError> = proto::decode(&response).map_err(|error| {
+        Problem::unavailable(format!("invalid response from the range leader: {error}"))
+    })?;
+    match result {
+        Ok(report) => Ok(Json(report_json(&report)).into_response()),
         Err(error) => Err(Problem::unavailable(error.to_string())),
     }
 }
 
-fn not_answered(error: &NetError) -> Problem {
+fn rpc_problem(error: &NetError) -> Problem {
     match error {
         error if error.certainly_not_delivered() => Problem::unavailable(error.to_string()),
         error => Problem::outcome_unknown(format!(
-            "{error}; the check may go on, and what it finds will be in /v1/cluster"
+            "{error}; the check may still be running, and any divergence will appear in /v1/cluster"
         )),
     }
 }
 
-/// Every range that is known to have replicas that differ, as long as those are among its members.
-pub(crate) fn differing(view: &View<'_>) -> Vec<Value> {
-    let present = |id| view.state.present_stores().any(|store| store.id == id);
-    let known = view.reports.differ(present);
-    let still = known.values().filter(|report| {
+/// Returns the ranges known to have diverged, unless all suspect replicas have since been removed.
+pub(crate) fn divergent_ranges(view: &ClusterView<'_>) -> Vec<Value> {
+    let is_present = |id| view.state.present_stores().any(|store| store.id == id);
+    let reports = view.reports.diverged_ranges(is_present);
+    let current = reports.values().filter(|report| {
         let range = view.state.map.get(report.range);
-        let stays = |replica: ReplicaId| range.is_some_and(|range| range.replica(replica).is_some());
-        match &report.verdict {
-            Verdict::Differ { suspects } if !suspects.is_empty() => {
-                suspects.iter().any(|suspect| stays(*suspect))
+        let is_member =
+            |replica: ReplicaId| range.is_some_and(|range| range.replica(replica).is_some());
+        match &report.outcome {
+            CheckOutcome::Diverged { suspects } if !suspects.is_empty() => {
+                suspects.iter().any(|suspect| is_member(*suspect))
             }
             _ => range.is_some(),
         }
     });
-    still.map(|report| told(report)).collect()
+    current.map(|report| report_json(report)).collect()
 }
 
-fn told(report: &Report) -> Value {
-    let (verdict, suspects) = match &report.verdict {
-        Verdict::Agree => ("agree", &[][..]),
-        Verdict::Open => ("open", &[][..]),
-        Verdict::Differ { suspects } => ("differ", suspects.as_slice()),
+fn report_json(report: &CheckReport) -> Value {
+    let (verdict, suspects) = match &report.outcome {
+        CheckOutcome::Consistent => ("agree", &[][..]),
+        CheckOutcome::Inconclusive => ("open", &[][..]),
+        CheckOutcome::Diverged { suspects } => ("differ", suspects.as_slice()),
     };
     let replicas = report.replicas.iter().map(|member| {
-        let Member {
+        let ReplicaCheckResult {
             replica,
             store,
-            found,
+            checksum: result,
         } = member;
-        let sum = found.as_ref().ok();
+        let checksum = result.as_ref().ok();
         json!({
             "replica_id": replica,
             "store_id": store,
             "suspect": suspects.contains(replica),
-            "rows": sum.map(|sum| sum.rows),
-            "bytes": sum.map(|sum| sum.bytes),
-            "checksum": sum.map(|sum| format!("{:032x}", sum.checksum)),
-            "entry": sum.map(|sum| json!({"term": sum.applied.term, "index": sum.applied.index})),
-            "epoch": sum.map(|sum| json!({"bounds": sum.epoch.bounds, "membership": sum.epoch.membership})),
-            "unknown_because": found.as_ref().err(),
+            "rows": checksum.map(|checksum| checksum.rows),
+            "bytes": checksum.map(|checksum| checksum.bytes),
+            "checksum": checksum.map(|checksum| format!("{:032x}", checksum.checksum)),
+            "entry": checksum.map(|checksum| json!({"term": checksum.applied.term, "index": checksum.applied.index})),
+            "epoch": checksum.map(|checksum| json!({"bounds": checksum.epoch.bounds, "membership": checksum.epoch.membership})),
+            "unknown_reason": result.as_ref().err(),
         })
     });
     json!({

@@ -1,4 +1,4 @@
-//! Taking stores out of service, and back into it.
+//! Handlers for draining, decommissioning and resuming stores.
 
 use std::time::Duration;
 
@@ -12,83 +12,92 @@ use serde_json::{Value, json};
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, json, query};
-use crate::cluster::view::View;
-use crate::fsm::command::{Command, Outcome};
+use crate::api::{LeaderContext, json, query};
+use crate::cluster::view::ClusterView;
+use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
-use crate::schedule::precheck::{Departure, departure};
+use crate::schedule::precheck::{EvacuationPlan, plan_evacuation};
 
-/// Longest wait for a store to be empty.
-const WAIT_AT_MOST: Duration = Duration::from_secs(3_600);
+/// Maximum time to wait for a store to become empty.
+const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
-/// How often it is looked at again while nothing is known to have changed: leaderships change without a command.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Polling interval while waiting. Range leaders change without a command, so there is no
+/// notification.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `POST /v1/stores/{id}/drain`
 pub(crate) async fn drain(
-    leading: Extension<Leading>,
+    ctx: Extension<LeaderContext>,
     id: Path<String>,
-    raw: RawQuery,
+    raw_query: RawQuery,
 ) -> Result<Response, Problem> {
-    change(&leading, &id, raw, StoreIntent::Draining).await
+    set_intent(&ctx, &id, raw_query, StoreIntent::Draining).await
 }
 
 /// `POST /v1/stores/{id}/decommission`
 pub(crate) async fn decommission(
-    leading: Extension<Leading>,
+    ctx: Extension<LeaderContext>,
     id: Path<String>,
-    raw: RawQuery,
+    raw_query: RawQuery,
 ) -> Result<Response, Problem> {
-    change(&leading, &id, raw, StoreIntent::Decommissioning).await
+    set_intent(&ctx, &id, raw_query, StoreIntent::Decommissioning).await
 }
 
 /// `POST /v1/stores/{id}/resume`
 pub(crate) async fn resume(
-    leading: Extension<Leading>,
+    ctx: Extension<LeaderContext>,
     id: Path<String>,
-    raw: RawQuery,
+    raw_query: RawQuery,
 ) -> Result<Response, Problem> {
-    change(&leading, &id, raw, StoreIntent::Active).await
+    set_intent(&ctx, &id, raw_query, StoreIntent::Active).await
 }
 
-/// Changes what is to become of a store, unless it can't be done or this is but a question.
-async fn change(
-    leading: &Leading,
+/// Sets a store's target state if the precheck passes. With `dry_run`, only returns the plan.
+async fn set_intent(
+    ctx: &LeaderContext,
     id: &str,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
     intent: StoreIntent,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw.as_deref(), &["wait", "dry_run"])?;
+    let query = Query::parse(raw_query.as_deref(), &["wait", "dry_run"])?;
     let (wait, dry_run) = (query.flag("wait")?, query.flag("dry_run")?);
-    let id = StoreId(query::number("id", id)?);
-    let look = || {
-        let (member, lead) = (&leading.member, &leading.lead);
-        member.look(lead, |view| foresee(id, intent, dry_run, view))
+    let id = StoreId(query::parse_number("id", id)?);
+    let check = || {
+        let (member, leader) = (&ctx.member, &ctx.leader_state);
+        member.with_view(leader, |view| precheck(id, intent, dry_run, view))
     };
     if dry_run {
-        return Ok(Json(planned(&look()?)).into_response());
+        return Ok(Json(plan_json(&check()?)).into_response());
     }
-    // Of two stores each may be able to leave, and not both.
-    let choose = || -> Result<Command, Problem> {
-        let plan = look()?;
+    // Serialize the check with the command: it may be safe to remove either of two stores, but not
+    // both.
+    let make_command = || -> Result<Command, Problem> {
+        let plan = check()?;
         if plan.problems.is_empty() {
-            return Ok(Command::Retire { store: id, intent });
+            return Ok(Command::SetStoreIntent { store: id, intent });
         }
         let problems = plan.problems.join("; ");
-        Err(Problem::conflict(format!("store {id} can't leave: {problems}")))
+        Err(Problem::conflict(format!(
+            "cannot take store {id} out of service: {problems}"
+        )))
     };
-    if leading.member.group.decide(choose).await? != Outcome::Found(true) {
+    if ctx.member.group.propose_serialized(make_command).await? != PlacementResult::Applied(true) {
         return Err(Problem::conflict(format!("store {id} has been removed")));
     }
-    tracing::info!(store = %id, ?intent, "what is to become of a store was changed");
-    leading.lead.wake();
-    let ended = wait && ended(leading, id, intent).await?;
-    let store = leading.member.look(&leading.lead, |view| {
+    tracing::info!(store = %id, ?intent, "store target state changed");
+    ctx.leader_state.wake();
+    let finished = wait && wait_until_done(ctx, id, intent).await?;
+    let store = ctx.member.with_view(&ctx.leader_state, |view| {
         let store = view.state.stores.get(&id)?;
-        let led = view.reports.leaders_by_store().get(&id).copied().unwrap_or(0);
-        Some(json::store(store, led, super::stores::pace(leading, id), view))
+        let leader_count = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
+        Some(json::store(
+            store,
+            leader_count,
+            super::stores::drain_estimate(ctx, id),
+            view,
+        ))
     });
-    let status = if ended || intent == StoreIntent::Active {
+    let status = if finished || intent == StoreIntent::Active {
         StatusCode::OK
     } else {
         StatusCode::ACCEPTED
@@ -96,70 +105,85 @@ async fn change(
     Ok((status, Json(store)).into_response())
 }
 
-/// What the change would take: pure.
+/// Computes the work that the change requires, and any obstacles. Performs no I/O.
 ///
 /// # Errors
-/// There is no such store, or too little is known of the others to tell.
-fn foresee(id: StoreId, intent: StoreIntent, dry_run: bool, view: &View<'_>) -> Result<Departure, Problem> {
+/// Fails if the store does not exist, or too few stores have reported to decide.
+fn precheck(
+    id: StoreId,
+    intent: StoreIntent,
+    dry_run: bool,
+    view: &ClusterView<'_>,
+) -> Result<EvacuationPlan, Problem> {
     let store = view.state.stores.get(&id).filter(|store| store.is_alive());
-    let store = store.ok_or_else(|| Problem::not_found(format!("there is no store {id}")))?;
-    let plan = departure(store, intent, view);
-    // A store that was not heard of yet can take nothing, by what this member knows.
-    if !view.is_settled() && intent != StoreIntent::Active && (dry_run || !plan.problems.is_empty()) {
+    let store = store.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
+    let plan = plan_evacuation(store, intent, view);
+    // A store that has not reported to this leader yet does not count as a target, so the plan may
+    // be wrong.
+    if !view.has_all_reports()
+        && intent != StoreIntent::Active
+        && (dry_run || !plan.problems.is_empty())
+    {
         return Err(Problem::unavailable(
-            "the leading member has not heard of every store yet",
+            "the new placement leader has not received heartbeats from all stores yet",
         ));
     }
     Ok(plan)
 }
 
-/// Waits until the store is as it should become; false if it took too long or this member leads no more.
+/// Waits until the store reaches its target state. Returns false on timeout or loss of leadership.
 ///
 /// # Errors
-/// Somebody wants something else of it by now.
-async fn ended(leading: &Leading, id: StoreId, intent: StoreIntent) -> Result<bool, Problem> {
-    let mut plans = leading.member.group.shared().hub().plans();
-    let ends = async {
-        while !leading
+/// Fails if another request has changed the target state.
+async fn wait_until_done(
+    ctx: &LeaderContext,
+    id: StoreId,
+    intent: StoreIntent,
+) -> Result<bool, Problem> {
+    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
+    let poll = async {
+        while !ctx
             .member
-            .look(&leading.lead, |view| is_done(id, intent, view))?
+            .with_view(&ctx.leader_state, |view| is_done(id, intent, view))?
         {
-            plans.mark_unchanged();
-            // Whichever it is, the store is looked at again.
-            let _ = clock::timeout(LOOK_EVERY, plans.changed()).await;
+            changes.mark_unchanged();
+            // Check again after either a notification or the timeout.
+            let _ = clock::timeout(POLL_INTERVAL, changes.changed()).await;
         }
         Ok::<bool, Problem>(true)
     };
     tokio::select! {
-        ended = clock::timeout(WAIT_AT_MOST, ends) => ended.unwrap_or(Ok(false)),
-        () = leading.lead.ended() => Ok(false),
+        finished = clock::timeout(MAX_WAIT, poll) => finished.unwrap_or(Ok(false)),
+        () = ctx.leader_state.ended() => Ok(false),
     }
 }
 
-/// Whether a store has become what it was told to: pure.
-fn is_done(id: StoreId, wanted: StoreIntent, view: &View<'_>) -> Result<bool, Problem> {
+/// Returns true if the store has reached the target state. Performs no I/O.
+fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<bool, Problem> {
     let Some(store) = view.state.stores.get(&id) else {
         return Ok(true);
     };
     match store.intent {
         StoreIntent::Removed => Ok(true),
-        // Its data is damaged: the others replace what it had, and then it is removed.
-        StoreIntent::Lost if wanted == StoreIntent::Decommissioning => Ok(false),
-        now if now != wanted => Err(Problem::conflict(format!(
-            "store {id} was told otherwise meanwhile"
+        // The store's data is corrupt. It is removed once its replicas are replaced.
+        StoreIntent::Lost if target == StoreIntent::Decommissioning => Ok(false),
+        current if current != target => Err(Problem::conflict(format!(
+            "the target state of store {id} was changed by another request"
         ))),
-        // A member that has just begun to lead knows of no leaderships.
-        StoreIntent::Draining => Ok(view.is_settled() && departure(store, wanted, view).leaders == 0),
+        // A new placement leader does not know the range leaders yet.
+        StoreIntent::Draining => {
+            Ok(view.has_all_reports() && plan_evacuation(store, target, view).leaders == 0)
+        }
         StoreIntent::Decommissioning => Ok(false),
         StoreIntent::Active | StoreIntent::Lost => Ok(true),
     }
 }
 
-fn planned(plan: &Departure) -> Value {
+fn plan_json(plan: &EvacuationPlan) -> Value {
     let moves = plan
         .moves
         .iter()
-        .map(|way| json!({"range_id": way.range, "to_store": way.to, "size_bytes": way.bytes}));
+        .map(|relocation| json!({"range_id": relocation.range, "to_store": relocation.to, "size_bytes": relocation.bytes}));
     json!({
         "possible": plan.problems.is_empty(),
         "problems": plan.problems,
@@ -174,38 +198,43 @@ fn planned(plan: &Departure) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::reports::Reports;
-    use crate::tests::mock_cluster::World;
+    use crate::cluster::reports::StoreReports;
+    use crate::tests::mock_cluster::MockCluster;
 
     #[test]
-    fn a_store_has_left_once_it_has_and_not_before_it_is_known() {
-        let mut world = World::new(&["a", "b", "c"]);
-        world.replicate(&[2, 3]);
-        let retire = |world: &mut World, store: u64, intent: StoreIntent| {
+    fn drain_is_done_only_when_reports_confirm_it() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        let set_intent = |cluster: &mut MockCluster, store: u64, intent: StoreIntent| {
             let store = StoreId(store);
-            world.apply(Command::Retire { store, intent });
+            cluster.apply(Command::SetStoreIntent { store, intent });
         };
-        let done = |store: u64, wanted: StoreIntent, view: &View<'_>| {
-            is_done(StoreId(store), wanted, view).map_err(|problem| problem.detail().to_owned())
+        let done = |store: u64, target: StoreIntent, view: &ClusterView<'_>| {
+            is_done(StoreId(store), target, view).map_err(|problem| problem.detail().to_owned())
         };
         let draining = StoreIntent::Draining;
         // Store 1 leads the only range.
-        retire(&mut world, 1, draining);
-        retire(&mut world, 2, draining);
-        assert_eq!(done(1, draining, &world.view()), Ok(false));
-        assert_eq!(done(2, draining, &world.view()), Ok(true));
-        let nothing = Reports::default();
-        let new = View::new(&world.state, &nothing, world.now, world.now);
-        assert_eq!(done(2, draining, &new), Ok(false), "nobody was heard of yet");
-
-        retire(&mut world, 2, StoreIntent::Active);
-        let otherwise = Err("store 2 was told otherwise meanwhile".to_owned());
-        assert_eq!(done(2, draining, &world.view()), otherwise);
-        assert_eq!(done(2, StoreIntent::Active, &world.view()), Ok(true));
+        set_intent(&mut cluster, 1, draining);
+        set_intent(&mut cluster, 2, draining);
+        assert_eq!(done(1, draining, &cluster.view()), Ok(false));
+        assert_eq!(done(2, draining, &cluster.view()), Ok(true));
+        let no_reports = StoreReports::default();
+        let new_leader_view =
+            ClusterView::new(&cluster.state, &no_reports, cluster.now, cluster.now);
         assert_eq!(
-            done(9, StoreIntent::Decommissioning, &world.view()),
+            done(2, draining, &new_leader_view),
+            Ok(false),
+            "no store has reported yet"
+        );
+
+        set_intent(&mut cluster, 2, StoreIntent::Active);
+        let conflict = Err("the target state of store 2 was changed by another request".to_owned());
+        assert_eq!(done(2, draining, &cluster.view()), conflict);
+        assert_eq!(done(2, StoreIntent::Active, &cluster.view()), Ok(true));
+        assert_eq!(
+            done(9, StoreIntent::Decommissioning, &cluster.view()),
             Ok(true),
-            "it is gone"
+            "the store no longer exists"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What was asked of which part of the key space, and when.
+//! Handler for the heatmap of load by key range and time.
 
 use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Response};
@@ -7,48 +7,53 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use serde_json::{Map, Value, json};
 
-use crate::api::Leading;
+use crate::api::LeaderContext;
 use crate::api::json::put_key;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::stats::heatmap::{Metric, Picture};
+use crate::stats::heatmap::{HeatmapGrid, HeatmapMetric};
 
-/// How far back a picture goes when the client does not say, seconds.
-const AN_HOUR: u64 = 3_600;
+/// Time window used if the request has no `from`, in seconds.
+const DEFAULT_WINDOW_SECONDS: u64 = 3_600;
 
 /// `GET /v1/heatmap`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw.as_deref(), &["metric", "from", "to"])?;
-    let metric = metric(&query)?;
+    let query = Query::parse(raw_query.as_deref(), &["metric", "from", "to"])?;
+    let metric = parse_metric(&query)?;
     let to = query.number("to")?.unwrap_or(clock::wall_ms() / 1_000);
-    let from = query.number("from")?.unwrap_or(to.saturating_sub(AN_HOUR));
+    let from = query
+        .number("from")?
+        .unwrap_or(to.saturating_sub(DEFAULT_WINDOW_SECONDS));
     if from > to {
         return Err(Problem::invalid("from must not be after to"));
     }
-    // The minute under way is part of now.
-    let picture = leading.lead.heatmap().picture(metric, from, to.saturating_add(1));
-    Ok(Json(shown(metric, &picture)).into_response())
+    // Include the current, incomplete minute.
+    let matrix = ctx
+        .leader_state
+        .heatmap()
+        .query(metric, from, to.saturating_add(1));
+    Ok(Json(heatmap_json(metric, &matrix)).into_response())
 }
 
-fn metric(query: &Query) -> Result<Metric, Problem> {
+fn parse_metric(query: &Query) -> Result<HeatmapMetric, Problem> {
     let Some(name) = query.bytes("metric") else {
-        return Ok(Metric::Reads);
+        return Ok(HeatmapMetric::Reads);
     };
-    let known = Metric::ALL
+    let parsed = HeatmapMetric::ALL
         .into_iter()
         .find(|metric| metric.name().as_bytes() == name);
-    known.ok_or_else(|| {
-        let names = Metric::ALL.map(Metric::name);
+    parsed.ok_or_else(|| {
+        let names = HeatmapMetric::ALL.map(HeatmapMetric::name);
         Problem::invalid(format!("metric must be one of {}", names.join(", ")))
     })
 }
 
-fn shown(metric: Metric, picture: &Picture) -> Value {
-    let ends = picture.buckets.iter().skip(1).cloned().chain([Bytes::new()]);
-    let buckets = picture.buckets.iter().zip(ends).map(|(start, end)| {
+fn heatmap_json(metric: HeatmapMetric, matrix: &HeatmapGrid) -> Value {
+    let ends = matrix.buckets.iter().skip(1).cloned().chain([Bytes::new()]);
+    let buckets = matrix.buckets.iter().zip(ends).map(|(start, end)| {
         let mut bucket = Map::new();
         put_key(&mut bucket, "start", start);
         put_key(&mut bucket, "end", &end);
@@ -58,13 +63,13 @@ fn shown(metric: Metric, picture: &Picture) -> Value {
         "metric": metric.name(),
         "unit": metric.unit(),
         "buckets": buckets.collect::<Vec<_>>(),
-        "times": picture.times.iter().map(|(start, _)| start).collect::<Vec<_>>(),
-        "seconds": picture.times.iter().map(|(_, length)| length).collect::<Vec<_>>(),
-        "values": picture.values.iter().map(|column| column.iter().copied().map(rounded).collect::<Vec<_>>()).collect::<Vec<_>>(),
+        "times": matrix.times.iter().map(|(start, _)| start).collect::<Vec<_>>(),
+        "seconds": matrix.times.iter().map(|(_, length)| length).collect::<Vec<_>>(),
+        "values": matrix.values.iter().map(|column| column.iter().copied().map(rounded).collect::<Vec<_>>()).collect::<Vec<_>>(),
     })
 }
 
-/// More digits would say no more, and a picture has many numbers.
+/// Rounds to one decimal place to keep the response small.
 fn rounded(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }

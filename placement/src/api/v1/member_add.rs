@@ -1,4 +1,4 @@
-//! More members for the placement driver.
+//! Handler for adding placement members.
 
 use axum::body::Bytes;
 use axum::extract::RawQuery;
@@ -9,35 +9,42 @@ use serde_json::json;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, query};
-use crate::fsm::command::{Command, Outcome};
+use crate::api::{LeaderContext, query};
+use crate::fsm::command::{Command, PlacementResult};
 use crate::server::service::check_text;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Add {
+pub(crate) struct AddMembersRequest {
     members: Vec<String>,
 }
 
 /// `POST /v1/placement/add`
 pub(crate) async fn add(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let Add { members } = query::body(&bytes)?;
+    Query::parse(raw_query.as_deref(), &[])?;
+    let AddMembersRequest { members } = query::parse_body(&bytes)?;
     for member in &members {
         check_text("NAME=RPC", member)?;
     }
-    let group = &leading.member.group;
-    let choose = || {
-        let invited = group.places().invite(&members, &group.shared().state());
-        let invited = invited.map_err(|error| Problem::conflict(error.to_string()))?;
-        Ok::<_, Problem>(Command::Invite(invited))
+    let group = &ctx.member.group;
+    let make_command = || {
+        let reserved = group
+            .member_list()
+            .plan_additions(&members, &group.shared().state());
+        let reserved = reserved.map_err(|error| Problem::conflict(error.to_string()))?;
+        Ok::<_, Problem>(Command::ReserveMembers(reserved))
     };
-    if group.decide(choose).await? != Outcome::Found(true) {
-        return Err(Problem::conflict("the members have changed meanwhile; try again"));
+    if group.propose_serialized(make_command).await? != PlacementResult::Applied(true) {
+        return Err(Problem::conflict(
+            "the member list changed concurrently; retry",
+        ));
     }
-    Ok(Json(json!({"members": group.places().named(), "state": "added"})).into_response())
+    Ok(
+        Json(json!({"members": group.member_list().to_member_args(), "state": "added"}))
+            .into_response(),
+    )
 }

@@ -1,4 +1,4 @@
-//! Planned changes: starting, following, cancelling.
+//! Handlers for listing and cancelling operators, and helpers for starting and awaiting them.
 
 use std::time::Duration;
 
@@ -9,96 +9,107 @@ use axum::{Extension, Json};
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::{OperatorId, RangeId};
 
-use crate::api::pagination::Page;
+use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, json, query};
+use crate::api::{LeaderContext, json, query};
 use crate::coordinator::event_loop;
-use crate::fsm::command::{Command, Outcome};
+use crate::fsm::command::{Command, PlacementResult};
 use crate::operator::recover::is_irrevocable;
-use crate::operator::{Intent, Kind, Operator, Refusal, Status};
+use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError};
 
-/// Longest wait for the end of an operator.
-const WAIT_AT_MOST: Duration = Duration::from_secs(3_600);
+/// Maximum time to wait for an operator to end.
+const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
-/// How long a change that somebody asks for waits for one that a scheduler or a job has begun on the same range.
-const WAIT_FOR_SCHEDULERS: Duration = Duration::from_secs(15);
+/// Maximum time that a request waits for an operator that a scheduler or job is running on the same
+/// range.
+const BUSY_RANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The source of operators that people start.
-pub(crate) const ADMIN: &str = "admin";
+/// Source of operators started through the admin API.
+pub(crate) const ADMIN_SOURCE: &str = "admin";
 
-/// `GET /v1/operators`: latest first, those under way and those that ended lately.
+/// `GET /v1/operators`: running and recently finished operators, newest first.
 pub(crate) async fn list(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    let page = Page::of(&Query::parse(raw.as_deref(), &["limit", "cursor"])?)?;
-    let from = OperatorId(page.number()?.unwrap_or(u64::MAX));
-    let state = leading.member.group.shared().state();
-    let mut all: Vec<&Operator> = state.operators.running().chain(state.operators.ended()).collect();
+    let page = PageRequest::from_query(&Query::parse(raw_query.as_deref(), &["limit", "cursor"])?)?;
+    let from = OperatorId(page.start_id()?.unwrap_or(u64::MAX));
+    let state = ctx.member.group.shared().state();
+    let mut all: Vec<&Operator> = state
+        .operators
+        .running()
+        .chain(state.operators.finished())
+        .collect();
     all.retain(|operator| operator.id <= from);
     all.sort_unstable_by_key(|operator| std::cmp::Reverse(operator.id));
-    Ok(page.cut(
-        all.into_iter()
-            .map(|operator| (operator.id.0.to_be_bytes().to_vec(), json::operator(operator))),
-    ))
+    Ok(page.respond(all.into_iter().map(|operator| {
+        (
+            operator.id.0.to_be_bytes().to_vec(),
+            json::operator(operator),
+        )
+    })))
 }
 
 /// `GET /v1/operators/{id}`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let operator = find(&leading, OperatorId(query::number("id", &id)?))?;
+    Query::parse(raw_query.as_deref(), &[])?;
+    let operator = find(&ctx, OperatorId(query::parse_number("id", &id)?))?;
     Ok(Json(json::operator(&operator)).into_response())
 }
 
 /// `DELETE /v1/operators/{id}`
 pub(crate) async fn cancel(
-    Extension(leading): Extension<Leading>,
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &["wait"])?;
-    let id = OperatorId(query::number("id", &id)?);
-    let operator = find(&leading, id)?;
-    if operator.status != Status::Running {
+    Query::parse(raw_query.as_deref(), &["wait"])?;
+    let id = OperatorId(query::parse_number("id", &id)?);
+    let operator = find(&ctx, id)?;
+    if operator.status != OperatorStatus::Running {
         return Err(Problem::conflict(format!(
-            "operator {id} has ended: {}",
+            "operator {id} has already ended: {}",
             operator.status.name()
         )));
     }
     if is_irrevocable(&operator.intent.kind) {
         return Err(Problem::conflict(format!(
-            "operator {id} can't be taken back: what it does may have been done already"
+            "operator {id} cannot be cancelled: its change may already have been applied"
         )));
     }
-    let cancelled = Status::Cancelled("cancelled through the admin API".to_owned());
-    event_loop::end(&leading.member, &leading.lead, &operator, cancelled).await?;
-    Ok(Json(json::operator(&find(&leading, id)?)).into_response())
+    let cancelled = OperatorStatus::Cancelled("cancelled through the admin API".to_owned());
+    event_loop::end_operator(&ctx.member, &ctx.leader_state, &operator, cancelled).await?;
+    Ok(Json(json::operator(&find(&ctx, id)?)).into_response())
 }
 
-/// Starts an operator, and answers with it: at once (202), or once it has ended (200).
-pub(crate) async fn start(
-    leading: &Leading,
+/// Starts an operator and returns it: immediately with 202, or with 200 once it has ended if `wait`
+/// is set.
+pub(crate) async fn start_and_respond(
+    ctx: &LeaderContext,
     range: RangeId,
-    kind: Kind,
+    kind: OperatorKind,
     wait: bool,
 ) -> Result<Response, Problem> {
-    let (source, why) = (ADMIN.to_owned(), "asked for through the admin API".to_owned());
-    let intent = Intent {
+    let (source, reason) = (
+        ADMIN_SOURCE.to_owned(),
+        "requested through the admin API".to_owned(),
+    );
+    let intent = OperatorIntent {
         range,
         kind,
         source,
-        why,
+        reason,
     };
-    let id = begin(leading, intent).await?;
-    leading.lead.wake();
-    let ended = wait && ended(leading, id).await;
-    let operator = find(leading, id)?;
-    let status = if ended {
+    let id = start_operator(ctx, intent).await?;
+    ctx.leader_state.wake();
+    let has_ended = wait && wait_for_end(ctx, id).await;
+    let operator = find(ctx, id)?;
+    let status = if has_ended {
         StatusCode::OK
     } else {
         StatusCode::ACCEPTED
@@ -106,77 +117,93 @@ pub(crate) async fn start(
     Ok((status, Json(json::operator(&operator))).into_response())
 }
 
-/// Starts an operator. What a scheduler or a job has begun on the range is nothing that the asker could have known of: it is
-/// waited for, within bounds. So does a job wait while as much is under way as may be; a person is told.
-pub(crate) async fn begin(leading: &Leading, intent: Intent) -> Result<OperatorId, Problem> {
-    let until = clock::now() + WAIT_FOR_SCHEDULERS;
+/// Starts an operator.
+///
+/// The caller cannot anticipate operators that a scheduler or job runs on the range, so this waits
+/// a bounded time for them. At the `max_operators` limit a job also waits, while an admin request
+/// is rejected.
+pub(crate) async fn start_operator(
+    ctx: &LeaderContext,
+    intent: OperatorIntent,
+) -> Result<OperatorId, Problem> {
+    let deadline = clock::now() + BUSY_RANGE_TIMEOUT;
     loop {
-        let command = Command::Start {
+        let command = Command::StartOperator {
             intent: intent.clone(),
             now_ms: clock::wall_ms(),
         };
-        let refusal = match leading.member.group.propose(&command).await? {
-            Outcome::Started(Ok(id)) => return Ok(id),
-            Outcome::Started(Err(refusal)) => refusal,
+        let error = match ctx.member.group.propose(&command).await? {
+            PlacementResult::Started(Ok(id)) => return Ok(id),
+            PlacementResult::Started(Err(error)) => error,
             other => {
                 return Err(Problem::outcome_unknown(format!(
-                    "an unexpected answer: {other:?}"
+                    "unexpected command result: {other:?}"
                 )));
             }
         };
-        let left = until.saturating_duration_since(clock::now());
-        let is_past = match &refusal {
-            Refusal::RangeBusy(_, busy) => {
-                let begun_by_driver = find(leading, *busy).is_ok_and(|busy| busy.intent.source != ADMIN);
-                begun_by_driver && clock::timeout(left, ended(leading, *busy)).await == Ok(true)
+        let remaining = deadline.saturating_duration_since(clock::now());
+        let can_retry = match &error {
+            PlanError::RangeBusy(_, busy) => {
+                let is_automatic =
+                    find(ctx, *busy).is_ok_and(|busy| busy.intent.source != ADMIN_SOURCE);
+                is_automatic
+                    && clock::timeout(remaining, wait_for_end(ctx, *busy)).await == Ok(true)
             }
-            Refusal::TooMany(_) if intent.source != ADMIN => {
-                clock::timeout(left, room_for_more(leading)).await.is_ok()
+            PlanError::TooManyOperators(_) if intent.source != ADMIN_SOURCE => {
+                clock::timeout(remaining, wait_for_capacity(ctx))
+                    .await
+                    .is_ok()
             }
             _ => false,
         };
-        if !is_past {
-            return Err(refusal.into());
+        if !can_retry {
+            return Err(error.into());
         }
     }
 }
 
-/// Returns once another operator may be under way.
-async fn room_for_more(leading: &Leading) {
-    let mut plans = leading.member.group.shared().hub().plans();
+/// Waits until the number of running operators is below `max_operators`.
+async fn wait_for_capacity(ctx: &LeaderContext) {
+    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
     loop {
-        plans.mark_unchanged();
-        let has_room = {
-            let state = leading.member.group.shared().state();
-            state.operators.limited_len() < state.settings.max_operators as usize
+        changes.mark_unchanged();
+        let has_capacity = {
+            let state = ctx.member.group.shared().state();
+            state.operators.len_for_limit() < state.settings.max_operators as usize
         };
-        if has_room || plans.changed().await.is_err() {
+        if has_capacity || changes.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Waits for the end of an operator; false if this member can't tell, because it leads no more or the wait was too long.
-pub(crate) async fn ended(leading: &Leading, id: OperatorId) -> bool {
-    let mut plans = leading.member.group.shared().hub().plans();
-    let ends = async {
+/// Waits for an operator to end. Returns false if the wait times out or this member loses
+/// leadership.
+pub(crate) async fn wait_for_end(ctx: &LeaderContext, id: OperatorId) -> bool {
+    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
+    let finished = async {
         loop {
-            plans.mark_unchanged();
-            if !matches!(find(leading, id), Ok(operator) if operator.status == Status::Running) {
+            changes.mark_unchanged();
+            if !matches!(find(ctx, id), Ok(operator) if operator.status == OperatorStatus::Running)
+            {
                 return true;
             }
-            if plans.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return false;
             }
         }
     };
     tokio::select! {
-        ended = clock::timeout(WAIT_AT_MOST, ends) => ended.unwrap_or(false),
-        () = leading.lead.ended() => false,
+        has_ended = clock::timeout(MAX_WAIT, finished) => has_ended.unwrap_or(false),
+        () = ctx.leader_state.ended() => false,
     }
 }
 
-pub(crate) fn find(leading: &Leading, id: OperatorId) -> Result<Operator, Problem> {
-    let found = leading.member.group.shared().state().operators.get(id).cloned();
-    found.ok_or_else(|| Problem::not_found(format!("there is no operator {id}, or it ended long ago")))
+pub(crate) fn find(ctx: &LeaderContext, id: OperatorId) -> Result<Operator, Problem> {
+    let operator = ctx.member.group.shared().state().operators.get(id).cloned();
+    operator.ok_or_else(|| {
+        Problem::not_found(format!(
+            "operator {id} not found; it may have ended too long ago"
+        ))
+    })
 }

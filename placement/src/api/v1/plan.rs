@@ -1,4 +1,5 @@
-//! `POST /v1/plan`: what would happen if stores came, left or failed. Changes nothing.
+//! `POST /v1/plan`: a dry run of the schedulers with stores added, removed or failed. Does not
+//! change the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +15,21 @@ use tokio::sync::Semaphore;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, json, query};
-use crate::schedule::dry_run::{Change, Fail, Forecast, Load, Outlook, Refused, Scenario, Violation};
+use crate::api::{LeaderContext, json, query};
+use crate::schedule::dry_run::{
+    DryRun, DryRunResult, FailureTarget, PlannedChange, RejectedRemoval, Scenario, StoreSummary,
+    Violation,
+};
 
-/// Most changes, violations and the like that are told; of more, only the number.
-const MAX_TOLD: usize = 1_000;
+/// Maximum length of each list in the response. Further items are only counted.
+const MAX_LISTED: usize = 1_000;
 
-/// Forecasts at a time: each has a copy of everything.
-static TURNS: Semaphore = Semaphore::const_new(1);
+/// Limits concurrent dry runs, because each copies the whole cluster state.
+static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(1);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Question {
+pub(crate) struct PlanRequest {
     #[serde(default)]
     add_stores: u64,
     #[serde(default)]
@@ -38,82 +42,89 @@ pub(crate) struct Question {
 }
 
 /// `POST /v1/plan`
-pub(crate) async fn ask(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+pub(crate) async fn dry_run(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let question: Question = query::body(&bytes)?;
-    let rate = question.bytes_per_second;
-    let scenario = scenario(question)?;
-    let _turn = TURNS
+    Query::parse(raw_query.as_deref(), &[])?;
+    let request: PlanRequest = query::parse_body(&bytes)?;
+    let rate = request.bytes_per_second;
+    let scenario = scenario(request)?;
+    let _permit = DRY_RUN_PERMITS
         .acquire()
         .await
         .map_err(|error| Problem::unavailable(error.to_string()))?;
-    let looked = leading.member.look(&leading.lead, |view| {
+    let prepared = ctx.member.with_view(&ctx.leader_state, |view| {
         let rate = rate.unwrap_or(view.state.settings.move_bytes_per_second);
-        view.is_settled().then(|| (rate, Forecast::of(view, rate)))
+        view.has_all_reports()
+            .then(|| (rate, DryRun::new(view, rate)))
     });
-    let unsettled = || Problem::unavailable("the leading member has not heard of every store yet");
-    let (rate, forecast) = looked.ok_or_else(unsettled)?;
-    let played = blocking::run(move || forecast.play(&scenario)).await;
-    let outlook = played
+    let unsettled = || {
+        Problem::unavailable(
+            "the new placement leader has not received heartbeats from all stores yet",
+        )
+    };
+    let (rate, simulator) = prepared.ok_or_else(unsettled)?;
+    let result = blocking::run(move || simulator.run(&scenario)).await;
+    let report = result
         .map_err(|error| Problem::unavailable(error.to_string()))?
         .map_err(|error| Problem::invalid(error.to_string()))?;
-    Ok(Json(told(&outlook, rate)).into_response())
+    Ok(Json(plan_json(&report, rate)).into_response())
 }
 
-/// What a question supposes.
-pub(crate) fn scenario(question: Question) -> Result<Scenario, Problem> {
-    let fails = question.fail.iter().map(|what| fail(what));
+/// Converts a request into the scenario to simulate.
+pub(crate) fn scenario(request: PlanRequest) -> Result<Scenario, Problem> {
+    let failures = request.fail.iter().map(|spec| parse_failure(spec));
     Ok(Scenario {
-        add_stores: question.add_stores,
-        labels: question.labels,
-        remove_stores: question.remove_stores.into_iter().map(StoreId).collect(),
-        fail: fails.collect::<Result<_, _>>()?,
+        add_stores: request.add_stores,
+        labels: request.labels,
+        remove_stores: request.remove_stores.into_iter().map(StoreId).collect(),
+        fail: failures.collect::<Result<_, _>>()?,
     })
 }
 
-/// `store=3`, or a label.
-fn fail(what: &str) -> Result<Fail, Problem> {
-    let (name, value) = what
-        .split_once('=')
-        .ok_or_else(|| Problem::invalid(format!("fail: {what:?} is neither store=ID nor a label")))?;
+/// Parses `store=ID` or a label such as `zone=b`.
+fn parse_failure(spec: &str) -> Result<FailureTarget, Problem> {
+    let (name, value) = spec.split_once('=').ok_or_else(|| {
+        Problem::invalid(format!("fail: {spec:?} is neither store=ID nor a label"))
+    })?;
     if name == "store" {
-        return Ok(Fail::Store(StoreId(query::number("fail", value)?)));
+        return Ok(FailureTarget::Store(StoreId(query::parse_number(
+            "fail", value,
+        )?)));
     }
-    Ok(Fail::Label(name.to_owned(), value.to_owned()))
+    Ok(FailureTarget::Label(name.to_owned(), value.to_owned()))
 }
 
-fn told(outlook: &Outlook, rate: u64) -> Value {
-    let stores: BTreeSet<&StoreId> = outlook.before.keys().chain(outlook.after.keys()).collect();
+fn plan_json(report: &DryRunResult, rate: u64) -> Value {
+    let stores: BTreeSet<&StoreId> = report.before.keys().chain(report.after.keys()).collect();
     let stores = stores.into_iter().map(|store| {
-        json!({"id": store, "before": outlook.before.get(store).map(load), "after": outlook.after.get(store).map(load)})
+        json!({"id": store, "before": report.before.get(store).map(load_json), "after": report.after.get(store).map(load_json)})
     });
-    let moves = outlook.changes.iter().filter(|change| change.is_move());
+    let moves = report.changes.iter().filter(|change| change.is_move());
     json!({
-        "rests": outlook.rests,
-        "rounds": outlook.rounds,
-        "refused": outlook.refused.iter().map(refused).collect::<Vec<_>>(),
-        "changes_total": outlook.changes.len(),
+        "converged": report.converged,
+        "rounds": report.rounds,
+        "refused": report.rejected.iter().map(rejection_json).collect::<Vec<_>>(),
+        "changes_total": report.changes.len(),
         "moves_total": moves.count(),
-        "changes": outlook.changes.iter().take(MAX_TOLD).map(change).collect::<Vec<_>>(),
-        "size_bytes": outlook.bytes(),
+        "changes": report.changes.iter().take(MAX_LISTED).map(change_json).collect::<Vec<_>>(),
+        "size_bytes": report.bytes(),
         "bytes_per_second": rate,
-        "seconds": outlook.takes.as_secs_f64(),
+        "seconds": report.duration.as_secs_f64(),
         "stores": stores.collect::<Vec<_>>(),
-        "violations_at_first": violations(&outlook.at_first),
-        "violations": violations(&outlook.in_the_end),
-        "stuck": outlook.stuck.iter().take(MAX_TOLD).collect::<Vec<_>>(),
+        "initial_violations": violations_json(&report.initial_violations),
+        "violations": violations_json(&report.final_violations),
+        "stuck": report.blocked.iter().take(MAX_LISTED).collect::<Vec<_>>(),
     })
 }
 
-fn refused(refused: &Refused) -> Value {
-    json!({"store_id": refused.store, "problems": refused.problems})
+fn rejection_json(rejection: &RejectedRemoval) -> Value {
+    json!({"store_id": rejection.store, "problems": rejection.problems})
 }
 
-fn change(change: &Change) -> Value {
+fn change_json(change: &PlannedChange) -> Value {
     json!({
         "round": change.round,
         "scheduler": change.scheduler,
@@ -121,18 +132,18 @@ fn change(change: &Change) -> Value {
         "kind": change.kind.name(),
         "change": json::change(&change.kind),
         "size_bytes": change.bytes,
-        "why": change.why,
+        "why": change.reason,
     })
 }
 
-fn load(load: &Load) -> Value {
+fn load_json(load: &StoreSummary) -> Value {
     json!({"replicas": load.replicas, "leaders": load.leaders, "size_bytes": load.bytes})
 }
 
-fn violations(violations: &[Violation]) -> Value {
-    let told = violations.iter().take(MAX_TOLD).map(|violation| {
+fn violations_json(violations: &[Violation]) -> Value {
+    let items = violations.iter().take(MAX_LISTED).map(|violation| {
         let (range, store) = match violation {
-            Violation::NoMajority(range)
+            Violation::NoQuorum(range)
             | Violation::UnderReplicated(range)
             | Violation::SharedZone(range) => (Some(range), None),
             Violation::DiskNearlyFull(store) => (None, Some(store)),
@@ -140,5 +151,5 @@ fn violations(violations: &[Violation]) -> Value {
         };
         json!({"rule": violation.name(), "range_id": range, "store_id": store})
     });
-    json!({"total": violations.len(), "items": told.collect::<Vec<_>>()})
+    json!({"total": violations.len(), "items": items.collect::<Vec<_>>()})
 }

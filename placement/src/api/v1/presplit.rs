@@ -1,4 +1,4 @@
-//! Splitting at many keys, and scattering ranges.
+//! Handlers for presplitting at many keys and for scattering ranges.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,109 +13,111 @@ use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
 use serde_json::{Value, json};
 
-use super::operators::{self, start};
+use super::operators::{self, start_and_respond};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, query};
-use crate::operator::presplit::Progress;
-use crate::operator::{Intent, Kind, Status, presplit};
+use crate::api::{LeaderContext, query};
+use crate::operator::presplit::PresplitProgress;
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus, presplit};
 use crate::schedule::scatter;
 
-/// Most keys in one request.
+/// Maximum number of keys per request.
 pub(crate) const MAX_KEYS: usize = 1_000;
 
-/// The source of a job's operators. It is not that of what people start: the same job, asked for again after a change of leader,
-/// waits for what is left of the first.
-const JOB: &str = "presplit";
+/// Source of a job's operators. It differs from the admin source so that a job resubmitted after a
+/// leader change waits for the first job's remaining operators.
+const JOB_SOURCE: &str = "presplit";
 
-/// Splits, or ranges scattered, at a time.
-const AT_A_TIME: usize = 16;
+/// Maximum number of concurrent split or scatter operators per job.
+const MAX_CONCURRENT_OPERATORS: usize = 16;
 
-/// How often places are chosen again.
-const CHOICES: usize = 5;
+/// Maximum number of times a failed scatter is replanned.
+const MAX_SCATTER_RETRIES: usize = 5;
 
-/// Looks without any progress before a job is given up.
-const MAX_IDLE_LOOKS: usize = 60;
+/// Number of rounds without progress after which a job fails.
+const MAX_IDLE_ROUNDS: usize = 60;
 
-/// How often a job that can't go on looks again.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Maximum delay between rounds of a blocked job.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `POST /v1/ranges/{id}/scatter`
 pub(crate) async fn scatter_one(
-    Extension(leading): Extension<Leading>,
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw.as_deref(), &["wait"])?;
-    let range = RangeId(query::number("id", &id)?);
-    let kind =
-        places(&leading, range).ok_or_else(|| Problem::not_found(format!("there is no range {range}")))?;
-    start(&leading, range, kind, query.flag("wait")?).await
+    let query = Query::parse(raw_query.as_deref(), &["wait"])?;
+    let range = RangeId(query::parse_number("id", &id)?);
+    let kind = plan_scatter(&ctx, range)
+        .ok_or_else(|| Problem::not_found(format!("range {range} not found")))?;
+    start_and_respond(&ctx, range, kind, query.flag("wait")?).await
 }
 
-/// New places for a range.
-fn places(leading: &Leading, range: RangeId) -> Option<Kind> {
-    let mut pick = |below: usize| {
-        let below = u64::try_from(below.max(1)).unwrap_or(1);
-        usize::try_from(clock::random_id() % below).unwrap_or(0)
+/// Chooses random new stores for a range. Returns `None` if the range does not exist.
+fn plan_scatter(ctx: &LeaderContext, range: RangeId) -> Option<OperatorKind> {
+    let mut pick = |bound: usize| {
+        let bound = u64::try_from(bound.max(1)).unwrap_or(1);
+        usize::try_from(clock::random_id() % bound).unwrap_or(0)
     };
-    leading.member.look(&leading.lead, |view| {
+    ctx.member.with_view(&ctx.leader_state, |view| {
         Some(scatter(view.state.map.get(range)?, view, &mut pick))
     })
 }
 
-/// `POST /v1/ranges/split` with many keys: answers with the job, at once (202) or once it has ended (200).
+/// `POST /v1/ranges/split` with many keys. Returns the job: immediately with 202, or with 200 once
+/// it has ended.
 pub(crate) async fn split_many(
-    leading: &Leading,
+    ctx: &LeaderContext,
     keys: BTreeSet<Key>,
     scatter: bool,
     wait: bool,
 ) -> Result<Response, Problem> {
     if !(1..=MAX_KEYS).contains(&keys.len()) {
-        return Err(Problem::invalid(format!("give 1 to {MAX_KEYS} keys")));
+        return Err(Problem::invalid(format!("expected 1 to {MAX_KEYS} keys")));
     }
-    let id = leading.lead.presplits().begin(keys.len());
-    let (worker, lead) = (leading.clone(), leading.lead.clone());
-    let work = tokio::spawn(async move {
+    let id = ctx.leader_state.presplits().start(keys.len());
+    let (job_ctx, leader) = (ctx.clone(), ctx.leader_state.clone());
+    let task = tokio::spawn(async move {
         tokio::select! {
-            () = carry_out(&worker, id, keys, scatter) => {}
-            () = lead.ended() => {}
+            () = run_job(&job_ctx, id, keys, scatter) => {}
+            () = leader.ended() => {}
         }
     });
     if wait {
-        work.await
+        task.await
             .map_err(|error| Problem::unavailable(error.to_string()))?;
     }
-    let progress = find(leading, id)?;
-    let status = if progress.has_ended {
+    let progress = find(ctx, id)?;
+    let status = if progress.is_finished {
         StatusCode::OK
     } else {
         StatusCode::ACCEPTED
     };
-    Ok((status, Json(told(id, &progress))).into_response())
+    Ok((status, Json(job_json(id, &progress))).into_response())
 }
 
 /// `GET /v1/presplits/{id}`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let id = query::number("id", &id)?;
-    Ok(Json(told(id, &find(&leading, id)?)).into_response())
+    Query::parse(raw_query.as_deref(), &[])?;
+    let id = query::parse_number("id", &id)?;
+    Ok(Json(job_json(id, &find(&ctx, id)?)).into_response())
 }
 
-fn find(leading: &Leading, id: u64) -> Result<Progress, Problem> {
-    let found = leading.lead.presplits().get(id).cloned();
-    found.ok_or_else(|| {
+fn find(ctx: &LeaderContext, id: u64) -> Result<PresplitProgress, Problem> {
+    let progress = ctx.leader_state.presplits().get(id).cloned();
+    progress.ok_or_else(|| {
         Problem::not_found(format!(
-            "job {id} is not known to this leading member: ask for the same keys again, those that are done are passed over"
+            "job {id} is unknown to the current placement leader: resubmit the same keys; \
+             completed splits are skipped"
         ))
     })
 }
 
-fn told(id: u64, progress: &Progress) -> Value {
+fn job_json(id: u64, progress: &PresplitProgress) -> Value {
     json!({
         "id": id,
         "state": progress.state(),
@@ -127,107 +129,122 @@ fn told(id: u64, progress: &Progress) -> Value {
     })
 }
 
-async fn carry_out(leading: &Leading, id: u64, keys: BTreeSet<Key>, scatter: bool) {
-    let mut failed = split_all(leading, id, &keys).await;
+async fn run_job(ctx: &LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: bool) {
+    let mut failed = split_all(ctx, id, &keys).await;
     if scatter && failed.is_empty() {
-        failed = scatter_all(leading, id, &keys).await;
+        failed = scatter_all(ctx, id, &keys).await;
     }
-    let lead = &leading.lead;
-    lead.presplits().update(id, |job| {
+    let leader = &ctx.leader_state;
+    leader.presplits().update(id, |job| {
         job.failed = failed;
-        job.has_ended = true;
+        job.is_finished = true;
     });
-    tracing::info!(job = id, keys = keys.len(), "splitting at many keys has ended");
+    tracing::info!(job = id, keys = keys.len(), "presplit job finished");
 }
 
-/// Splits until every key begins a range. Returns what did not work.
-async fn split_all(leading: &Leading, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
-    let mut plans = leading.member.group.shared().hub().plans();
-    let (mut best, mut idle, mut last) = (0, 0, Vec::new());
+/// Splits until every key starts a range. Returns the errors if it gives up.
+async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
+    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
+    let (mut max_done, mut idle_rounds, mut errors) = (0, 0, Vec::new());
     loop {
-        plans.mark_unchanged();
+        changes.mark_unchanged();
         let (done, next) = {
-            let state = leading.member.group.shared().state();
-            (presplit::done(keys, &state.map), presplit::next(keys, &state.map))
+            let state = ctx.member.group.shared().state();
+            (
+                presplit::count_done(keys, &state.map),
+                presplit::next_splits(keys, &state.map),
+            )
         };
-        leading.lead.presplits().update(id, |job| job.split = done);
+        ctx.leader_state
+            .presplits()
+            .update(id, |job| job.split = done);
         if done == keys.len() {
             return Vec::new();
         }
-        idle = if done > best { 0 } else { idle + 1 };
-        best = best.max(done);
-        if idle > MAX_IDLE_LOOKS {
-            last.push(format!("{} keys begin no range", keys.len() - done));
-            return last;
+        idle_rounds = if done > max_done { 0 } else { idle_rounds + 1 };
+        max_done = max_done.max(done);
+        if idle_rounds > MAX_IDLE_ROUNDS {
+            errors.push(format!(
+                "ranges were not split at {} keys",
+                keys.len() - done
+            ));
+            return errors;
         }
         let splits = stream::iter(next)
-            .map(|(range, at)| run(leading, range, Kind::Split { at: Some(at) }))
-            .buffer_unordered(AT_A_TIME);
-        last = splits
-            .filter_map(|ended| future::ready(ended.err()))
+            .map(|(range, at)| run_operator(ctx, range, OperatorKind::Split { at: Some(at) }))
+            .buffer_unordered(MAX_CONCURRENT_OPERATORS);
+        errors = splits
+            .filter_map(|result| future::ready(result.err()))
             .collect()
             .await;
-        if !last.is_empty() || idle > 0 {
-            // Something is in the way, or the map has not heard of the halves yet.
-            let _ = clock::timeout(LOOK_EVERY, plans.changed()).await;
+        if !errors.is_empty() || idle_rounds > 0 {
+            // A split failed, or the map does not have the new halves yet.
+            let _ = clock::timeout(RETRY_INTERVAL, changes.changed()).await;
         }
     }
 }
 
-/// Scatters every range that begins at a key, and the one before the first.
-async fn scatter_all(leading: &Leading, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
+/// Scatters every range that starts at one of the keys. Returns the errors.
+async fn scatter_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
     let ranges: BTreeSet<RangeId> = {
-        let state = leading.member.group.shared().state();
-        let begun = keys.iter().filter_map(|key| state.map.at(key.as_bytes()));
-        begun.map(|range| range.id).collect()
+        let state = ctx.member.group.shared().state();
+        let owners = keys.iter().filter_map(|key| state.map.find(key.as_bytes()));
+        owners.map(|range| range.id).collect()
     };
-    leading
-        .lead
+    ctx.leader_state
         .presplits()
         .update(id, |job| job.ranges = ranges.len());
     let scattered = stream::iter(ranges)
         .map(|range| async move {
-            let ended = scatter_range(leading, range).await;
-            leading.lead.presplits().update(id, |job| job.scattered += 1);
-            ended
+            let result = scatter_range(ctx, range).await;
+            ctx.leader_state
+                .presplits()
+                .update(id, |job| job.scattered += 1);
+            result
         })
-        .buffer_unordered(AT_A_TIME);
+        .buffer_unordered(MAX_CONCURRENT_OPERATORS);
     scattered
-        .filter_map(|ended| future::ready(ended.err()))
+        .filter_map(|result| future::ready(result.err()))
         .collect()
         .await
 }
 
-/// Chooses places and has them taken; chooses again when a scheduler has moved the range in between.
-async fn scatter_range(leading: &Leading, range: RangeId) -> Result<(), String> {
+/// Scatters one range, replanning on failure because a scheduler may have moved it in the meantime.
+async fn scatter_range(ctx: &LeaderContext, range: RangeId) -> Result<(), String> {
     let mut attempts = 0;
-    // A range that is no more needs no places.
-    while let Some(kind) = places(leading, range) {
-        match run(leading, range, kind).await {
-            Err(_) if attempts < CHOICES => attempts += 1,
-            ended => return ended,
+    // A range that no longer exists needs no scattering.
+    while let Some(kind) = plan_scatter(ctx, range) {
+        match run_operator(ctx, range, kind).await {
+            Err(_) if attempts < MAX_SCATTER_RETRIES => attempts += 1,
+            result => return result,
         }
     }
     Ok(())
 }
 
-/// Runs one operator to its end.
-async fn run(leading: &Leading, range: RangeId, kind: Kind) -> Result<(), String> {
-    let intent = Intent {
+/// Starts an operator and waits for it to end.
+async fn run_operator(
+    ctx: &LeaderContext,
+    range: RangeId,
+    kind: OperatorKind,
+) -> Result<(), String> {
+    let intent = OperatorIntent {
         range,
         kind,
-        source: JOB.to_owned(),
-        why: "part of a split at many keys".to_owned(),
+        source: JOB_SOURCE.to_owned(),
+        reason: "part of a presplit job".to_owned(),
     };
-    let told = |problem: Problem| format!("range {range}: {}", problem.detail());
-    let id = operators::begin(leading, intent).await.map_err(told)?;
-    leading.lead.wake();
-    if !operators::ended(leading, id).await {
-        return Err(format!("operator {id} was not followed to its end"));
+    let describe = |problem: Problem| format!("range {range}: {}", problem.detail());
+    let id = operators::start_operator(ctx, intent)
+        .await
+        .map_err(describe)?;
+    ctx.leader_state.wake();
+    if !operators::wait_for_end(ctx, id).await {
+        return Err(format!("stopped waiting for operator {id} before it ended"));
     }
-    let operator = operators::find(leading, id).map_err(told)?;
+    let operator = operators::find(ctx, id).map_err(describe)?;
     match operator.status {
-        Status::Done => Ok(()),
+        OperatorStatus::Done => Ok(()),
         other => Err(format!(
             "operator {id}: {}: {}",
             other.name(),

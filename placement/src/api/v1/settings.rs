@@ -1,4 +1,4 @@
-//! The live settings.
+//! Handlers for the live settings.
 
 use axum::body::Bytes;
 use axum::extract::RawQuery;
@@ -8,49 +8,49 @@ use serde_json::Value;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, query};
-use crate::fsm::command::{Command, Outcome};
+use crate::api::{LeaderContext, query};
+use crate::fsm::command::{Command, PlacementResult};
 
-/// Most attempts to change settings that others change at the same time.
-const ATTEMPTS: usize = 10;
+/// Maximum number of compare-and-set attempts under concurrent changes.
+const MAX_ATTEMPTS: usize = 10;
 
 /// `GET /v1/config`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let settings = leading.member.group.shared().state().settings.clone();
+    Query::parse(raw_query.as_deref(), &[])?;
+    let settings = ctx.member.group.shared().state().settings.clone();
     Ok(Json(settings).into_response())
 }
 
-/// `PATCH /v1/config` with a JSON merge patch
+/// `PATCH /v1/config`, with a JSON merge patch.
 pub(crate) async fn patch(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let patch: Value = query::body(&bytes)?;
-    for _ in 0..ATTEMPTS {
-        let (from, before) = {
-            let state = leading.member.group.shared().state();
+    Query::parse(raw_query.as_deref(), &[])?;
+    let patch: Value = query::parse_body(&bytes)?;
+    for _ in 0..MAX_ATTEMPTS {
+        let (version, current) = {
+            let state = ctx.member.group.shared().state();
             (state.settings_version, state.settings.clone())
         };
-        let settings = before
+        let settings = current
             .patched(&patch)
             .map_err(|error| Problem::invalid(error.to_string()))?;
-        let command = Command::Configure {
-            from,
+        let command = Command::UpdateSettings {
+            expected_version: version,
             settings: settings.clone(),
         };
-        if leading.member.group.propose(&command).await? == Outcome::Configured(true) {
+        if ctx.member.group.propose(&command).await? == PlacementResult::SettingsUpdated(true) {
             tracing::info!(%patch, "settings changed");
-            leading.lead.wake();
+            ctx.leader_state.wake();
             return Ok(Json(settings).into_response());
         }
     }
     Err(Problem::unavailable(
-        "the settings are being changed by others; try again",
+        "the settings are being changed concurrently; retry",
     ))
 }

@@ -1,31 +1,31 @@
-//! Stores.
+//! Handlers for listing and showing stores.
 
 use axum::extract::{Path, RawQuery};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use holdfast_common::types::ids::StoreId;
 
-use crate::api::pagination::Page;
+use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, json, query};
-use crate::schedule::drain_progress::Estimate;
+use crate::api::{LeaderContext, json, query};
+use crate::schedule::drain_progress::DrainEstimate;
 
 /// `GET /v1/stores`
 pub(crate) async fn list(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    let page = Page::of(&Query::parse(raw.as_deref(), &["limit", "cursor"])?)?;
-    let from = StoreId(page.number()?.unwrap_or(0));
-    Ok(leading.member.look(&leading.lead, |view| {
-        let leaders = view.reports.leaders_by_store();
+    let page = PageRequest::from_query(&Query::parse(raw_query.as_deref(), &["limit", "cursor"])?)?;
+    let from = StoreId(page.start_id()?.unwrap_or(0));
+    Ok(ctx.member.with_view(&ctx.leader_state, |view| {
+        let leaders = view.reports.leader_counts();
         let stores = view.state.stores.range(from..).map(|(_, store)| store);
-        page.cut(stores.map(|store| {
-            let led = leaders.get(&store.id).copied().unwrap_or(0);
+        page.respond(stores.map(|store| {
+            let leader_count = leaders.get(&store.id).copied().unwrap_or(0);
             (
                 store.id.0.to_be_bytes().to_vec(),
-                json::store(store, led, pace(&leading, store.id), view),
+                json::store(store, leader_count, drain_estimate(&ctx, store.id), view),
             )
         }))
     }))
@@ -33,22 +33,28 @@ pub(crate) async fn list(
 
 /// `GET /v1/stores/{id}`
 pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let id = StoreId(query::number("id", &id)?);
-    let found = leading.member.look(&leading.lead, |view| {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let id = StoreId(query::parse_number("id", &id)?);
+    let body = ctx.member.with_view(&ctx.leader_state, |view| {
         let store = view.state.stores.get(&id)?;
-        let led = view.reports.leaders_by_store().get(&id).copied().unwrap_or(0);
-        Some(json::store(store, led, pace(&leading, store.id), view))
+        let leader_count = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
+        Some(json::store(
+            store,
+            leader_count,
+            drain_estimate(&ctx, store.id),
+            view,
+        ))
     });
-    let found = found.ok_or_else(|| Problem::not_found(format!("there is no store {id}")))?;
-    Ok(Json(found).into_response())
+    let body = body.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
+    Ok(Json(body).into_response())
 }
 
-/// How fast a store is emptied. Takes the last of the locks.
-pub(crate) fn pace(leading: &Leading, store: StoreId) -> Option<Estimate> {
-    leading.lead.plans().paces.estimate(store)
+/// Returns a store's drain rate and remaining time. Takes the scheduling lock, which is last in the
+/// lock order.
+pub(crate) fn drain_estimate(ctx: &LeaderContext, store: StoreId) -> Option<DrainEstimate> {
+    ctx.leader_state.scheduling().drain_progress.estimate(store)
 }

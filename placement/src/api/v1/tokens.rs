@@ -1,4 +1,4 @@
-//! `/v1/tokens` and `/v1/auth`: who may do what.
+//! Handlers for credentials (`/v1/tokens`) and the authentication switch (`/v1/auth`).
 
 use std::time::Duration;
 
@@ -10,7 +10,9 @@ use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::{Credential, Limits, Proof, Right, Rules};
+use holdfast_common::proto::access::{
+    AccessRules, Authenticator, Credential, Permission, RateLimits,
+};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl;
 use holdfast_common::security::tls::identity;
@@ -20,183 +22,204 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Admin, Leading, query};
+use crate::api::{AdminState, LeaderContext, query};
 use crate::coordinator::member::Member;
-use crate::fsm::access::Refusal;
-use crate::fsm::command::{Command, Outcome};
+use crate::fsm::access::AccessError;
+use crate::fsm::command::{Command, PlacementResult};
 
-/// Longest life of a credential that has an end, in seconds: a hundred years.
+/// Maximum TTL of an expiring credential, in seconds: 100 years.
 const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
 
-/// How long a grant is repeated of which nobody says what became of it.
-const GRANT_WITHIN: Duration = Duration::from_secs(60);
+/// Time for which a grant with an unknown outcome is retried.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pause before another try.
-const GRANT_PAUSE: Duration = Duration::from_millis(200);
+/// Delay between retries of a grant.
+const GRANT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Wish {
+pub(crate) struct CreateTokenRequest {
     name: String,
-    role: Right,
+    role: Permission,
     #[serde(default)]
     prefixes: Vec<String>,
     #[serde(default)]
     prefixes_base64: Vec<String>,
     ttl_seconds: Option<u64>,
-    /// The name in a client certificate that proves it, in place of a token.
+    /// Name in the client certificate that authenticates this credential instead of a token.
     certificate: Option<String>,
     #[serde(default)]
-    limits: Limits,
+    limits: RateLimits,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Demand {
+pub(crate) struct SetAuthRequest {
     required: bool,
 }
 
 /// `GET /v1/tokens`
 pub(crate) async fn list(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let rules = rules(&leading);
-    let items: Vec<Value> = rules.credentials.iter().map(describe).collect();
-    Ok(Json(json!({"items": items, "next_cursor": null, "required": rules.required})).into_response())
+    Query::parse(raw_query.as_deref(), &[])?;
+    let rules = rules(&ctx);
+    let items: Vec<Value> = rules.credentials.iter().map(credential_json).collect();
+    Ok(
+        Json(json!({"items": items, "next_cursor": null, "required": rules.auth_required}))
+            .into_response(),
+    )
 }
 
-/// `POST /v1/tokens`: the answer is the only place where the token ever stands.
+/// `POST /v1/tokens`. The response is the only place where the token ever appears.
 pub(crate) async fn create(
-    Extension(leading): Extension<Leading>,
-    Extension(admin): Extension<Admin>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    Extension(admin): Extension<AdminState>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let wish: Wish = query::body(&bytes)?;
-    // The first credential closes the cluster: it must be one that somebody can show.
-    if wish.certificate.is_some() && admin.upstreams.tls.is_none() {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let request: CreateTokenRequest = query::parse_body(&bytes)?;
+    // The first credential enables authentication, so it must be one that a client can present.
+    if request.certificate.is_some() && admin.upstreams.tls.is_none() {
         return Err(Problem::conflict(
-            "this cluster has no TLS, so nobody can show a certificate: make a token",
+            "certificate credentials require TLS, which is not enabled: create a token instead",
         ));
     }
-    let token = wish.certificate.is_none().then(acl::new_token);
-    let mut credential = credential(wish, token.as_deref(), clock::wall_ms())?;
-    credential.id = grant(&leading, &credential, token.as_deref(), &admin.shutdown).await?;
-    let mut told = describe(&credential);
+    let token = request.certificate.is_none().then(acl::new_token);
+    let mut credential = build_credential(request, token.as_deref(), clock::wall_ms())?;
+    credential.id = grant(&ctx, &credential, token.as_deref(), &admin.shutdown).await?;
+    let mut body = credential_json(&credential);
     if let Some(token) = token {
-        told["token"] = token.into();
+        body["token"] = token.into();
     }
     let headers = [(header::CACHE_CONTROL, "no-store")];
-    Ok((StatusCode::CREATED, headers, Json(told)).into_response())
+    Ok((StatusCode::CREATED, headers, Json(body)).into_response())
 }
 
 /// `DELETE /v1/tokens/{id}`
 pub(crate) async fn revoke(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
+    Query::parse(raw_query.as_deref(), &[])?;
     let id = id
         .parse()
-        .map_err(|_| Problem::invalid("the id of a token is a number"))?;
-    propose(&leading, Command::Revoke { id }).await?;
+        .map_err(|_| Problem::invalid("token ID must be a number"))?;
+    propose(&ctx, Command::Revoke { id }).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `GET /v1/auth`
-pub(crate) async fn show(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+pub(crate) async fn show_auth(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let rules = rules(&leading);
-    Ok(Json(json!({"required": rules.required, "credentials": rules.credentials.len()})).into_response())
+    Query::parse(raw_query.as_deref(), &[])?;
+    let rules = rules(&ctx);
+    Ok(
+        Json(json!({"required": rules.auth_required, "credentials": rules.credentials.len()}))
+            .into_response(),
+    )
 }
 
 /// `PUT /v1/auth`
-pub(crate) async fn demand(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+pub(crate) async fn set_auth(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let Demand { required } = query::body(&bytes)?;
-    propose(&leading, Command::Demand { required }).await?;
+    Query::parse(raw_query.as_deref(), &[])?;
+    let SetAuthRequest { required } = query::parse_body(&bytes)?;
+    propose(&ctx, Command::SetAuthRequired { required }).await?;
     Ok(Json(json!({"required": required})).into_response())
 }
 
-fn rules(leading: &Leading) -> Rules {
-    leading.member.group.shared().state().access.rules.clone()
+fn rules(ctx: &LeaderContext) -> AccessRules {
+    ctx.member.group.shared().state().access.rules.clone()
 }
 
-/// Grants a credential, and stays until it is known whether that was done: a token that was made and never told could have
-/// closed the cluster to everybody.
+/// Grants a credential, retrying until the outcome is known. A token that was created but never
+/// returned could lock everyone out of the cluster.
 async fn grant(
-    leading: &Leading,
+    ctx: &LeaderContext,
     credential: &Credential,
     token: Option<&str>,
     shutdown: &CancellationToken,
 ) -> Result<u64, Problem> {
-    let Member { group, number, .. } = &*leading.member;
+    let Member {
+        group,
+        id: member_id,
+        ..
+    } = &*ctx.member;
     let command = Command::Grant(Box::new(credential.clone()));
-    let until = clock::now() + GRANT_WITHIN;
+    let deadline = clock::now() + GRANT_TIMEOUT;
     let error = loop {
         match group.propose(&command).await {
-            Ok(outcome) => return judged(outcome),
-            Err(error) if shutdown.is_cancelled() || clock::now() >= until => break error,
-            // The same command again changes nothing.
-            Err(Error::Unavailable(_)) => clock::sleep(GRANT_PAUSE).await,
-            // So a leader is refused that has not heard of a majority just now.
-            Err(Error::NotLeader { .. }) if group.leader() == Some(*number) => {
-                clock::sleep(GRANT_PAUSE).await;
+            Ok(result) => return access_result(result),
+            Err(error) if shutdown.is_cancelled() || clock::now() >= deadline => break error,
+            // The command is idempotent.
+            Err(Error::Unavailable(_)) => clock::sleep(GRANT_RETRY_DELAY).await,
+            // A leader that has briefly lost contact with its quorum gets this error.
+            Err(Error::NotLeader { .. }) if group.leader() == Some(*member_id) => {
+                clock::sleep(GRANT_RETRY_DELAY).await;
             }
             Err(error) => break error,
         }
     };
     Err(Problem::outcome_unknown(match token {
-        Some(token) => format!("{error}; if the token was made all the same, it is {token}"),
-        None => format!("{error}; GET /v1/tokens tells whether it was granted all the same"),
+        Some(token) => format!("{error}; if the token was created anyway, it is {token}"),
+        None => format!("{error}; check GET /v1/tokens to see whether the credential was created"),
     }))
 }
 
-async fn propose(leading: &Leading, command: Command) -> Result<u64, Problem> {
-    judged(leading.member.group.propose(&command).await?)
+async fn propose(ctx: &LeaderContext, command: Command) -> Result<u64, Problem> {
+    access_result(ctx.member.group.propose(&command).await?)
 }
 
-fn judged(outcome: Outcome) -> Result<u64, Problem> {
-    match outcome {
-        Outcome::Access(Ok(id)) => Ok(id),
-        Outcome::Access(Err(refusal)) => Err(match refusal {
-            Refusal::Unknown(_) => Problem::not_found(refusal.to_string()),
-            Refusal::Invalid(_) => Problem::invalid(refusal.to_string()),
-            _ => Problem::conflict(refusal.to_string()),
+fn access_result(result: PlacementResult) -> Result<u64, Problem> {
+    match result {
+        PlacementResult::Access(Ok(id)) => Ok(id),
+        PlacementResult::Access(Err(error)) => Err(match error {
+            AccessError::NotFound(_) => Problem::not_found(error.to_string()),
+            AccessError::Invalid(_) => Problem::invalid(error.to_string()),
+            _ => Problem::conflict(error.to_string()),
         }),
-        other => Err(Problem::unavailable(format!("an unexpected answer: {other:?}"))),
+        other => Err(Problem::unavailable(format!(
+            "unexpected command result: {other:?}"
+        ))),
     }
 }
 
-pub(crate) fn credential(wish: Wish, token: Option<&str>, now_ms: u64) -> Result<Credential, Problem> {
-    // All credentials go to every router in one message, which has no room for a thousand names of any length.
-    if wish
+pub(crate) fn build_credential(
+    request: CreateTokenRequest,
+    token: Option<&str>,
+    now_ms: u64,
+) -> Result<Credential, Problem> {
+    // Bound the name's length, because all credentials must fit in one message to routers.
+    if request
         .certificate
         .as_deref()
-        .is_some_and(|name| !identity::is_name(name))
+        .is_some_and(|name| !identity::is_valid_name(name))
     {
-        let most = identity::MAX_NAME_BYTES;
+        let max_bytes = identity::MAX_NAME_BYTES;
         return Err(Problem::invalid(format!(
-            "no certificate has such a name: it is 1 to {most} letters, digits, dots, dashes and underscores"
+            "certificate name must be 1 to {max_bytes} letters, digits, dots, dashes or underscores"
         )));
     }
-    let mut prefixes: Vec<Vec<u8>> = wish.prefixes.into_iter().map(String::into_bytes).collect();
-    for prefix in &wish.prefixes_base64 {
+    let mut prefixes: Vec<Vec<u8>> = request
+        .prefixes
+        .into_iter()
+        .map(String::into_bytes)
+        .collect();
+    for prefix in &request.prefixes_base64 {
         let prefix = STANDARD.decode(prefix);
-        prefixes.push(prefix.map_err(|error| Problem::invalid(format!("prefixes_base64: {error}")))?);
+        prefixes
+            .push(prefix.map_err(|error| Problem::invalid(format!("prefixes_base64: {error}")))?);
     }
-    let expires_ms = match wish.ttl_seconds {
+    let expires_ms = match request.ttl_seconds {
         None => None,
         Some(ttl @ 1..=MAX_TTL_SECONDS) => Some(now_ms + ttl * 1_000),
         Some(_) => {
@@ -206,66 +229,70 @@ pub(crate) fn credential(wish: Wish, token: Option<&str>, now_ms: u64) -> Result
     };
     Ok(Credential {
         id: 0,
-        name: wish.name,
-        proof: match (token, wish.certificate) {
-            (Some(token), _) => Proof::Token(acl::hash_token(token)),
-            (None, name) => Proof::Certificate(name.unwrap_or_default()),
+        name: request.name,
+        authenticator: match (token, request.certificate) {
+            (Some(token), _) => Authenticator::Token(acl::hash_token(token)),
+            (None, name) => Authenticator::Certificate(name.unwrap_or_default()),
         },
-        right: wish.role,
+        permission: request.role,
         prefixes,
         expires_ms,
         created_ms: now_ms,
-        limits: wish.limits,
+        limits: request.limits,
     })
 }
 
-fn describe(credential: &Credential) -> Value {
+fn credential_json(credential: &Credential) -> Value {
     let texts: Option<Vec<&str>> = credential
         .prefixes
         .iter()
         .map(|prefix| str::from_utf8(prefix).ok())
         .collect();
-    let mut told = json!({
+    let mut body = json!({
         "id": credential.id,
         "name": credential.name,
-        "role": credential.right,
+        "role": credential.permission,
         "created_ms": credential.created_ms,
         "expires_ms": credential.expires_ms,
         "limits": credential.limits,
     });
     match texts {
-        Some(texts) => told["prefixes"] = texts.into(),
+        Some(texts) => body["prefixes"] = texts.into(),
         None => {
-            let encoded = credential.prefixes.iter().map(|prefix| STANDARD.encode(prefix));
-            told["prefixes_base64"] = encoded.collect::<Vec<_>>().into();
+            let encoded = credential
+                .prefixes
+                .iter()
+                .map(|prefix| STANDARD.encode(prefix));
+            body["prefixes_base64"] = encoded.collect::<Vec<_>>().into();
         }
     }
-    match &credential.proof {
-        Proof::Token(_) => told["kind"] = "token".into(),
-        Proof::Certificate(name) => {
-            told["kind"] = "certificate".into();
-            told["certificate"] = name.as_str().into();
+    match &credential.authenticator {
+        Authenticator::Token(_) => body["kind"] = "token".into(),
+        Authenticator::Certificate(name) => {
+            body["kind"] = "certificate".into();
+            body["certificate"] = name.as_str().into();
         }
     }
-    told
+    body
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Three hundred long names, and no router heard any more who may do what.
+    /// Without a length limit, a few hundred long names would stop routers from receiving the
+    /// access rules.
     #[test]
-    fn a_certificate_is_named_as_certificates_are() {
-        let is_taken = |name: &str| {
-            let wish = json!({"name": "app", "role": "read-only", "certificate": name});
-            let wish: Wish = serde_json::from_value(wish).unwrap();
-            credential(wish, None, 1).is_ok()
+    fn certificate_name_is_validated() {
+        let is_accepted = |name: &str| {
+            let request = json!({"name": "app", "role": "read-only", "certificate": name});
+            let request: CreateTokenRequest = serde_json::from_value(request).unwrap();
+            build_credential(request, None, 1).is_ok()
         };
         let longest = "x".repeat(identity::MAX_NAME_BYTES);
-        assert!(is_taken("app-1.internal") && is_taken(&longest));
+        assert!(is_accepted("app-1.internal") && is_accepted(&longest));
         for name in ["", "a b", &format!("{longest}x")] {
-            assert!(!is_taken(name), "{name}");
+            assert!(!is_accepted(name), "{name}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Bringing ranges back that have lost their majority for good: `docs/operations/unsafe-recovery.md`.
+//! Handlers for unsafe recovery of ranges that have permanently lost their quorum. See
+//! `docs/operations/unsafe-recovery.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,257 +11,297 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures::future::join_all;
 use holdfast_common::env::clock;
-use holdfast_common::proto::recovery::{MAX_SURVEYED, Survey, Surveyed, Survivor};
+use holdfast_common::proto::recovery::{
+    MAX_STATUS_RANGES, RecoveryStatusRequest, RecoveryStatusResponse, SurvivingReplica,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::operators::{self, ADMIN};
+use super::operators::{self, ADMIN_SOURCE};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Leading, json, query};
-use crate::cluster::view::Health;
-use crate::operator::{Intent, Kind};
-use crate::recovery::unsafe_recovery::{Finding, Surveys, Verdict, assess, begin_anew, check_lost, harmed};
-use crate::schedule::{Idea, Score, decision};
+use crate::api::{LeaderContext, json, query};
+use crate::cluster::view::StoreHealth;
+use crate::operator::{OperatorIntent, OperatorKind};
+use crate::recovery::unsafe_recovery::{
+    RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
+    plan_empty_ranges,
+};
+use crate::schedule::{Proposal, StoreScore, decision};
 
-/// How long a store may take to say what it holds.
-const SURVEY_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for a store's report of its surviving replicas.
+const STORE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Who decides, in the list of decisions.
-const DECIDER: &str = "recovery";
+/// Scheduler name under which recoveries appear in the decision log.
+const DECISION_SOURCE: &str = "recovery";
 
-/// What is said with every plan, so that nobody can say not to have known.
-const WARNING: &str = "every write that was acknowledged and reached no surviving replica is lost, and a write that was never \
-                       acknowledged may appear; what is on the lost stores is given up, and destroyed should they come back";
+/// Warning included in every plan.
+const DATA_LOSS_WARNING: &str = "acknowledged writes that reached no surviving replica are lost, \
+    and unacknowledged writes may appear; data on the lost stores is abandoned, and is destroyed \
+    if they return";
 
-/// Why a range can't go on with anything.
-const GONE: &str = "no replica with data is left; create_empty begins the range anew, with nothing in it";
+/// Reason given for a range without a surviving replica.
+const NO_SURVIVOR_REASON: &str =
+    "no replica with data remains; create_empty recreates the range without data";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Lost {
+pub(crate) struct UnsafeRecoveryRequest {
     lost_stores: Vec<u64>,
     #[serde(default)]
     create_empty: bool,
 }
 
 /// `POST /v1/ranges/{id}/recover`
-pub(crate) async fn range(
-    Extension(leading): Extension<Leading>,
+pub(crate) async fn recover_range(
+    Extension(ctx): Extension<LeaderContext>,
     Path(id): Path<String>,
-    RawQuery(raw): RawQuery,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    let id = RangeId(query::number("id", &id)?);
-    if leading.member.group.shared().state().map.get(id).is_none() {
-        return Err(Problem::not_found(format!("there is no range {id}")));
+    let id = RangeId(query::parse_number("id", &id)?);
+    if ctx.member.group.shared().state().map.get(id).is_none() {
+        return Err(Problem::not_found(format!("range {id} not found")));
     }
-    recover(&leading, Some(id), raw.as_deref(), &bytes).await
+    recover(&ctx, Some(id), raw_query.as_deref(), &bytes).await
 }
 
-/// `POST /v1/recover`: every range that has lost its majority with these stores.
-pub(crate) async fn all(
-    Extension(leading): Extension<Leading>,
-    RawQuery(raw): RawQuery,
+/// `POST /v1/recover`: recovers every range that lost its quorum with the given stores.
+pub(crate) async fn recover_all(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
-    recover(&leading, None, raw.as_deref(), &bytes).await
+    recover(&ctx, None, raw_query.as_deref(), &bytes).await
 }
 
 async fn recover(
-    leading: &Leading,
+    ctx: &LeaderContext,
     only: Option<RangeId>,
-    raw: Option<&str>,
+    raw_query: Option<&str>,
     bytes: &Bytes,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw, &["wait", "dry_run"])?;
+    let query = Query::parse(raw_query, &["wait", "dry_run"])?;
     let (wait, dry_run) = (query.flag("wait")?, query.flag("dry_run")?);
-    let Lost {
+    let UnsafeRecoveryRequest {
         lost_stores,
         create_empty,
-    } = query::body(bytes)?;
+    } = query::parse_body(bytes)?;
     let lost: BTreeSet<StoreId> = lost_stores.into_iter().map(StoreId).collect();
-    let findings = investigate(leading, only, &lost, create_empty).await?;
+    let assessments = assess_ranges(ctx, only, &lost, create_empty).await?;
     if dry_run {
-        return Ok(Json(told(&findings, &[])).into_response());
+        return Ok(Json(plan_json(&assessments, &[])).into_response());
     }
-    if let (Some(_), [finding]) = (only, findings.as_slice()) {
-        match &finding.verdict {
-            Verdict::Recover(_) => {}
-            Verdict::Unharmed(why) | Verdict::Wait(why) => return Err(Problem::conflict(why.clone())),
-            Verdict::Gone => return Err(Problem::conflict(GONE)),
+    if let (Some(_), [assessment]) = (only, assessments.as_slice()) {
+        match &assessment.decision {
+            RecoveryDecision::Recover(_) => {}
+            RecoveryDecision::HasQuorum(reason) | RecoveryDecision::Blocked(reason) => {
+                return Err(Problem::conflict(reason.clone()));
+            }
+            RecoveryDecision::NoSurvivor => return Err(Problem::conflict(NO_SURVIVOR_REASON)),
         }
     }
-    let mut begun = Vec::new();
-    for finding in &findings {
-        if let Verdict::Recover(_) = finding.verdict {
-            begun.push((finding.range, begin(leading, finding).await?));
+    let mut started = Vec::new();
+    for assessment in &assessments {
+        if let RecoveryDecision::Recover(_) = assessment.decision {
+            started.push((assessment.range, start_recovery(ctx, assessment).await?));
         }
     }
-    leading.lead.wake();
+    ctx.leader_state.wake();
     let mut all_ended = wait;
-    for (_, id) in begun.iter().filter(|_| wait) {
-        all_ended &= operators::ended(leading, *id).await;
+    for (_, id) in started.iter().filter(|_| wait) {
+        all_ended &= operators::wait_for_end(ctx, *id).await;
     }
     let status = if all_ended {
         StatusCode::OK
     } else {
         StatusCode::ACCEPTED
     };
-    let mut answer = told(&findings, &begun);
-    let operators = begun
+    let mut response = plan_json(&assessments, &started);
+    let operators = started
         .iter()
-        .filter_map(|(_, id)| Some(json::operator(&operators::find(leading, *id).ok()?)));
-    answer["operators"] = operators.collect::<Vec<_>>().into();
-    if let (Some(_), Some(operator)) = (only, answer["operators"].get(0)) {
-        answer["state"] = operator["state"].clone();
+        .filter_map(|(_, id)| Some(json::operator(&operators::find(ctx, *id).ok()?)));
+    response["operators"] = operators.collect::<Vec<_>>().into();
+    if let (Some(_), Some(operator)) = (only, response["operators"].get(0)) {
+        response["state"] = operator["state"].clone();
     }
-    Ok((status, Json(answer)).into_response())
+    Ok((status, Json(response)).into_response())
 }
 
-/// Asks the survivors, and judges by what they say.
-async fn investigate(
-    leading: &Leading,
+/// Queries the surviving stores and assesses each range from their reports.
+async fn assess_ranges(
+    ctx: &LeaderContext,
     only: Option<RangeId>,
     lost: &BTreeSet<StoreId>,
     create_empty: bool,
-) -> Result<Vec<Finding>, Problem> {
-    let looked = leading.member.look(&leading.lead, |view| {
-        check_lost(lost, view)?;
-        let ranges = only.map_or_else(|| harmed(lost, view), |range| vec![range]);
-        let up = view
-            .state
-            .present_stores()
-            .filter(|store| !lost.contains(&store.id) && view.health(store.id) == Health::Up);
-        let up: Vec<_> = up.map(|store| (store.id, store.rpc_address.clone())).collect();
+) -> Result<Vec<RangeAssessment>, Problem> {
+    let prepared = ctx.member.with_view(&ctx.leader_state, |view| {
+        check_lost_stores(lost, view)?;
+        let ranges = only.map_or_else(|| affected_ranges(lost, view), |range| vec![range]);
+        let up = view.state.present_stores().filter(|store| {
+            !lost.contains(&store.id) && view.store_health(store.id) == StoreHealth::Up
+        });
+        let up: Vec<_> = up
+            .map(|store| (store.id, store.rpc_address.clone()))
+            .collect();
         Ok::<_, String>((ranges, up))
     });
-    let (ranges, up) = looked.map_err(Problem::conflict)?;
-    let asked = up
+    let (ranges, up) = prepared.map_err(Problem::conflict)?;
+    let queries = up
         .iter()
-        .map(|(store, address)| ask(leading, *store, address, &ranges));
-    let surveys: Surveys = join_all(asked).await.into_iter().flatten().collect();
-    let findings = leading.member.look(&leading.lead, |view| {
-        // What was true before the survey has to be true still.
-        check_lost(lost, view)?;
-        let mut findings = assess(&ranges, lost, &surveys, view);
+        .map(|(store, address)| query_survivors(ctx, *store, address, &ranges));
+    let reports: SurvivorReports = join_all(queries).await.into_iter().flatten().collect();
+    let assessments = ctx.member.with_view(&ctx.leader_state, |view| {
+        // Check again, because a store may have returned during the queries.
+        check_lost_stores(lost, view)?;
+        let mut assessments = assess(&ranges, lost, &reports, view);
         if create_empty {
-            begin_anew(&mut findings, lost, view);
+            plan_empty_ranges(&mut assessments, lost, view);
         }
-        Ok::<_, String>(findings)
+        Ok::<_, String>(assessments)
     });
-    findings.map_err(Problem::conflict)
+    assessments.map_err(Problem::conflict)
 }
 
-/// What a store says; none when it does not answer.
-async fn ask(
-    leading: &Leading,
+/// Returns a store's surviving replicas of `ranges`, or `None` if it does not respond.
+async fn query_survivors(
+    ctx: &LeaderContext,
     store: StoreId,
     address: &str,
     ranges: &[RangeId],
-) -> Option<(StoreId, Vec<Survivor>)> {
-    let mut said = Vec::new();
-    for ranges in ranges.chunks(MAX_SURVEYED) {
-        let survey = Survey {
+) -> Option<(StoreId, Vec<SurvivingReplica>)> {
+    let mut survivors = Vec::new();
+    for ranges in ranges.chunks(MAX_STATUS_RANGES) {
+        let request = RecoveryStatusRequest {
             ranges: ranges.to_vec(),
         };
-        let (body, deadline) = (proto::encode(&survey), clock::now() + SURVEY_WITHIN);
-        let client = &leading.member.client;
-        let answer = client
-            .call(address, Lane::Fast, method::STORE_SURVEY, body, deadline)
+        let (body, deadline) = (proto::encode(&request), clock::now() + STORE_QUERY_TIMEOUT);
+        let client = &ctx.member.client;
+        let response = client
+            .call(
+                address,
+                Lane::Fast,
+                method::STORE_RECOVERY_STATUS,
+                body,
+                deadline,
+            )
             .await;
-        let answer = answer.map_err(|error| tracing::warn!(%store, %error, "a store was not surveyed"));
-        said.extend(proto::decode::<Surveyed>(&answer.ok()?).ok()?.replicas);
+        let response = response.map_err(
+            |error| tracing::warn!(%store, %error, "failed to query store for surviving replicas"),
+        );
+        survivors.extend(
+            proto::decode::<RecoveryStatusResponse>(&response.ok()?)
+                .ok()?
+                .replicas,
+        );
     }
-    Some((store, said))
+    Some((store, survivors))
 }
 
-/// Starts the recovery of one range, and says so in the log and among the decisions.
-async fn begin(leading: &Leading, finding: &Finding) -> Result<OperatorId, Problem> {
-    let Verdict::Recover(recovery) = &finding.verdict else {
-        return Err(Problem::conflict("there is nothing to recover"));
+/// Starts the recovery of one range, and records it in the log and the decision log.
+async fn start_recovery(
+    ctx: &LeaderContext,
+    assessment: &RangeAssessment,
+) -> Result<OperatorId, Problem> {
+    let RecoveryDecision::Recover(recovery) = &assessment.decision else {
+        return Err(Problem::conflict("nothing to recover"));
     };
-    let (range, kind) = (finding.range, Kind::Recover(recovery.clone()));
-    let lost: Vec<u64> = recovery.lost.iter().map(|store| store.0).collect();
-    let (store, last) = (recovery.survivor.store, recovery.last);
-    let why = if recovery.survivor.id.is_some() {
-        format!("stores {lost:?} were declared lost; the replica on store {store} has the newest log, {last}")
+    let (range, kind) = (assessment.range, OperatorKind::Recover(recovery.clone()));
+    let lost: Vec<u64> = recovery.lost_stores.iter().map(|store| store.0).collect();
+    let (store, last) = (recovery.survivor.store, recovery.log_end);
+    let reason = if recovery.survivor.id.is_some() {
+        format!(
+            "stores {lost:?} were declared lost; the replica on store {store} has the newest log, \
+             {last}"
+        )
     } else {
-        format!("stores {lost:?} were declared lost, and nothing is left: it begins anew on store {store}")
+        format!(
+            "stores {lost:?} were declared lost and no replica remains; recreating the range empty \
+             on store {store}"
+        )
     };
-    let intent = Intent {
+    let intent = OperatorIntent {
         range,
         kind: kind.clone(),
-        source: ADMIN.to_owned(),
-        why: why.clone(),
+        source: ADMIN_SOURCE.to_owned(),
+        reason: reason.clone(),
     };
-    let begun = operators::begin(leading, intent).await;
-    let verdict = match &begun {
-        Ok(id) => decision::Verdict::Taken(*id),
-        Err(problem) => decision::Verdict::Rejected(problem.detail().to_owned()),
+    let started = operators::start_operator(ctx, intent).await;
+    let verdict = match &started {
+        Ok(id) => decision::DecisionOutcome::Started(*id),
+        Err(problem) => decision::DecisionOutcome::Rejected(problem.detail().to_owned()),
     };
-    tracing::warn!(%range, why, behind = ?finding.behind, ?verdict, "unsafe recovery: {WARNING}");
-    let scores = finding
+    tracing::warn!(%range, reason, lag_entries = ?assessment.lag_entries, ?verdict, "unsafe recovery: {DATA_LOSS_WARNING}");
+    let scores = assessment
         .survivors
         .iter()
         .enumerate()
-        .map(|(place, (store, _))| Score {
+        .map(|(rank, (store, _))| StoreScore {
             store: *store,
-            score: place as f64,
+            score: rank as f64,
         });
-    let idea = Idea {
+    let proposal = Proposal {
         range,
         change: Some(kind),
-        why,
+        reason,
         scores: scores.collect(),
     };
     let now = clock::wall_ms();
-    leading.lead.plans().decisions.note(DECIDER, idea, verdict, now);
-    begun
+    ctx.leader_state
+        .scheduling()
+        .decisions
+        .record(DECISION_SOURCE, proposal, verdict, now);
+    started
 }
 
-fn told(findings: &[Finding], begun: &[(RangeId, OperatorId)]) -> Value {
-    let items = findings.iter().map(|finding| {
-        let operator = begun.iter().find(|(range, _)| *range == finding.range);
-        let mut item = describe(finding);
+fn plan_json(assessments: &[RangeAssessment], started: &[(RangeId, OperatorId)]) -> Value {
+    let items = assessments.iter().map(|assessment| {
+        let operator = started.iter().find(|(range, _)| *range == assessment.range);
+        let mut item = assessment_json(assessment);
         item["operator_id"] = json!(operator.map(|(_, id)| id));
         item
     });
-    json!({"items": items.collect::<Vec<_>>(), "warning": WARNING})
+    json!({"items": items.collect::<Vec<_>>(), "warning": DATA_LOSS_WARNING})
 }
 
-fn describe(finding: &Finding) -> Value {
+fn assessment_json(assessment: &RangeAssessment) -> Value {
     let mut item = Map::new();
-    json::put_key(&mut item, "start", finding.span.start());
-    json::put_key(&mut item, "end", finding.span.end());
-    let (verdict, reason, chosen) = match &finding.verdict {
-        Verdict::Unharmed(why) => ("unharmed", Some(why.clone()), None),
-        Verdict::Wait(why) => ("wait", Some(why.clone()), None),
-        Verdict::Gone => ("gone", Some(GONE.to_owned()), None),
-        Verdict::Recover(recovery) if recovery.survivor.id.is_some() => ("recover", None, Some(recovery)),
-        Verdict::Recover(recovery) => ("begin_anew", Some(GONE.to_owned()), Some(recovery)),
+    json::put_key(&mut item, "start", assessment.span.start());
+    json::put_key(&mut item, "end", assessment.span.end());
+    let (verdict, reason, chosen) = match &assessment.decision {
+        RecoveryDecision::HasQuorum(reason) => ("has_quorum", Some(reason.clone()), None),
+        RecoveryDecision::Blocked(reason) => ("wait", Some(reason.clone()), None),
+        RecoveryDecision::NoSurvivor => ("gone", Some(NO_SURVIVOR_REASON.to_owned()), None),
+        RecoveryDecision::Recover(recovery) if recovery.survivor.id.is_some() => {
+            ("recover", None, Some(recovery))
+        }
+        RecoveryDecision::Recover(recovery) => (
+            "recreate_empty",
+            Some(NO_SURVIVOR_REASON.to_owned()),
+            Some(recovery),
+        ),
     };
     if let Some(recovery) = chosen {
-        let mut kept = Map::new();
-        json::put_key(&mut kept, "start", recovery.span.start());
-        json::put_key(&mut kept, "end", recovery.span.end());
-        item.insert("keeps".to_owned(), Value::Object(kept));
+        let mut kept_span = Map::new();
+        json::put_key(&mut kept_span, "start", recovery.span.start());
+        json::put_key(&mut kept_span, "end", recovery.span.end());
+        item.insert("keeps".to_owned(), Value::Object(kept_span));
     }
-    let survivors = finding.survivors.iter().map(|(store, survivor)| {
+    let survivors = assessment.survivors.iter().map(|(store, survivor)| {
         json!({"store_id": store, "replica_id": survivor.replica,
-               "log_end": {"term": survivor.last.term, "index": survivor.last.index}})
+               "log_end": {"term": survivor.log_end.term, "index": survivor.log_end.index}})
     });
-    let rest = json!({
-        "range_id": finding.range,
+    let fields = json!({
+        "range_id": assessment.range,
         "verdict": verdict,
         "reason": reason,
         "from_store": chosen.map(|recovery| recovery.survivor.store),
         "survivors": survivors.collect::<Vec<_>>(),
-        "entries_behind_when_last_heard": finding.behind,
+        "last_known_lag_entries": assessment.lag_entries,
     });
-    item.extend(rest.as_object().cloned().unwrap_or_default());
+    item.extend(fields.as_object().cloned().unwrap_or_default());
     Value::Object(item)
 }

@@ -1,28 +1,31 @@
-//! What an operator comes to, once all its steps are done.
+//! The net effect of an operator once all its steps are done.
 
 use holdfast_common::proto::placement::VoterChange;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
-use crate::operator::{Action, Operator};
+use crate::operator::{Operator, OperatorStep};
 
-/// The range and its leader's store after the operator; none for one that does more than to change places.
-pub(super) fn of(
+/// Returns the range's descriptor and its leader's store after the operator, or `None` if the
+/// operator does more than move replicas and leaders.
+pub(super) fn apply_operator(
     operator: &Operator,
     before: &Descriptor,
     leader: Option<StoreId>,
 ) -> Option<(Descriptor, Option<StoreId>)> {
     let (mut range, mut leader) = (before.clone(), leader);
-    for action in operator.steps.get(operator.current..)? {
-        match action {
-            Action::CreateReplica { .. } | Action::CatchUp { .. } | Action::DestroyReplica { .. } => {}
-            Action::AddLearner { replica } => {
+    for step in operator.steps.get(operator.current..)? {
+        match step {
+            OperatorStep::CreateReplica { .. }
+            | OperatorStep::CatchUp { .. }
+            | OperatorStep::DestroyReplica { .. } => {}
+            OperatorStep::AddLearner { replica } => {
                 if range.replica(replica.id).is_none() {
                     range.replicas.push(*replica);
                 }
             }
-            Action::ChangeVoters(change) => change_voters(&mut range, change),
-            Action::TransferLeader { to } => leader = Some(to.store),
+            OperatorStep::ChangeVoters(change) => change_voters(&mut range, change),
+            OperatorStep::TransferLeader { to } => leader = Some(to.store),
             _ => return None,
         }
     }
@@ -30,7 +33,7 @@ pub(super) fn of(
     if range.replicas != before.replicas {
         range.epoch.membership += 1;
     }
-    // A leader that leaves hands over to one that stays.
+    // A removed leader transfers leadership to a remaining voter.
     let voters = || {
         range
             .replicas

@@ -1,9 +1,11 @@
-//! What would happen if: the very schedulers, on a copy of everything that the leading member knows. Pure, and changes nothing.
+//! Dry run (`holdfast plan`): runs the real schedulers on a copy of the placement leader's state to
+//! predict the effect of a scenario. Changes nothing and performs no I/O.
 //!
-//! A forecast goes by rounds. In each the driver weighs what the schedulers want, as it would in earnest, and everything that
-//! it admits is done at once, by what its steps come to ([`effect`]). The rounds end when nobody wants anything any more, or at a
-//! bound. Time is estimated from the bytes that each store has to send or take in a round. Splits and merges are left out: they
-//! change what there is, not where it is.
+//! A dry run proceeds in rounds. In each round the operator controller runs the schedulers as
+//! usual, and every operator that it admits completes instantly ([`effect`]). The run ends when a
+//! round changes nothing, or at a limit. The duration is estimated from the bytes that each store
+//! sends or receives per round. Splits and merges are not simulated, because they change the set of
+//! ranges, not their placement.
 
 mod effect;
 mod report;
@@ -17,205 +19,215 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-pub use self::report::{Load, Violation};
-pub use self::scenario::{Fail, Refused, Scenario};
-use self::sim_state::Mirror;
-use super::Driver;
-use crate::cluster::view::{Health, View};
+pub use self::report::{StoreSummary, Violation};
+pub use self::scenario::{FailureTarget, RejectedRemoval, Scenario};
+use self::sim_state::SimState;
+use super::OperatorController;
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
-use crate::operator::{Intent, Kind, Status};
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus};
 
-/// Most rounds of a forecast.
+/// Maximum number of rounds in a dry run.
 pub const MAX_ROUNDS: usize = 2_000;
 
-/// Most changes of a forecast.
+/// Maximum number of changes in a dry run.
 pub const MAX_CHANGES: usize = 50_000;
 
-/// Longest time that a forecast may be worked on.
-const WORK_AT_MOST: Duration = Duration::from_secs(10);
+/// Maximum time spent computing a dry run.
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// A change that would be made.
+/// A change that the schedulers would make.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Change {
-    /// In which round, from one.
+pub struct PlannedChange {
+    /// Round in which the change is made, starting at 1.
     pub round: usize,
-    /// Who would want it.
+    /// Name of the scheduler that proposes it.
     pub scheduler: String,
-    /// Of which range.
+    /// The range to change.
     pub range: RangeId,
-    /// What.
-    pub kind: Kind,
-    /// Bytes that would travel, about.
+    /// The change.
+    pub kind: OperatorKind,
+    /// Approximate number of bytes moved.
     pub bytes: u64,
-    /// Why.
-    pub why: String,
+    /// The scheduler's reason.
+    pub reason: String,
 }
 
-impl Change {
-    /// Whether a replica goes somewhere.
+impl PlannedChange {
+    /// Returns true if the change copies a replica to a store.
     pub fn is_move(&self) -> bool {
-        matches!(self.kind, Kind::MoveReplica { .. } | Kind::AddReplica { .. })
+        matches!(
+            self.kind,
+            OperatorKind::MoveReplica { .. } | OperatorKind::AddReplica { .. }
+        )
     }
 }
 
-/// What would happen.
+/// The result of a dry run.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Outlook {
-    /// Whether it came to rest within the bounds.
-    pub rests: bool,
-    /// Rounds until then.
+pub struct DryRunResult {
+    /// True if scheduling converged within the limits.
+    pub converged: bool,
+    /// Number of rounds simulated.
     pub rounds: usize,
-    /// Stores that were to be removed and could not be.
-    pub refused: Vec<Refused>,
-    /// What would be changed, in order.
-    pub changes: Vec<Change>,
-    /// How long the moves would take.
-    pub takes: Duration,
-    /// Stores before and after.
-    pub before: BTreeMap<StoreId, Load>,
-    /// See `before`.
-    pub after: BTreeMap<StoreId, Load>,
-    /// What would be wrong right after the scenario, before anything is done about it.
-    pub at_first: Vec<Violation>,
-    /// What would be wrong in the end.
-    pub in_the_end: Vec<Violation>,
-    /// What the schedulers would like to do and could not, the last time that they looked.
-    pub stuck: Vec<String>,
+    /// Stores whose decommissioning would be rejected.
+    pub rejected: Vec<RejectedRemoval>,
+    /// The changes, in order.
+    pub changes: Vec<PlannedChange>,
+    /// Estimated duration of the moves.
+    pub duration: Duration,
+    /// Contents of each store before the scenario.
+    pub before: BTreeMap<StoreId, StoreSummary>,
+    /// Contents of each store at the end.
+    pub after: BTreeMap<StoreId, StoreSummary>,
+    /// Violations right after the scenario, before any scheduling.
+    pub initial_violations: Vec<Violation>,
+    /// Violations that remain at the end.
+    pub final_violations: Vec<Violation>,
+    /// Problems that the schedulers found but could not fix in the last round.
+    pub blocked: Vec<String>,
 }
 
-impl Outlook {
-    /// Bytes that would travel, about.
+impl DryRunResult {
+    /// Returns the approximate total number of bytes moved.
     pub fn bytes(&self) -> u64 {
         self.changes.iter().map(|change| change.bytes).sum()
     }
 }
 
-/// A copy of what is, in which things can happen.
-pub struct Forecast {
-    copy: Mirror,
+/// A simulation on a copy of the cluster state.
+pub struct DryRun {
+    sim: SimState,
     bytes_per_second: u64,
-    began: Instant,
-    changes: Vec<Change>,
-    takes: Duration,
+    started_at: Instant,
+    changes: Vec<PlannedChange>,
+    duration: Duration,
 }
 
-impl Forecast {
-    /// Copies what there is. Data moves at `bytes_per_second` to or from each store.
-    pub fn of(view: &View<'_>, bytes_per_second: u64) -> Self {
+impl DryRun {
+    /// Copies the cluster state. Data moves to or from each store at `bytes_per_second`.
+    pub fn new(view: &ClusterView<'_>, bytes_per_second: u64) -> Self {
         Self {
-            copy: Mirror::of(view),
+            sim: SimState::new(view),
             bytes_per_second: bytes_per_second.max(1),
-            began: clock::now(),
+            started_at: clock::now(),
             changes: Vec::new(),
-            takes: Duration::ZERO,
+            duration: Duration::ZERO,
         }
     }
 
-    /// Lets the scenario come true, and everything that follows from it.
+    /// Applies the scenario and runs the schedulers until they converge or a limit is reached.
     ///
     /// # Errors
-    /// The scenario makes no sense as things are.
-    pub fn play(mut self, scenario: &Scenario) -> Result<Outlook, scenario::Error> {
-        self.copy.finish_what_is_under_way();
-        let before = report::loads(&self.copy.view());
-        let refused = scenario::happen(scenario, &mut self.copy)?;
-        let at_first = report::violations(&self.copy.view());
-        let mut driver = Driver::default();
-        let (mut rounds, mut rests, mut stuck) = (0, false, Vec::new());
-        while !rests && rounds < MAX_ROUNDS && self.is_within_bounds() {
+    /// Fails if the scenario is invalid for this cluster.
+    pub fn run(mut self, scenario: &Scenario) -> Result<DryRunResult, scenario::Error> {
+        self.sim.finish_running_operators();
+        let before = report::store_summaries(&self.sim.view());
+        let rejected = scenario::apply(scenario, &mut self.sim)?;
+        let initial_violations = report::violations(&self.sim.view());
+        let mut controller = OperatorController::default();
+        let (mut rounds, mut converged, mut blocked) = (0, false, Vec::new());
+        while !converged && rounds < MAX_ROUNDS && self.is_within_limits() {
             rounds += 1;
-            (rests, stuck) = self.round(rounds, &mut driver);
+            (converged, blocked) = self.run_round(rounds, &mut controller);
         }
-        let view = self.copy.view();
-        Ok(Outlook {
-            rests,
+        let view = self.sim.view();
+        Ok(DryRunResult {
+            converged,
             rounds,
-            refused,
-            takes: self.takes,
+            rejected,
+            duration: self.duration,
             before,
-            after: report::loads(&view),
-            at_first,
-            in_the_end: report::violations(&view),
-            stuck,
+            after: report::store_summaries(&view),
+            initial_violations,
+            final_violations: report::violations(&view),
+            blocked,
             changes: self.changes,
         })
     }
 
-    fn is_within_bounds(&self) -> bool {
-        self.changes.len() < MAX_CHANGES && self.began.elapsed() < WORK_AT_MOST
+    fn is_within_limits(&self) -> bool {
+        self.changes.len() < MAX_CHANGES && self.started_at.elapsed() < TIME_LIMIT
     }
 
-    /// One look of the driver, and all that comes of it. Whether there was nothing to do, and what could not be done.
-    fn round(&mut self, round: usize, driver: &mut Driver) -> (bool, Vec<String>) {
-        let weighed = driver.weigh(&self.copy.view());
-        let mut stuck = BTreeSet::new();
-        let mut moved: BTreeMap<StoreId, u64> = BTreeMap::new();
-        let before = self.changes.len();
-        for weighed in weighed {
-            match weighed.verdict {
-                Ok(intent) => self.carry_out(round, intent, driver, &mut moved),
-                Err(why) if weighed.idea.change.is_none() => {
-                    stuck.insert(format!(
-                        "range {}: {} ({why})",
-                        weighed.idea.range, weighed.idea.why
+    /// Runs one scheduling pass and executes its operators. Returns whether nothing changed, and
+    /// the problems that could not be fixed.
+    fn run_round(
+        &mut self,
+        round: usize,
+        controller: &mut OperatorController,
+    ) -> (bool, Vec<String>) {
+        let reviewed = controller.run_schedulers(&self.sim.view());
+        let mut blocked = BTreeSet::new();
+        let mut bytes_moved: BTreeMap<StoreId, u64> = BTreeMap::new();
+        let changes_before = self.changes.len();
+        for reviewed in reviewed {
+            match reviewed.result {
+                Ok(intent) => self.execute(round, intent, controller, &mut bytes_moved),
+                Err(reason) if reviewed.proposal.change.is_none() => {
+                    blocked.insert(format!(
+                        "range {}: {} ({reason})",
+                        reviewed.proposal.range, reviewed.proposal.reason
                     ));
                 }
                 Err(_) => {}
             }
         }
-        let left = self.remove_what_is_empty();
-        let most = moved.values().copied().max().unwrap_or(0);
-        self.takes += Duration::from_secs_f64(most as f64 / self.bytes_per_second as f64);
-        self.copy.pass_time();
-        let nothing = self.changes.len() == before && !left;
-        (nothing, stuck.into_iter().collect())
+        let removed_any = self.remove_empty_stores();
+        let max_bytes = bytes_moved.values().copied().max().unwrap_or(0);
+        self.duration += Duration::from_secs_f64(max_bytes as f64 / self.bytes_per_second as f64);
+        self.sim.advance_time();
+        let is_idle = self.changes.len() == changes_before && !removed_any;
+        (is_idle, blocked.into_iter().collect())
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         round: usize,
-        intent: Intent,
-        driver: &mut Driver,
-        moved: &mut BTreeMap<StoreId, u64>,
+        intent: OperatorIntent,
+        controller: &mut OperatorController,
+        bytes_moved: &mut BTreeMap<StoreId, u64>,
     ) {
-        let size = self.copy.size(intent.range);
-        let Some(operator) = self.copy.start(&intent) else {
+        let size = self.sim.range_size(intent.range);
+        let Some(operator) = self.sim.start(&intent) else {
             return;
         };
-        if !self.copy.complete(&operator) {
-            // Not a change of places: it is not looked at again for a while.
-            let why = Status::Failed("not part of a forecast".to_owned());
-            driver.ended(&operator, &why, self.copy.now());
+        if !self.sim.complete(&operator) {
+            // The operator does not change placement. Fail it, so that the scheduler backs off from
+            // the range.
+            let status = OperatorStatus::Failed("not simulated in a dry run".to_owned());
+            controller.on_operator_finished(&operator, &status, self.sim.now());
             return;
         }
-        let mut change = Change {
+        let mut change = PlannedChange {
             round,
             scheduler: intent.source,
             range: intent.range,
             kind: intent.kind,
             bytes: 0,
-            why: intent.why,
+            reason: intent.reason,
         };
         if change.is_move() {
             change.bytes = size;
-            for store in operator.stores() {
-                *moved.entry(store).or_default() += size;
+            for store in operator.affected_stores() {
+                *bytes_moved.entry(store).or_default() += size;
             }
         }
         self.changes.push(change);
     }
 
-    /// Stores that were to be emptied and are leave, as they would.
-    fn remove_what_is_empty(&mut self) -> bool {
-        let view = self.copy.view();
+    /// Removes the decommissioning stores that are empty, as the placement leader would. Returns
+    /// true if there were any.
+    fn remove_empty_stores(&mut self) -> bool {
+        let view = self.sim.view();
         let leaving = view.state.stores.values();
         let empty: Vec<StoreId> = leaving
-            .filter(|store| store.is_leaving() && !view.state.map.is_on(store.id))
+            .filter(|store| store.is_leaving() && !view.state.map.has_replica_on(store.id))
             .map(|store| store.id)
             .collect();
         for store in &empty {
-            self.copy.apply(&Command::Retire {
+            self.sim.apply(&Command::SetStoreIntent {
                 store: *store,
                 intent: StoreIntent::Removed,
             });
@@ -224,9 +236,9 @@ impl Forecast {
     }
 }
 
-/// Whether a store is there, in short.
-fn is_up(store: StoreId, view: &View<'_>) -> bool {
-    view.health(store) == Health::Up
+/// Returns true if a store is up.
+fn is_up(store: StoreId, view: &ClusterView<'_>) -> bool {
+    view.store_health(store) == StoreHealth::Up
 }
 
 #[cfg(test)]

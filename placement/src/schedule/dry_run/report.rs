@@ -1,54 +1,54 @@
-//! How stores are loaded, and which rules are broken.
+//! Dry-run reporting: per-store totals and placement violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::{Descriptor, Role};
 
-use crate::cluster::view::View;
+use crate::cluster::view::ClusterView;
 
-/// One part in how many of a disk should stay free.
-const SPARE: u64 = 20;
+/// A store should keep `1 / FREE_SPACE_DIVISOR` of its disk free.
+const FREE_SPACE_DIVISOR: u64 = 20;
 
-/// The label by which stores fail together.
-const ZONE: &str = "zone";
+/// The store label that names the failure domain.
+const ZONE_LABEL: &str = "zone";
 
-/// What a store has.
+/// Totals of one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Load {
-    /// Replicas.
+pub struct StoreSummary {
+    /// Number of replicas.
     pub replicas: usize,
-    /// Ranges that it leads.
+    /// Number of leaders.
     pub leaders: usize,
-    /// Bytes of its replicas, about.
+    /// Approximate size of the replicas, in bytes.
     pub bytes: u64,
 }
 
-/// A rule that is broken.
+/// A violated placement rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
-    /// A range that nobody can lead: it neither reads nor writes.
-    NoMajority(RangeId),
-    /// A range with fewer voters on stores that are not down than it should have.
+    /// The range has no quorum, so it serves neither reads nor writes.
+    NoQuorum(RangeId),
+    /// The range has fewer live voters than the replication factor.
     UnderReplicated(RangeId),
-    /// A range with two voters in one zone, although there are zones enough.
+    /// The range has two voters in one zone, although another zone is available.
     SharedZone(RangeId),
-    /// A store with too little left of its disk.
+    /// The store is low on disk space.
     DiskNearlyFull(StoreId),
-    /// Fewer stores than every range is to have replicas.
+    /// There are fewer stores than the replication factor.
     TooFewStores {
-        /// Stores that hold replicas.
+        /// Number of stores that hold replicas.
         stores: usize,
-        /// Replicas wanted.
+        /// The replication factor.
         wanted: usize,
     },
 }
 
 impl Violation {
-    /// Its name, in the admin API.
+    /// Returns the name used in the admin API.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::NoMajority(_) => "no_majority",
+            Self::NoQuorum(_) => "no_quorum",
             Self::UnderReplicated(_) => "under_replicated",
             Self::SharedZone(_) => "shared_zone",
             Self::DiskNearlyFull(_) => "disk_nearly_full",
@@ -57,76 +57,79 @@ impl Violation {
     }
 }
 
-/// What every store that has not left has.
-pub(super) fn loads(view: &View<'_>) -> BTreeMap<StoreId, Load> {
-    let mut loads: BTreeMap<StoreId, Load> = view
+/// Returns the totals of every store that has not left the cluster.
+pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, StoreSummary> {
+    let mut summaries: BTreeMap<StoreId, StoreSummary> = view
         .state
         .present_stores()
-        .map(|store| (store.id, Load::default()))
+        .map(|store| (store.id, StoreSummary::default()))
         .collect();
     for range in view.state.map.iter() {
-        let leading = view.reports.leading(range.id);
-        let bytes = leading.map_or(0, |leading| leading.size_bytes);
+        let stats = view.reports.leader_stats(range.id);
+        let bytes = stats.map_or(0, |stats| stats.size_bytes);
         for replica in &range.replicas {
-            if let Some(load) = loads.get_mut(&replica.store) {
-                load.replicas += 1;
-                load.bytes += bytes;
+            if let Some(summary) = summaries.get_mut(&replica.store) {
+                summary.replicas += 1;
+                summary.bytes += bytes;
             }
         }
-        if let Some(load) = view
+        if let Some(summary) = view
             .leader(range.id)
-            .and_then(|leader| loads.get_mut(&leader.store))
+            .and_then(|leader| summaries.get_mut(&leader.store))
         {
-            load.leaders += 1;
+            summary.leaders += 1;
         }
     }
-    loads
+    summaries
 }
 
-/// Every rule that is broken.
-pub(super) fn violations(view: &View<'_>) -> Vec<Violation> {
-    let mut found = BTreeSet::new();
+/// Returns all violations, sorted.
+pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
+    let mut violations = BTreeSet::new();
     let zones: BTreeSet<&String> = view
         .state
         .present_stores()
         .filter(|store| super::is_up(store.id, view))
-        .filter_map(|store| store.labels.get(ZONE))
+        .filter_map(|store| store.labels.get(ZONE_LABEL))
         .collect();
     for range in view.state.map.iter() {
         if view.leader(range.id).is_none() {
-            found.insert(Violation::NoMajority(range.id));
+            violations.insert(Violation::NoQuorum(range.id));
         }
         if view.is_under_replicated(range) {
-            found.insert(Violation::UnderReplicated(range.id));
+            violations.insert(Violation::UnderReplicated(range.id));
         }
         if shares_zone(range, zones.len(), view) {
-            found.insert(Violation::SharedZone(range.id));
+            violations.insert(Violation::SharedZone(range.id));
         }
     }
     for (store, report) in view.reports.stores() {
         let capacity = report.capacity;
-        if super::is_up(store, view) && capacity.total > 0 && capacity.available < capacity.total / SPARE {
-            found.insert(Violation::DiskNearlyFull(store));
+        if super::is_up(store, view)
+            && capacity.total > 0
+            && capacity.available < capacity.total / FREE_SPACE_DIVISOR
+        {
+            violations.insert(Violation::DiskNearlyFull(store));
         }
     }
     let (stores, wanted) = (
-        view.state.wanted_voters(),
+        view.state.target_voters(),
         usize::from(view.state.settings.replication_factor),
     );
     if stores < wanted {
-        found.insert(Violation::TooFewStores { stores, wanted });
+        violations.insert(Violation::TooFewStores { stores, wanted });
     }
-    found.into_iter().collect()
+    violations.into_iter().collect()
 }
 
-/// Whether two voters are in one zone while another zone has none.
-fn shares_zone(range: &Descriptor, zones: usize, view: &View<'_>) -> bool {
+/// Returns true if two voters share a zone while another zone has none.
+fn shares_zone(range: &Descriptor, zones: usize, view: &ClusterView<'_>) -> bool {
     let voters = range
         .replicas
         .iter()
         .filter(|replica| replica.role == Role::Voter);
     let labelled: Vec<&String> = voters
-        .filter_map(|voter| view.state.stores.get(&voter.store)?.labels.get(ZONE))
+        .filter_map(|voter| view.state.stores.get(&voter.store)?.labels.get(ZONE_LABEL))
         .collect();
     let distinct: BTreeSet<&String> = labelled.iter().copied().collect();
     distinct.len() < labelled.len().min(zones)

@@ -1,151 +1,175 @@
-//! What might happen: stores leave, come, or fail.
+//! Dry-run scenarios: stores are added, removed or fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_common::proto::placement::Register;
+use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::types::ids::StoreId;
 
-use super::sim_state::Mirror;
-use crate::fsm::command::{Command, Outcome};
-use crate::fsm::state::{Store, StoreIntent};
-use crate::schedule::precheck::departure;
+use super::sim_state::SimState;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::schedule::precheck::plan_evacuation;
 
-/// Most stores that a scenario adds.
-const MAX_ADDED: u64 = 100;
+/// Maximum number of stores that a scenario can add.
+const MAX_ADDED_STORES: u64 = 100;
 
-/// What happens, in this order.
+/// The events to simulate, applied in field order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scenario {
-    /// How many stores come, as large as the largest there is.
+    /// Number of stores to add. Each is as large as the largest existing store.
     pub add_stores: u64,
-    /// Their labels.
+    /// Labels of the added stores.
     pub labels: BTreeMap<String, String>,
-    /// Which stores are decommissioned.
+    /// Stores to decommission.
     pub remove_stores: Vec<StoreId>,
-    /// What fails, for good.
-    pub fail: Vec<Fail>,
+    /// Stores that fail permanently.
+    pub fail: Vec<FailureTarget>,
 }
 
-/// Stores that fail together.
+/// A set of stores that fail together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fail {
-    /// This one.
+pub enum FailureTarget {
+    /// A single store.
     Store(StoreId),
-    /// All that have this label.
+    /// All stores with this label name and value.
     Label(String, String),
 }
 
-/// A store that could not be decommissioned: the request would be refused, and it would stay as it is.
+/// A store whose decommission request would be rejected. The store stays in service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// Which.
+pub struct RejectedRemoval {
+    /// The store.
     pub store: StoreId,
-    /// What it would be refused for.
+    /// The reasons for the rejection.
     pub problems: Vec<String>,
 }
 
-/// Why a scenario makes no sense.
+/// An invalid scenario.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nothing happens in it.
-    #[error("say what is to happen: stores added, removed or failing")]
-    Nothing,
-    /// Too many stores.
-    #[error("at most {MAX_ADDED} stores can be added")]
-    TooMany,
-    /// There is no such store.
-    #[error("there is no store {0}")]
+    /// The scenario has no events.
+    #[error("the scenario is empty: specify stores to add, remove or fail")]
+    Empty,
+    /// The scenario adds too many stores.
+    #[error("at most {MAX_ADDED_STORES} stores can be added")]
+    TooManyStores,
+    /// The store does not exist.
+    #[error("store {0} not found")]
     NoSuchStore(StoreId),
-    /// Nobody has this label.
+    /// No store has this label.
     #[error("no store has the label {0}={1}")]
     NoSuchLabel(String, String),
-    /// The copy did not take a store.
-    #[error("the new store was not taken: {0}")]
-    NotTaken(String),
+    /// An added store could not be registered in the simulated state.
+    #[error("failed to register the simulated store: {0}")]
+    RegistrationFailed(String),
 }
 
-/// Lets it happen, but for what would be refused.
-pub(super) fn happen(scenario: &Scenario, copy: &mut Mirror) -> Result<Vec<Refused>, Error> {
+/// Applies the scenario. Skips and returns the removals that would be rejected.
+pub(super) fn apply(
+    scenario: &Scenario,
+    sim: &mut SimState,
+) -> Result<Vec<RejectedRemoval>, Error> {
     if scenario.add_stores == 0 && scenario.remove_stores.is_empty() && scenario.fail.is_empty() {
-        return Err(Error::Nothing);
+        return Err(Error::Empty);
     }
-    if scenario.add_stores > MAX_ADDED {
-        return Err(Error::TooMany);
+    if scenario.add_stores > MAX_ADDED_STORES {
+        return Err(Error::TooManyStores);
     }
     for number in 1..=scenario.add_stores {
-        add(number, &scenario.labels, copy)?;
+        add_store(number, &scenario.labels, sim)?;
     }
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for store in &scenario.remove_stores {
-        let problems = remove(*store, copy)?;
+        let problems = remove_store(*store, sim)?;
         if !problems.is_empty() {
             let store = *store;
-            refused.push(Refused { store, problems });
+            rejected.push(RejectedRemoval { store, problems });
         }
     }
     let mut failing = BTreeSet::new();
-    for fail in &scenario.fail {
-        failing.extend(named(fail, copy)?);
+    for target in &scenario.fail {
+        failing.extend(matching_stores(target, sim)?);
     }
     if !failing.is_empty() {
-        copy.fall_silent(&failing);
+        sim.fail_stores(&failing);
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
-/// Decommissions a store, unless there are problems, as whoever is asked to do it in earnest finds them.
-fn remove(store: StoreId, copy: &mut Mirror) -> Result<Vec<String>, Error> {
+/// Decommissions a store if it passes the same precheck as a real request. Returns the problems
+/// found.
+fn remove_store(store: StoreId, sim: &mut SimState) -> Result<Vec<String>, Error> {
     let intent = StoreIntent::Decommissioning;
-    let view = copy.view();
-    let known = view.state.stores.get(&store).filter(|store| store.is_alive());
-    let known = known.ok_or(Error::NoSuchStore(store))?;
-    let problems = departure(known, intent, &view).problems;
-    if problems.is_empty() && copy.apply(&Command::Retire { store, intent }) != Outcome::Found(true) {
+    let view = sim.view();
+    let record = view
+        .state
+        .stores
+        .get(&store)
+        .filter(|store| store.is_alive());
+    let record = record.ok_or(Error::NoSuchStore(store))?;
+    let problems = plan_evacuation(record, intent, &view).problems;
+    if problems.is_empty()
+        && sim.apply(&Command::SetStoreIntent { store, intent }) != PlacementResult::Applied(true)
+    {
         return Err(Error::NoSuchStore(store));
     }
     Ok(problems)
 }
 
-fn add(number: u64, labels: &BTreeMap<String, String>, copy: &mut Mirror) -> Result<(), Error> {
-    let name = format!("forecast-{number}");
-    let taken = copy.view().state.living_stores().any(|store| store.name == name);
-    let register = Register {
-        name: if taken { format!("{name}-new") } else { name },
-        known: None,
-        // No directory has a number so small: they are random.
-        directory: number,
+fn add_store(
+    number: u64,
+    labels: &BTreeMap<String, String>,
+    sim: &mut SimState,
+) -> Result<(), Error> {
+    let name = format!("dry-run-{number}");
+    let name_in_use = sim
+        .view()
+        .state
+        .live_stores()
+        .any(|store| store.name == name);
+    let register = RegisterRequest {
+        name: if name_in_use {
+            format!("{name}-new")
+        } else {
+            name
+        },
+        identity: None,
+        // Real data directory nonces are random, so they do not collide with such a small number.
+        directory_id: number,
         rpc_address: "nowhere:0".to_owned(),
         http_address: "nowhere:0".to_owned(),
         labels: labels.clone(),
     };
-    let command = Command::Register {
+    let command = Command::RegisterStore {
         store: register,
         now_ms: 0,
     };
-    match copy.apply(&command) {
-        Outcome::Registered(Ok(registered)) => {
-            let capacity = copy.largest_disk();
-            copy.arrive(registered.store, capacity);
+    match sim.apply(&command) {
+        PlacementResult::Registered(Ok(registered)) => {
+            let capacity = sim.largest_disk();
+            sim.add_store(registered.store, capacity);
             Ok(())
         }
-        Outcome::Registered(Err(error)) => Err(Error::NotTaken(error.to_string())),
-        other => Err(Error::NotTaken(format!("{other:?}"))),
+        PlacementResult::Registered(Err(error)) => {
+            Err(Error::RegistrationFailed(error.to_string()))
+        }
+        other => Err(Error::RegistrationFailed(format!("{other:?}"))),
     }
 }
 
-fn named(fail: &Fail, copy: &Mirror) -> Result<Vec<StoreId>, Error> {
-    let view = copy.view();
+fn matching_stores(target: &FailureTarget, sim: &SimState) -> Result<Vec<StoreId>, Error> {
+    let view = sim.view();
     let mut stores = view.state.present_stores();
-    match fail {
-        Fail::Store(id) if stores.any(|store| store.id == *id) => Ok(vec![*id]),
-        Fail::Store(id) => Err(Error::NoSuchStore(*id)),
-        Fail::Label(name, value) => {
-            let has = |store: &&Store| store.labels.get(name) == Some(value);
-            let found: Vec<StoreId> = stores.filter(has).map(|store| store.id).collect();
-            if found.is_empty() {
+    match target {
+        FailureTarget::Store(id) if stores.any(|store| store.id == *id) => Ok(vec![*id]),
+        FailureTarget::Store(id) => Err(Error::NoSuchStore(*id)),
+        FailureTarget::Label(name, value) => {
+            let has_label = |store: &&StoreRecord| store.labels.get(name) == Some(value);
+            let matches: Vec<StoreId> = stores.filter(has_label).map(|store| store.id).collect();
+            if matches.is_empty() {
                 return Err(Error::NoSuchLabel(name.clone(), value.clone()));
             }
-            Ok(found)
+            Ok(matches)
         }
     }
 }

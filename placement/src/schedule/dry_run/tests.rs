@@ -1,68 +1,71 @@
 use holdfast_common::types::key::Key;
 
 use super::*;
-use crate::fsm::command::Outcome;
-use crate::schedule::precheck::departure;
-use crate::tests::mock_cluster::{World, register};
+use crate::fsm::command::PlacementResult;
+use crate::schedule::precheck::plan_evacuation;
+use crate::tests::mock_cluster::{MockCluster, register};
 
-/// A quick disk: times are not what these tests are about.
+/// A high transfer rate. These tests do not check durations.
 const RATE: u64 = 100 << 20;
 
-/// As many stores as zones, and ranges of three voters each, spread and at rest.
-fn cluster(zones: &[&str], ranges: usize) -> World {
-    let mut world = World::new(zones);
-    // Time passes in the world, not in a forecast; what is cold only for being left alone is not what is asked about.
-    world.state.settings.schedulers.merge = false;
-    run(&mut world);
+/// Returns a balanced cluster with one store per entry of `zones` and three voters per range.
+fn build_cluster(zones: &[&str], ranges: usize) -> MockCluster {
+    let mut cluster = MockCluster::new(zones);
+    // Time passes in the mock cluster but not in a dry run, so idle ranges would be merged in only
+    // one of them.
+    cluster.state.settings.schedulers.merge = false;
+    run_schedulers(&mut cluster);
     for number in 1..ranges {
         let at = Key::new(format!("{number:04}").into_bytes()).unwrap();
-        let last = world.state.map.iter().last().unwrap().id;
-        world.start(last.0, Kind::Split { at: Some(at) }).unwrap();
-        world.run();
+        let last = cluster.state.map.iter().last().unwrap().id;
+        cluster
+            .start(last.0, OperatorKind::Split { at: Some(at) })
+            .unwrap();
+        cluster.run();
     }
-    for truth in world.stores.ranges.values_mut() {
-        truth.size_bytes = 10 << 20;
+    for mock_range in cluster.stores.ranges.values_mut() {
+        mock_range.size_bytes = 10 << 20;
     }
-    world.heartbeats();
-    run(&mut world);
-    world
+    cluster.heartbeats();
+    run_schedulers(&mut cluster);
+    cluster
 }
 
-/// The driver looks, and what it admits happens, until it wants nothing: the changes in order.
-fn run(world: &mut World) -> Vec<(RangeId, Kind)> {
-    let (mut driver, mut changes) = (Driver::default(), Vec::new());
+/// Runs the schedulers and their operators until they converge. Returns the changes in order.
+fn run_schedulers(cluster: &mut MockCluster) -> Vec<(RangeId, OperatorKind)> {
+    let (mut controller, mut changes) = (OperatorController::default(), Vec::new());
     for _ in 0..500 {
-        let weighed = driver.weigh(&world.view());
-        let admitted: Vec<Intent> = weighed
+        let reviewed = controller.run_schedulers(&cluster.view());
+        let admitted: Vec<OperatorIntent> = reviewed
             .into_iter()
-            .filter_map(|weighed| weighed.verdict.ok())
+            .filter_map(|reviewed| reviewed.result.ok())
             .collect();
-        if admitted.is_empty() && !remove_empty(world) {
+        if admitted.is_empty() && !remove_empty(cluster) {
             return changes;
         }
         for intent in admitted {
             changes.push((intent.range, intent.kind.clone()));
-            let now_ms = world.now;
+            let now_ms = cluster.now;
             assert!(matches!(
-                world.apply(Command::Start { intent, now_ms }),
-                Outcome::Started(Ok(_))
+                cluster.apply(Command::StartOperator { intent, now_ms }),
+                PlacementResult::Started(Ok(_))
             ));
         }
-        world.run();
-        world.heartbeats();
+        cluster.run();
+        cluster.heartbeats();
     }
-    panic!("never at rest");
+    panic!("scheduling did not converge");
 }
 
-fn remove_empty(world: &mut World) -> bool {
-    let stores = world.state.stores.values();
+fn remove_empty(cluster: &mut MockCluster) -> bool {
+    let stores = cluster.state.stores.values();
     let leaving = stores.filter(|store| store.intent == StoreIntent::Decommissioning);
     let empty: Vec<StoreId> = leaving
         .map(|store| store.id)
-        .filter(|id| !world.state.map.is_on(*id))
+        .filter(|id| !cluster.state.map.has_replica_on(*id))
         .collect();
     for store in &empty {
-        world.apply(Command::Retire {
+        cluster.apply(Command::SetStoreIntent {
             store: *store,
             intent: StoreIntent::Removed,
         });
@@ -70,161 +73,187 @@ fn remove_empty(world: &mut World) -> bool {
     !empty.is_empty()
 }
 
-fn play(world: &World, scenario: &Scenario) -> Outlook {
-    let outlook = Forecast::of(&world.view(), RATE).play(scenario).unwrap();
-    assert!(outlook.rests, "it comes to rest");
-    outlook
+fn dry_run(cluster: &MockCluster, scenario: &Scenario) -> DryRunResult {
+    let result = DryRun::new(&cluster.view(), RATE).run(scenario).unwrap();
+    assert!(result.converged, "the dry run should converge");
+    result
 }
 
-fn planned(outlook: &Outlook) -> Vec<(RangeId, Kind)> {
-    let changes = outlook.changes.iter();
+fn planned(result: &DryRunResult) -> Vec<(RangeId, OperatorKind)> {
+    let changes = result.changes.iter();
     changes
         .map(|change| (change.range, change.kind.clone()))
         .collect()
 }
 
-fn loads(world: &World) -> BTreeMap<StoreId, Load> {
-    report::loads(&world.view())
+fn summaries(cluster: &MockCluster) -> BTreeMap<StoreId, StoreSummary> {
+    report::store_summaries(&cluster.view())
 }
 
 #[test]
-fn a_removal_happens_as_it_was_foretold() {
-    let mut world = cluster(&["a", "b", "c", "d", "e"], 20);
-    let before = world.state.clone();
+fn dry_run_predicts_store_removal() {
+    let mut cluster = build_cluster(&["a", "b", "c", "d", "e"], 20);
+    let before = cluster.state.clone();
     let scenario = Scenario {
         remove_stores: vec![StoreId(2)],
         ..Scenario::default()
     };
-    let outlook = play(&world, &scenario);
-    assert_eq!(world.state, before, "nothing was changed");
-    world.apply(Command::Retire {
+    let result = dry_run(&cluster, &scenario);
+    assert_eq!(cluster.state, before, "a dry run must not change the state");
+    cluster.apply(Command::SetStoreIntent {
         store: StoreId(2),
         intent: StoreIntent::Decommissioning,
     });
-    let happened = run(&mut world);
-    assert_eq!(planned(&outlook), happened);
-    assert_eq!(outlook.after, loads(&world));
-    assert!(!outlook.after.contains_key(&StoreId(2)), "it has left");
-    assert_eq!(outlook.in_the_end, []);
-    assert!(outlook.bytes() > 0 && outlook.takes > Duration::ZERO);
+    let actual = run_schedulers(&mut cluster);
+    assert_eq!(planned(&result), actual);
+    assert_eq!(result.after, summaries(&cluster));
+    assert!(
+        !result.after.contains_key(&StoreId(2)),
+        "the store should be removed"
+    );
+    assert_eq!(result.final_violations, []);
+    assert!(result.bytes() > 0 && result.duration > Duration::ZERO);
 }
 
 #[test]
-fn stores_that_come_are_filled_as_it_was_foretold() {
-    let mut world = cluster(&["a", "b", "c"], 20);
+fn dry_run_predicts_rebalancing_to_new_stores() {
+    let mut cluster = build_cluster(&["a", "b", "c"], 20);
     let scenario = Scenario {
         add_stores: 2,
         labels: BTreeMap::from([("zone".to_owned(), "d".to_owned())]),
         ..Scenario::default()
     };
-    let outlook = play(&world, &scenario);
+    let result = dry_run(&cluster, &scenario);
     for number in [4, 5] {
         let store = register(number, "d");
-        world.apply(Command::Register { store, now_ms: 0 });
-        world.stores.holds.insert(StoreId(number), BTreeMap::new());
+        cluster.apply(Command::RegisterStore { store, now_ms: 0 });
+        cluster
+            .stores
+            .running
+            .insert(StoreId(number), BTreeMap::new());
     }
-    world.heartbeats();
-    let happened = run(&mut world);
-    assert!(!happened.is_empty());
-    assert_eq!(planned(&outlook), happened);
-    assert_eq!(outlook.after, loads(&world));
+    cluster.heartbeats();
+    let actual = run_schedulers(&mut cluster);
+    assert!(!actual.is_empty());
+    assert_eq!(planned(&result), actual);
+    assert_eq!(result.after, summaries(&cluster));
 }
 
 #[test]
-fn a_zone_that_fails_is_repaired_as_it_was_foretold() {
-    let mut world = cluster(&["a", "a", "b", "b", "c", "c"], 12);
+fn dry_run_predicts_repair_after_zone_failure() {
+    let mut cluster = build_cluster(&["a", "a", "b", "b", "c", "c"], 12);
     let scenario = Scenario {
-        fail: vec![Fail::Label("zone".to_owned(), "a".to_owned())],
+        fail: vec![FailureTarget::Label("zone".to_owned(), "a".to_owned())],
         ..Scenario::default()
     };
-    let outlook = play(&world, &scenario);
+    let result = dry_run(&cluster, &scenario);
     assert!(
-        outlook
-            .at_first
+        result
+            .initial_violations
             .iter()
             .all(|violation| matches!(violation, Violation::UnderReplicated(_))),
-        "one replica of each range is in each zone: {:?}",
-        outlook.at_first
+        "each range has one replica per zone: {:?}",
+        result.initial_violations
     );
-    assert_eq!(outlook.at_first.len(), 12);
+    assert_eq!(result.initial_violations.len(), 12);
     assert!(
-        !outlook.in_the_end.iter().any(|violation| matches!(
+        !result.final_violations.iter().any(|violation| matches!(
             violation,
-            Violation::UnderReplicated(_) | Violation::NoMajority(_)
+            Violation::UnderReplicated(_) | Violation::NoQuorum(_)
         )),
         "{:?}",
-        outlook.in_the_end
+        result.final_violations
     );
     for store in [1, 2] {
-        world.stores.sleep(StoreId(store));
+        cluster.stores.stop(StoreId(store));
     }
-    for _ in 0..=world.state.settings.store_replace_after_ms / 1_000 {
-        world.heartbeats();
+    for _ in 0..=cluster.state.settings.store_replace_after_ms / 1_000 {
+        cluster.heartbeats();
     }
-    let happened = run(&mut world);
-    let moved = |changes: &[(RangeId, Kind)]| {
+    let actual = run_schedulers(&mut cluster);
+    let moved = |changes: &[(RangeId, OperatorKind)]| {
         let moves = changes
             .iter()
-            .filter(|(_, kind)| matches!(kind, Kind::MoveReplica { .. }));
+            .filter(|(_, kind)| matches!(kind, OperatorKind::MoveReplica { .. }));
         moves.map(|(range, _)| *range).collect::<BTreeSet<_>>()
     };
-    assert_eq!(moved(&planned(&outlook)), moved(&happened));
-    let replicas = |loads: &BTreeMap<StoreId, Load>| -> Vec<usize> {
+    assert_eq!(moved(&planned(&result)), moved(&actual));
+    let replicas = |loads: &BTreeMap<StoreId, StoreSummary>| -> Vec<usize> {
         loads.values().map(|load| load.replicas).collect()
     };
-    assert_eq!(replicas(&outlook.after), replicas(&loads(&world)));
+    assert_eq!(replicas(&result.after), replicas(&summaries(&cluster)));
 }
 
 #[test]
-fn what_would_break_is_said() {
-    let world = cluster(&["a", "b", "c"], 4);
+fn violations_are_reported() {
+    let cluster = build_cluster(&["a", "b", "c"], 4);
     let scenario = Scenario {
-        fail: vec![Fail::Store(StoreId(1)), Fail::Store(StoreId(2))],
+        fail: vec![
+            FailureTarget::Store(StoreId(1)),
+            FailureTarget::Store(StoreId(2)),
+        ],
         ..Scenario::default()
     };
-    let outlook = play(&world, &scenario);
-    let lost = outlook
-        .in_the_end
+    let result = dry_run(&cluster, &scenario);
+    let lost = result
+        .final_violations
         .iter()
-        .filter(|violation| matches!(violation, Violation::NoMajority(_)));
+        .filter(|violation| matches!(violation, Violation::NoQuorum(_)));
     assert_eq!(lost.count(), 4);
 
-    let small = cluster(&["a", "b"], 4);
+    let small = build_cluster(&["a", "b"], 4);
     let scenario = Scenario {
-        fail: vec![Fail::Store(StoreId(2))],
+        fail: vec![FailureTarget::Store(StoreId(2))],
         ..Scenario::default()
     };
-    let too_few = Violation::TooFewStores { stores: 2, wanted: 3 };
-    assert!(play(&small, &scenario).in_the_end.contains(&too_few));
+    let too_few = Violation::TooFewStores {
+        stores: 2,
+        wanted: 3,
+    };
+    assert!(
+        dry_run(&small, &scenario)
+            .final_violations
+            .contains(&too_few)
+    );
 }
 
 #[test]
-fn a_store_that_could_not_be_decommissioned_stays_for_the_same_reasons() {
-    let world = cluster(&["a", "b", "c"], 4);
+fn dry_run_rejects_the_same_removals_as_decommission() {
+    let cluster = build_cluster(&["a", "b", "c"], 4);
     let mut scenario = Scenario {
         remove_stores: vec![StoreId(3)],
         ..Scenario::default()
     };
-    let outlook = play(&world, &scenario);
-    let (store, view) = (StoreId(3), world.view());
-    let asked = departure(&view.state.stores[&store], StoreIntent::Decommissioning, &view);
-    let problems = asked.problems;
+    let result = dry_run(&cluster, &scenario);
+    let (store, view) = (StoreId(3), cluster.view());
+    let plan = plan_evacuation(
+        &view.state.stores[&store],
+        StoreIntent::Decommissioning,
+        &view,
+    );
+    let problems = plan.problems;
     assert!(!problems.is_empty());
-    assert_eq!(outlook.refused, [Refused { store, problems }]);
-    assert_eq!((planned(&outlook), outlook.in_the_end), (Vec::new(), Vec::new()));
-    assert_eq!(outlook.after, outlook.before);
+    assert_eq!(result.rejected, [RejectedRemoval { store, problems }]);
+    assert_eq!(
+        (planned(&result), result.final_violations),
+        (Vec::new(), Vec::new())
+    );
+    assert_eq!(result.after, result.before);
 
     scenario.add_stores = 1;
-    let outlook = play(&world, &scenario);
-    assert_eq!(outlook.refused, []);
-    assert!(!outlook.after.contains_key(&store), "another one took its place");
+    let result = dry_run(&cluster, &scenario);
+    assert_eq!(result.rejected, []);
+    assert!(
+        !result.after.contains_key(&store),
+        "the new store should replace it"
+    );
 }
 
 #[test]
-fn a_scenario_that_makes_no_sense_is_refused() {
-    let world = cluster(&["a", "b", "c"], 1);
+fn invalid_scenario_is_rejected() {
+    let cluster = build_cluster(&["a", "b", "c"], 1);
     for (scenario, error) in [
-        (Scenario::default(), scenario::Error::Nothing),
+        (Scenario::default(), scenario::Error::Empty),
         (
             Scenario {
                 remove_stores: vec![StoreId(9)],
@@ -234,7 +263,7 @@ fn a_scenario_that_makes_no_sense_is_refused() {
         ),
         (
             Scenario {
-                fail: vec![Fail::Label("zone".into(), "x".into())],
+                fail: vec![FailureTarget::Label("zone".into(), "x".into())],
                 ..Scenario::default()
             },
             scenario::Error::NoSuchLabel("zone".into(), "x".into()),
@@ -244,9 +273,12 @@ fn a_scenario_that_makes_no_sense_is_refused() {
                 add_stores: 101,
                 ..Scenario::default()
             },
-            scenario::Error::TooMany,
+            scenario::Error::TooManyStores,
         ),
     ] {
-        assert_eq!(Forecast::of(&world.view(), RATE).play(&scenario), Err(error));
+        assert_eq!(
+            DryRun::new(&cluster.view(), RATE).run(&scenario),
+            Err(error)
+        );
     }
 }

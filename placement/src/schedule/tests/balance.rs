@@ -1,161 +1,205 @@
-//! Replicas that move for room and for zones, on a cluster whose stores obey at once.
+//! Tests of replica moves for disk space and zone spread, on a mock cluster.
 
 use std::collections::{BTreeSet, HashSet};
 
 use holdfast_common::types::ids::StoreId;
 
-use super::convergence::{cluster, leaders, replicas, settle};
-use crate::operator::Kind;
-use crate::schedule::{Balance, BalanceLeaders, Idea, Scheduler};
-use crate::tests::mock_cluster::World;
+use super::convergence::{build_cluster, leader_counts, replica_counts, run_until_converged};
+use crate::operator::OperatorKind;
+use crate::schedule::{BalanceLeaders, BalanceReplicas, Proposal, Scheduler};
+use crate::tests::mock_cluster::MockCluster;
 
-/// What every range of these tests holds; each store has a disk of 1000 GiB.
+/// Size of every range in these tests. Each store has a 1000 GiB disk.
 const SIZE: u64 = 10 << 30;
 
-/// Twenty-four ranges at rest on four stores.
-fn filled(zones: &[&str], more: &[&str]) -> World {
-    let mut world = cluster(zones, 24, more);
-    fill(&mut world, SIZE);
-    settle(&mut world, &Balance);
-    world
+/// Returns a balanced cluster with 24 ranges.
+fn balanced_cluster(zones: &[&str], added_zones: &[&str]) -> MockCluster {
+    let mut cluster = build_cluster(zones, 24, added_zones);
+    set_range_size(&mut cluster, SIZE);
+    run_until_converged(&mut cluster, &BalanceReplicas);
+    cluster
 }
 
-/// Every range holds so many bytes from now on.
-fn fill(world: &mut World, size_bytes: u64) {
-    for truth in world.stores.ranges.values_mut() {
-        truth.size_bytes = size_bytes;
+/// Sets the size of every range.
+fn set_range_size(cluster: &mut MockCluster, size_bytes: u64) {
+    for mock_range in cluster.stores.ranges.values_mut() {
+        mock_range.size_bytes = size_bytes;
     }
-    world.heartbeats();
+    cluster.heartbeats();
 }
 
-/// Lets other things take the disk of a store that holds `held` replicas, but for `free` bytes.
-fn take_room(world: &mut World, store: u64, held: u64, free: u64) {
-    world.stores.room.insert(StoreId(store), held * SIZE + free);
-    world.heartbeats();
-}
-
-#[test]
-fn a_store_that_runs_out_of_room_gives_to_others_and_then_all_is_still() {
-    let mut world = filled(&["a", "a", "a"], &["a"]);
-    assert_eq!(replicas(&world), [18, 18, 18, 18]);
-    take_room(&mut world, 4, 18, 30 << 30);
-    settle(&mut world, &Balance);
-    assert_eq!(replicas(&world)[3], 16, "a twentieth is free again");
-    assert_eq!(settle(&mut world, &Balance), 0, "nothing comes back");
+/// Shrinks the usable disk space of a store with `held` replicas so that `free` bytes remain.
+fn set_free_space(cluster: &mut MockCluster, store: u64, held: u64, free: u64) {
+    cluster
+        .stores
+        .usable_bytes
+        .insert(StoreId(store), held * SIZE + free);
+    cluster.heartbeats();
 }
 
 #[test]
-fn a_full_store_gives_first_what_it_leads_and_is_given_no_leadership() {
-    let mut world = filled(&["a", "a", "a"], &["a"]);
-    settle(&mut world, &BalanceLeaders);
-    let led = leaders(&world)[3];
-    assert!(led >= 5, "{led}");
-    take_room(&mut world, 4, 18, 0);
-    let mut ideas = Balance.propose(&world.view());
-    ideas.retain(|idea| matches!(idea.change, Some(Kind::MoveReplica { from: StoreId(4), .. })));
-    assert_eq!(ideas.len(), 5, "a twentieth of the disk");
-    for idea in ideas {
-        let leader = world.view().leader(idea.range).unwrap().store;
-        assert_eq!(leader, StoreId(4), "{idea:?}");
-        world.start(idea.range.0, idea.change.unwrap()).unwrap();
+fn nearly_full_store_sheds_replicas_and_converges() {
+    let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
+    assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
+    set_free_space(&mut cluster, 4, 18, 30 << 30);
+    run_until_converged(&mut cluster, &BalanceReplicas);
+    assert_eq!(
+        replica_counts(&cluster)[3],
+        16,
+        "5% of the disk is free again"
+    );
+    assert_eq!(
+        run_until_converged(&mut cluster, &BalanceReplicas),
+        0,
+        "no replica moves back"
+    );
+}
+
+#[test]
+fn full_store_sheds_leaders_first_and_gets_none_back() {
+    let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
+    run_until_converged(&mut cluster, &BalanceLeaders);
+    let leader_count = leader_counts(&cluster)[3];
+    assert!(leader_count >= 5, "{leader_count}");
+    set_free_space(&mut cluster, 4, 18, 0);
+    let mut proposals = BalanceReplicas.propose(&cluster.view());
+    proposals.retain(|proposal| {
+        matches!(
+            proposal.change,
+            Some(OperatorKind::MoveReplica {
+                from: StoreId(4),
+                ..
+            })
+        )
+    });
+    assert_eq!(proposals.len(), 5, "five ranges are 5% of the disk");
+    for proposal in proposals {
+        let leader = cluster.view().leader(proposal.range).unwrap().store;
+        assert_eq!(leader, StoreId(4), "{proposal:?}");
+        cluster
+            .start(proposal.range.0, proposal.change.unwrap())
+            .unwrap();
     }
-    world.run();
-    take_room(&mut world, 4, 13, 0);
-    assert_eq!(leaders(&world)[3], led - 5);
-    settle(&mut world, &BalanceLeaders);
-    assert_eq!(leaders(&world)[3], led - 5);
+    cluster.run();
+    set_free_space(&mut cluster, 4, 13, 0);
+    assert_eq!(leader_counts(&cluster)[3], leader_count - 5);
+    run_until_converged(&mut cluster, &BalanceLeaders);
+    assert_eq!(leader_counts(&cluster)[3], leader_count - 5);
 }
 
 #[test]
-fn zones_come_before_room() {
-    let mut world = filled(&["a", "b", "c"], &["a"]);
-    assert_eq!(replicas(&world), [12, 24, 24, 12]);
-    take_room(&mut world, 3, 24, 0);
-    assert_eq!(Balance.propose(&world.view()), []);
+fn zone_spread_takes_priority_over_disk_space() {
+    let mut cluster = balanced_cluster(&["a", "b", "c"], &["a"]);
+    assert_eq!(replica_counts(&cluster), [12, 24, 24, 12]);
+    set_free_space(&mut cluster, 3, 24, 0);
+    assert_eq!(BalanceReplicas.propose(&cluster.view()), []);
 }
 
 #[test]
-fn a_store_that_is_alone_in_its_zone_keeps_a_quarter_of_its_room() {
-    let mut world = cluster(&["a", "a", "b"], 24, &["a", "b", "b", "c"]);
-    fill(&mut world, 4 * SIZE);
-    settle(&mut world, &Balance);
-    assert_eq!(replicas(&world)[6], 18, "720 GiB of 1000");
-    assert_eq!(settle(&mut world, &Balance), 0);
+fn only_store_of_a_zone_keeps_a_quarter_free() {
+    let mut cluster = build_cluster(&["a", "a", "b"], 24, &["a", "b", "b", "c"]);
+    set_range_size(&mut cluster, 4 * SIZE);
+    run_until_converged(&mut cluster, &BalanceReplicas);
+    assert_eq!(replica_counts(&cluster)[6], 18, "720 GiB of 1000");
+    assert_eq!(run_until_converged(&mut cluster, &BalanceReplicas), 0);
 }
 
 #[test]
-fn a_small_disk_holds_as_much_as_the_others_while_all_have_room() {
-    let mut world = cluster(&["a", "a", "a"], 24, &["a"]);
-    world.stores.room.insert(StoreId(4), 200 << 30);
-    fill(&mut world, 1 << 30);
-    settle(&mut world, &Balance);
-    assert_eq!(replicas(&world), [18, 18, 18, 18]);
-    assert_eq!(settle(&mut world, &Balance), 0);
-    // They grow: now the small disk is nearly full, and the others are not.
-    fill(&mut world, 9 << 30);
-    settle(&mut world, &Balance);
-    assert_eq!(replicas(&world)[3], 16, "a twentieth is free again");
-    assert_eq!(settle(&mut world, &Balance), 0, "nothing comes back");
+fn small_disk_gets_equal_share_while_space_lasts() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 24, &["a"]);
+    cluster.stores.usable_bytes.insert(StoreId(4), 200 << 30);
+    set_range_size(&mut cluster, 1 << 30);
+    run_until_converged(&mut cluster, &BalanceReplicas);
+    assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
+    assert_eq!(run_until_converged(&mut cluster, &BalanceReplicas), 0);
+    // The ranges grow until only the small disk is nearly full.
+    set_range_size(&mut cluster, 9 << 30);
+    run_until_converged(&mut cluster, &BalanceReplicas);
+    assert_eq!(
+        replica_counts(&cluster)[3],
+        16,
+        "5% of the disk is free again"
+    );
+    assert_eq!(
+        run_until_converged(&mut cluster, &BalanceReplicas),
+        0,
+        "no replica moves back"
+    );
 }
 
 #[test]
-fn bytes_are_levelled_while_zones_are_parted() {
-    let world = cluster(&["a", "a", "a"], 40, &["b", "a"]);
-    let ideas = Balance.propose(&world.view());
-    let given = |store: u64| {
-        let goes_there = |kind: &Kind| matches!(kind, Kind::MoveReplica { to, .. } if to.0 == store);
-        let changes = ideas.iter().filter_map(|idea| idea.change.as_ref());
-        changes.filter(|kind| goes_there(kind)).count()
+fn bytes_are_balanced_alongside_zone_moves() {
+    let cluster = build_cluster(&["a", "a", "a"], 40, &["b", "a"]);
+    let proposals = BalanceReplicas.propose(&cluster.view());
+    let moves_to = |store: u64| {
+        let is_move_to = |kind: &OperatorKind| matches!(kind, OperatorKind::MoveReplica { to, .. } if to.0 == store);
+        let changes = proposals
+            .iter()
+            .filter_map(|proposal| proposal.change.as_ref());
+        changes.filter(|kind| is_move_to(kind)).count()
     };
-    assert_eq!((given(4), given(5)), (8, 8));
+    assert_eq!((moves_to(4), moves_to(5)), (8, 8));
 }
 
 #[test]
-fn replicas_that_share_a_zone_part_once_there_are_others_and_then_all_is_still() {
+fn replicas_spread_to_new_zones_and_converge() {
     let cases: [(&[&str], usize); 4] = [
         (&["b", "c"], 3),
         (&["b"], 2),
         (&["b", "b"], 2),
         (&["b", "c", "c", "a"], 3),
     ];
-    for (more, zones) in cases {
-        let mut world = cluster(&["a", "a", "a"], 12, more);
-        settle(&mut world, &Balance);
-        for range in world.state.map.iter() {
-            let stores = range.voters().map(|voter| &world.state.stores[&voter.store]);
-            let taken: BTreeSet<&String> = stores.map(|store| &store.labels["zone"]).collect();
+    for (added_zones, zones) in cases {
+        let mut cluster = build_cluster(&["a", "a", "a"], 12, added_zones);
+        run_until_converged(&mut cluster, &BalanceReplicas);
+        for range in cluster.state.map.iter() {
+            let stores = range
+                .voters()
+                .map(|voter| &cluster.state.stores[&voter.store]);
+            let used_zones: BTreeSet<&String> = stores.map(|store| &store.labels["zone"]).collect();
             assert_eq!(
-                (range.replicas.len(), taken.len()),
+                (range.replicas.len(), used_zones.len()),
                 (3, zones),
-                "{more:?}: {range:?}"
+                "{added_zones:?}: {range:?}"
             );
         }
-        assert_eq!(settle(&mut world, &Balance), 0, "{more:?}");
+        assert_eq!(
+            run_until_converged(&mut cluster, &BalanceReplicas),
+            0,
+            "{added_zones:?}"
+        );
     }
 }
 
 #[test]
-fn a_store_without_room_gives_to_one_in_doubt_where_no_other_can_take_anything() {
-    let mut world = filled(&["a", "a", "a"], &["a"]);
-    take_room(&mut world, 4, 18, 0);
-    let takers = |doubted: &[u64]| -> Vec<StoreId> {
-        let doubted = doubted.iter().copied().map(StoreId).collect();
-        let ideas = Balance.propose(&world.view().with_doubts(doubted));
-        let taker = |idea: &Idea| match idea.change {
-            Some(Kind::MoveReplica { from: StoreId(4), to }) => Some(to),
+fn full_store_uses_penalized_target_as_last_resort() {
+    let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
+    set_free_space(&mut cluster, 4, 18, 0);
+    let targets = |penalized: &[u64]| -> Vec<StoreId> {
+        let penalized = penalized.iter().copied().map(StoreId).collect();
+        let proposals = BalanceReplicas.propose(&cluster.view().with_penalized(penalized));
+        let target = |proposal: &Proposal| match proposal.change {
+            Some(OperatorKind::MoveReplica {
+                from: StoreId(4),
+                to,
+            }) => Some(to),
             _ => None,
         };
-        ideas.iter().filter_map(taker).collect()
+        proposals.iter().filter_map(target).collect()
     };
-    assert_eq!(takers(&[1, 2]), [StoreId(3); 5]);
-    assert_eq!(takers(&[1, 2, 3]).len(), 5);
+    assert_eq!(targets(&[1, 2]), [StoreId(3); 5]);
+    assert_eq!(targets(&[1, 2, 3]).len(), 5);
 }
 
 #[test]
-fn a_store_that_was_waited_for_in_vain_is_left_out_of_the_balance() {
-    let world = cluster(&["a", "a", "a"], 12, &["a"]);
-    let view = world.view();
-    assert_eq!(Balance.propose(&view).len(), 9, "it is empty");
-    let wary = view.with_doubts(HashSet::from([StoreId(4)]));
-    assert_eq!(Balance.propose(&wary), []);
+fn penalized_store_is_excluded_from_balancing() {
+    let cluster = build_cluster(&["a", "a", "a"], 12, &["a"]);
+    let view = cluster.view();
+    assert_eq!(
+        BalanceReplicas.propose(&view).len(),
+        9,
+        "the new store is empty"
+    );
+    let penalized_view = view.with_penalized(HashSet::from([StoreId(4)]));
+    assert_eq!(BalanceReplicas.propose(&penalized_view), []);
 }

@@ -1,38 +1,45 @@
-//! Load that is spread, on a cluster whose stores obey at once: all schedulers together, as they run.
+//! Load balancing tests, which run all schedulers together on a mock cluster.
 
 use std::collections::{BTreeMap, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
 
-use super::convergence::{cluster, leaders, replicas};
-use crate::operator::{Kind, Relocation};
-use crate::schedule::store_load::store_loads;
-use crate::schedule::{Driver, Hot, Scheduler, SplitByLoad, hot};
-use crate::tests::mock_cluster::World;
+use super::convergence::{build_cluster, leader_counts, replica_counts};
+use crate::operator::{OperatorKind, ReplicaMove};
+use crate::schedule::store_load::current_store_loads;
+use crate::schedule::{BalanceHotRanges, OperatorController, Scheduler, SplitByLoad, hot};
+use crate::tests::mock_cluster::MockCluster;
 
-/// So many heartbeats of all schedulers. Returns in which of them something was begun.
-fn live(world: &mut World, heartbeats: usize) -> Vec<(usize, RangeId, Kind)> {
-    let mut driver = Driver::default();
-    let mut begun = Vec::new();
-    for beat in 0..heartbeats {
-        let weighed = driver.weigh(&world.view());
-        for intent in weighed.into_iter().filter_map(|weighed| weighed.verdict.ok()) {
-            begun.push((beat, intent.range, intent.kind.clone()));
-            let now_ms = world.now;
-            world.apply(crate::fsm::command::Command::Start { intent, now_ms });
+/// Runs all schedulers for `heartbeats` rounds. Returns the started operators and their rounds.
+fn run_schedulers(
+    cluster: &mut MockCluster,
+    heartbeats: usize,
+) -> Vec<(usize, RangeId, OperatorKind)> {
+    let mut controller = OperatorController::default();
+    let mut started = Vec::new();
+    for round in 0..heartbeats {
+        let reviewed = controller.run_schedulers(&cluster.view());
+        for intent in reviewed
+            .into_iter()
+            .filter_map(|reviewed| reviewed.result.ok())
+        {
+            started.push((round, intent.range, intent.kind.clone()));
+            let now_ms = cluster.now;
+            cluster.apply(crate::fsm::command::Command::StartOperator { intent, now_ms });
         }
-        world.tick();
-        world.heartbeats();
+        cluster.tick();
+        cluster.heartbeats();
     }
-    begun
+    started
 }
 
 fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()
 }
 
-/// Reads a second of each of a hundred keys in each range of a [`cluster`], `hot` of them on one range's hundredth part.
+/// Returns read rates for 100 keys in each range of a [`build_cluster`]. The fraction `hot` of the
+/// total goes to 1% of the keys, all in one range.
 fn skewed(ranges: usize, total: f64, hot: f64) -> BTreeMap<Key, f64> {
     let mut reads = BTreeMap::new();
     let keys = ranges * 100;
@@ -47,188 +54,243 @@ fn skewed(ranges: usize, total: f64, hot: f64) -> BTreeMap<Key, f64> {
     reads
 }
 
-/// What the stores take of the load, as multiples of a fair share.
-fn shares(world: &World) -> Vec<f64> {
-    let loads = store_loads(&world.view());
-    let mean = loads.values().sum::<f64>() / world.state.stores.len() as f64;
-    let stores = world.state.stores.keys();
+/// Returns each store's load as a multiple of the mean.
+fn load_ratios(cluster: &MockCluster) -> Vec<f64> {
+    let loads = current_store_loads(&cluster.view());
+    let mean = loads.values().sum::<f64>() / cluster.state.stores.len() as f64;
+    let stores = cluster.state.stores.keys();
     stores
         .map(|store| loads.get(store).copied().unwrap_or(0.0) / mean)
         .collect()
 }
 
-fn assert_spread(world: &World) {
-    let shares = shares(world);
-    assert!(shares.iter().all(|share| *share <= 1.4), "{shares:?}");
+fn assert_balanced(cluster: &MockCluster) {
+    let load_ratios = load_ratios(cluster);
+    assert!(
+        load_ratios.iter().all(|ratio| *ratio <= 1.4),
+        "{load_ratios:?}"
+    );
 }
 
-fn assert_still(world: &mut World) {
-    let begun = live(world, 100);
-    assert!(begun.is_empty(), "{begun:?}");
+fn assert_converged(cluster: &mut MockCluster) {
+    let started = run_schedulers(cluster, 100);
+    assert!(started.is_empty(), "{started:?}");
 }
 
 #[test]
-fn most_of_the_traffic_on_one_percent_of_the_keys_is_split_and_spread_and_then_all_is_still() {
+fn skewed_load_is_split_and_balanced() {
     for (stores, total) in [(3, 3_000.0), (3, 300_000.0), (5, 3_000.0), (5, 40_000.0)] {
         let zones = vec!["a"; stores];
-        let mut world = cluster(&zones, 20, &[]);
-        live(&mut world, 60);
-        world.stores.traffic.reads = skewed(20, total, 0.9);
+        let mut cluster = build_cluster(&zones, 20, &[]);
+        run_schedulers(&mut cluster, 60);
+        cluster.stores.traffic.reads = skewed(20, total, 0.9);
         for _ in 0..10 {
-            world.heartbeats();
+            cluster.heartbeats();
         }
-        let before = shares(&world);
-        assert!(before.iter().any(|share| *share > 2.0), "{before:?}");
-        live(&mut world, 300);
-        assert_spread(&world);
-        assert_still(&mut world);
+        let before = load_ratios(&cluster);
+        assert!(before.iter().any(|ratio| *ratio > 2.0), "{before:?}");
+        run_schedulers(&mut cluster, 300);
+        assert_balanced(&cluster);
+        assert_converged(&mut cluster);
     }
 }
 
 #[test]
-fn one_range_with_everything_is_divided_until_every_store_has_its_share() {
-    let mut world = cluster(&["a", "a", "a"], 1, &["a", "a"]);
+fn single_hot_range_is_split_across_all_stores() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 1, &["a", "a"]);
     let even = (0..1_000).map(|i| (key(&format!("{i:04}")), 5.0));
-    world.stores.traffic.reads = even.collect();
-    live(&mut world, 300);
-    assert_spread(&world);
-    assert_still(&mut world);
+    cluster.stores.traffic.reads = even.collect();
+    run_schedulers(&mut cluster, 300);
+    assert_balanced(&cluster);
+    assert_converged(&mut cluster);
 }
 
 #[test]
-fn even_load_is_balanced_by_numbers_and_new_stores_take_their_share() {
-    let mut world = cluster(&["a", "a", "a"], 60, &["a", "a"]);
+fn uniform_load_is_balanced_by_count_onto_new_stores() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 60, &["a", "a"]);
     let even = (0..60).map(|i| (key(&format!("{i:04}5")), 100.0));
-    world.stores.traffic.reads = even.collect();
-    live(&mut world, 300);
-    assert_spread(&world);
-    assert!(replicas(&world).iter().all(|count| (35..=37).contains(count)));
+    cluster.stores.traffic.reads = even.collect();
+    run_schedulers(&mut cluster, 300);
+    assert_balanced(&cluster);
     assert!(
-        leaders(&world).iter().all(|count| (11..=13).contains(count)),
-        "{:?}",
-        leaders(&world)
+        replica_counts(&cluster)
+            .iter()
+            .all(|count| (35..=37).contains(count))
     );
-    assert_still(&mut world);
+    assert!(
+        leader_counts(&cluster)
+            .iter()
+            .all(|count| (11..=13).contains(count)),
+        "{:?}",
+        leader_counts(&cluster)
+    );
+    assert_converged(&mut cluster);
 }
 
 #[test]
-fn a_single_hot_key_is_left_alone_and_named() {
-    let mut world = cluster(&["a", "a", "a"], 12, &[]);
-    live(&mut world, 60);
+fn hot_key_is_reported_but_not_moved() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 12, &[]);
+    run_schedulers(&mut cluster, 60);
     let mut reads = skewed(12, 5_000.0, 0.0);
     reads.insert(key("000550"), 20_000.0);
-    world.stores.traffic.reads = reads;
-    let holder = world.state.map.at(b"000550").unwrap().id;
-    let leader = world.view().leader(holder).unwrap().store;
-    let begun = live(&mut world, 200);
-    assert!(begun.iter().all(|(_, range, _)| *range != holder), "{begun:?}");
-    assert_eq!(world.state.map.iter().count(), 12, "nothing is split in vain");
-    assert_eq!(world.view().leader(holder).unwrap().store, leader);
-    let ideas = SplitByLoad.propose(&world.view());
-    let named = ideas.iter().find(|idea| idea.range == holder).unwrap();
-    assert!(named.change.is_none(), "{named:?}");
-    assert!(named.why.contains("\"000550\" draws"), "{}", named.why);
-    let lament = Hot.propose(&world.view());
-    assert!(lament.iter().all(|idea| idea.change.is_none()), "{lament:?}");
-    assert!(lament[0].why.contains("one key \"000550\""), "{lament:?}");
-    assert_still(&mut world);
+    cluster.stores.traffic.reads = reads;
+    let hot_range = cluster.state.map.find(b"000550").unwrap().id;
+    let leader = cluster.view().leader(hot_range).unwrap().store;
+    let started = run_schedulers(&mut cluster, 200);
+    assert!(
+        started.iter().all(|(_, range, _)| *range != hot_range),
+        "{started:?}"
+    );
+    assert_eq!(
+        cluster.state.map.iter().count(),
+        12,
+        "no range should be split"
+    );
+    assert_eq!(cluster.view().leader(hot_range).unwrap().store, leader);
+    let proposals = SplitByLoad.propose(&cluster.view());
+    let reported = proposals
+        .iter()
+        .find(|proposal| proposal.range == hot_range)
+        .unwrap();
+    assert!(reported.change.is_none(), "{reported:?}");
+    assert!(
+        reported.reason.contains("hot key \"000550\" receives"),
+        "{}",
+        reported.reason
+    );
+    let blocked = BalanceHotRanges.propose(&cluster.view());
+    assert!(
+        blocked.iter().all(|proposal| proposal.change.is_none()),
+        "{blocked:?}"
+    );
+    assert!(
+        blocked[0].reason.contains("hot key \"000550\""),
+        "{blocked:?}"
+    );
+    assert_converged(&mut cluster);
 }
 
 #[test]
-fn a_leadership_moves_first_and_a_replica_only_where_no_voter_has_time() {
-    // Three stores hold everything and the fourth nothing.
-    let mut world = cluster(&["a", "a", "a"], 6, &["a"]);
+fn leader_transfer_is_preferred_to_replica_move() {
+    // Three stores hold all replicas, and the fourth is empty.
+    let mut cluster = build_cluster(&["a", "a", "a"], 6, &["a"]);
     let even = (0..6).map(|i| (key(&format!("{i:04}5")), 1_000.0));
-    world.stores.traffic.reads = even.collect();
+    cluster.stores.traffic.reads = even.collect();
     for _ in 0..10 {
-        world.heartbeats();
+        cluster.heartbeats();
     }
-    assert_eq!(leaders(&world), [6, 0, 0, 0]);
-    let first = Hot.propose(&world.view());
+    assert_eq!(leader_counts(&cluster), [6, 0, 0, 0]);
+    let first = BalanceHotRanges.propose(&cluster.view());
     assert!(
         first
             .iter()
-            .all(|idea| matches!(idea.change, Some(Kind::TransferLeader { .. }))),
+            .all(|proposal| matches!(proposal.change, Some(OperatorKind::TransferLeader { .. }))),
         "{first:?}"
     );
-    for range in world.state.map.iter().map(|range| range.id).collect::<Vec<_>>() {
+    for range in cluster
+        .state
+        .map
+        .iter()
+        .map(|range| range.id)
+        .collect::<Vec<_>>()
+    {
         let to = StoreId(1 + range.0 % 3);
-        if world.view().leader(range).unwrap().store != to {
-            world.start(range.0, Kind::TransferLeader { to }).unwrap();
-            world.run();
+        if cluster.view().leader(range).unwrap().store != to {
+            cluster
+                .start(range.0, OperatorKind::TransferLeader { to })
+                .unwrap();
+            cluster.run();
         }
     }
     for _ in 0..10 {
-        world.heartbeats();
+        cluster.heartbeats();
     }
-    let mut then = Hot.propose(&world.view());
-    then.retain(|idea| idea.change.is_some());
-    assert!(!then.is_empty());
-    for idea in &then {
-        let leader = world.view().leader(idea.range).unwrap().store;
+    let mut second = BalanceHotRanges.propose(&cluster.view());
+    second.retain(|proposal| proposal.change.is_some());
+    assert!(!second.is_empty());
+    for proposal in &second {
+        let leader = cluster.view().leader(proposal.range).unwrap().store;
         assert!(
-            matches!(idea.change, Some(Kind::MoveReplica { from, to: StoreId(4) }) if from != leader),
-            "{idea:?}"
+            matches!(proposal.change, Some(OperatorKind::MoveReplica { from, to: StoreId(4) }) if from != leader),
+            "{proposal:?}"
         );
     }
 }
 
 #[test]
-fn stores_that_nothing_can_relieve_keep_no_other_from_relief() {
-    // Each of four stores leads a range with one key that is hot; store 1 leads four that can be spread.
-    let mut world = cluster(&["a", "a", "a"], 8, &["a"; 7]);
-    for (at, to) in [4, 5, 6, 7].map(StoreId).into_iter().enumerate() {
-        let range = world.state.map.iter().nth(at).unwrap().id;
+fn stuck_stores_do_not_block_relief_of_others() {
+    // Four stores each lead a range with a single hot key. Store 1 leads four ranges that can be
+    // spread.
+    let mut cluster = build_cluster(&["a", "a", "a"], 8, &["a"; 7]);
+    for (index, to) in [4, 5, 6, 7].map(StoreId).into_iter().enumerate() {
+        let range = cluster.state.map.iter().nth(index).unwrap().id;
         let from = StoreId(2);
-        let moves = vec![Relocation { from, to }];
-        world.start(range.0, Kind::Scatter { moves, leader: to }).unwrap();
-        world.run();
+        let moves = vec![ReplicaMove { from, to }];
+        cluster
+            .start(range.0, OperatorKind::Scatter { moves, leader: to })
+            .unwrap();
+        cluster.run();
     }
-    assert_eq!(leaders(&world), [4, 0, 0, 1, 1, 1, 1, 0, 0, 0]);
-    let reads = (0..8).map(|i| (key(&format!("{i:04}5")), if i < 4 { 10_000.0 } else { 2_000.0 }));
-    world.stores.traffic.reads = reads.collect();
+    assert_eq!(leader_counts(&cluster), [4, 0, 0, 1, 1, 1, 1, 0, 0, 0]);
+    let reads = (0..8).map(|i| {
+        (
+            key(&format!("{i:04}5")),
+            if i < 4 { 10_000.0 } else { 2_000.0 },
+        )
+    });
+    cluster.stores.traffic.reads = reads.collect();
     for _ in 0..10 {
-        world.heartbeats();
+        cluster.heartbeats();
     }
-    let ideas = Hot.propose(&world.view());
+    let proposals = BalanceHotRanges.propose(&cluster.view());
     assert!(
-        matches!(ideas[0].change, Some(Kind::TransferLeader { .. })),
-        "{ideas:?}"
+        matches!(
+            proposals[0].change,
+            Some(OperatorKind::TransferLeader { .. })
+        ),
+        "{proposals:?}"
     );
-    let named = ideas.iter().filter(|idea| idea.change.is_none()).count();
-    assert_eq!(named, 4, "{ideas:?}");
+    let blocked = proposals
+        .iter()
+        .filter(|proposal| proposal.change.is_none())
+        .count();
+    assert_eq!(blocked, 4, "{proposals:?}");
 }
 
 #[test]
-fn ranges_that_rest_keep_no_others_from_going_and_count_where_they_are() {
-    let mut world = cluster(&["a", "a", "a"], 6, &["a"]);
+fn backed_off_ranges_are_skipped_but_counted() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 6, &["a"]);
     let even = (0..6).map(|i| (key(&format!("{i:04}5")), 1_000.0));
-    world.stores.traffic.reads = even.collect();
+    cluster.stores.traffic.reads = even.collect();
     for _ in 0..10 {
-        world.heartbeats();
+        cluster.heartbeats();
     }
-    let view = world.view();
-    let resting: HashSet<RangeId> = Hot.propose(&view).iter().map(|idea| idea.range).collect();
-    assert_eq!(resting.len(), 4);
-    let then = Hot.propose(&view.with_resting(resting.clone()));
-    assert_eq!(then.len(), 2, "{then:?}");
-    for idea in &then {
+    let view = cluster.view();
+    let backed_off: HashSet<RangeId> = BalanceHotRanges
+        .propose(&view)
+        .iter()
+        .map(|proposal| proposal.range)
+        .collect();
+    assert_eq!(backed_off.len(), 4);
+    let second = BalanceHotRanges.propose(&view.with_backoff(backed_off.clone()));
+    assert_eq!(second.len(), 2, "{second:?}");
+    for proposal in &second {
         assert!(
-            idea.change.is_some() && !resting.contains(&idea.range),
-            "{idea:?}"
+            proposal.change.is_some() && !backed_off.contains(&proposal.range),
+            "{proposal:?}"
         );
     }
-    // Nothing has to be split only because splits went wrong.
-    let all = world.state.map.iter().map(|range| range.id);
-    assert!(hot::stuck(&view.with_resting(all.collect())).is_empty());
+    // Backoff after failed splits must not make a store look stuck, which would cause more splits.
+    let all = cluster.state.map.iter().map(|range| range.id);
+    assert!(hot::stuck_stores(&view.with_backoff(all.collect())).is_empty());
 }
 
 #[test]
-fn hardly_any_load_moves_nothing() {
-    let mut world = cluster(&["a", "a", "a"], 6, &[]);
-    world.stores.traffic.reads = BTreeMap::from([(key("00005"), 100.0)]);
+fn low_load_is_not_balanced() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 6, &[]);
+    cluster.stores.traffic.reads = BTreeMap::from([(key("00005"), 100.0)]);
     for _ in 0..10 {
-        world.heartbeats();
+        cluster.heartbeats();
     }
-    assert_eq!(Hot.propose(&world.view()), []);
+    assert_eq!(BalanceHotRanges.propose(&cluster.view()), []);
 }

@@ -1,17 +1,19 @@
-//! Prometheus' text format, as far as our own processes write it. Pure.
+//! Parser for the subset of the Prometheus text format that Holdfast processes emit. Performs no
+//! I/O.
 
-/// One line.
+/// One sample line.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Series<'a> {
-    /// The metric, with `_bucket`, `_sum` or `_count` where it is part of a histogram.
+    /// Metric name, including the `_bucket`, `_sum` or `_count` suffix of a histogram.
     pub(crate) name: &'a str,
     labels: &'a str,
-    /// Its value.
+    /// The sample value.
     pub(crate) value: f64,
 }
 
 impl<'a> Series<'a> {
-    /// A label's value. Ours are plain words and numbers: nothing in them is escaped.
+    /// Returns a label's value. Holdfast's labels are plain words and numbers, so escapes are not
+    /// handled.
     pub(crate) fn label(&self, name: &str) -> Option<&'a str> {
         let mut rest = self.labels;
         while let Some((label, after)) = rest.split_once("=\"") {
@@ -25,21 +27,25 @@ impl<'a> Series<'a> {
     }
 }
 
-/// The series in a text whose names begin with `prefix`; what is not one is passed over.
-pub(crate) fn series<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = Series<'a>> {
+/// Parses the series whose names start with `prefix`, skipping malformed lines.
+pub(crate) fn parse_series<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = Series<'a>> {
     text.lines()
         .filter(move |line| line.starts_with(prefix))
-        .filter_map(line)
+        .filter_map(parse_line)
 }
 
-fn line(line: &str) -> Option<Series<'_>> {
+fn parse_line(line: &str) -> Option<Series<'_>> {
     let (head, value) = line.rsplit_once(' ')?;
     let (name, labels) = match head.split_once('{') {
         Some((name, labels)) => (name, labels.strip_suffix('}')?),
         None => (head, ""),
     };
     let value = value.parse().ok()?;
-    Some(Series { name, labels, value })
+    Some(Series {
+        name,
+        labels,
+        value,
+    })
 }
 
 #[cfg(test)]
@@ -47,15 +53,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_read_and_what_is_none_is_passed_over() {
-        let text = "# HELP a_total A.\na_total{op=\"get\",code=\"200\"} 3\n\nb 1\na_bucket{le=\"+Inf\"} 4\na_broken{le= 1\na_x one";
-        let read: Vec<_> = series(text, "a_").collect();
-        assert_eq!(read.len(), 2, "{read:?}");
-        assert_eq!((read[0].name, read[0].value), ("a_total", 3.0));
+    fn valid_lines_are_parsed_and_others_skipped() {
+        let text = "# HELP a_total A.\na_total{op=\"get\",code=\"200\"} 3\n\nb \
+                    1\na_bucket{le=\"+Inf\"} 4\na_broken{le= 1\na_x one";
+        let parsed: Vec<_> = parse_series(text, "a_").collect();
+        assert_eq!(parsed.len(), 2, "{parsed:?}");
+        assert_eq!((parsed[0].name, parsed[0].value), ("a_total", 3.0));
         assert_eq!(
-            (read[0].label("op"), read[0].label("code"), read[0].label("o")),
+            (
+                parsed[0].label("op"),
+                parsed[0].label("code"),
+                parsed[0].label("o")
+            ),
             (Some("get"), Some("200"), None)
         );
-        assert_eq!(read[1].label("le"), Some("+Inf"));
+        assert_eq!(parsed[1].label("le"), Some("+Inf"));
     }
 }

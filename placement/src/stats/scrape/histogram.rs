@@ -1,33 +1,33 @@
-//! Histograms with cumulative buckets: what came between two of them, and where a share of it lies. Pure.
+//! Cumulative-bucket histograms: sums, deltas and quantiles. Performs no I/O.
 
 use serde_json::{Value, json};
 
-/// Counts up to each bound; the last bound is infinite.
+/// A histogram with cumulative buckets. The last bound is infinite.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Histogram {
-    /// Bound and count up to it, by bound.
+pub(crate) struct ScrapedHistogram {
+    /// Pairs of upper bound and cumulative count, sorted by bound.
     buckets: Vec<(f64, f64)>,
     sum: f64,
 }
 
-impl Histogram {
-    /// Adds a bucket of one of the histograms that this is the sum of.
+impl ScrapedHistogram {
+    /// Adds `count` to the bucket with this upper bound.
     pub(crate) fn add_bucket(&mut self, bound: f64, count: f64) {
         match self
             .buckets
-            .binary_search_by(|(known, _)| known.total_cmp(&bound))
+            .binary_search_by(|(existing, _)| existing.total_cmp(&bound))
         {
             Ok(i) => self.buckets[i].1 += count,
             Err(i) => self.buckets.insert(i, (bound, count)),
         }
     }
 
-    /// Adds the sum of one of them.
+    /// Adds to the sum of observed values.
     pub(crate) fn add_sum(&mut self, sum: f64) {
         self.sum += sum;
     }
 
-    /// Adds another.
+    /// Merges another histogram into this one.
     pub(crate) fn add(&mut self, other: &Self) {
         for (bound, count) in &other.buckets {
             self.add_bucket(*bound, *count);
@@ -35,15 +35,16 @@ impl Histogram {
         self.sum += other.sum;
     }
 
-    /// How much was observed.
+    /// Returns the number of observations.
     pub(crate) fn count(&self) -> f64 {
         self.buckets.last().map_or(0.0, |(_, count)| *count)
     }
 
-    /// What was observed since `earlier`; everything, if the process is another by now.
+    /// Returns the observations since `earlier`, or all of them if the process has restarted.
     pub(crate) fn since(&self, earlier: &Self) -> Self {
-        let is_continued = earlier.buckets.len() == self.buckets.len() && earlier.count() <= self.count();
-        if !is_continued {
+        let is_same_process =
+            earlier.buckets.len() == self.buckets.len() && earlier.count() <= self.count();
+        if !is_same_process {
             return self.clone();
         }
         let pairs = self.buckets.iter().zip(&earlier.buckets);
@@ -55,7 +56,8 @@ impl Histogram {
         }
     }
 
-    /// Below which value the share `q` of it lies, by the bounds and evenly between them; none if nothing was observed.
+    /// Estimates quantile `q` by linear interpolation within its bucket. Returns `None` if the
+    /// histogram is empty.
     pub(crate) fn quantile(&self, q: f64) -> Option<f64> {
         let rank = q * self.count();
         if self.count() <= 0.0 {
@@ -67,14 +69,16 @@ impl Histogram {
                 if bound.is_infinite() {
                     return Some(low);
                 }
-                return Some(low + (bound - low) * ((rank - below) / (count - below)).clamp(0.0, 1.0));
+                return Some(
+                    low + (bound - low) * ((rank - below) / (count - below)).clamp(0.0, 1.0),
+                );
             }
             (low, below) = (*bound, *count);
         }
         Some(low)
     }
 
-    /// For people: count, mean and quantiles; null if nothing was observed.
+    /// Returns the count, mean, p50, p90 and p99 as JSON, or null if the histogram is empty.
     pub(crate) fn summary(&self) -> Value {
         let count = self.count();
         if count <= 0.0 {
@@ -94,8 +98,8 @@ impl Histogram {
 mod tests {
     use super::*;
 
-    fn histogram(counts: &[(f64, f64)], sum: f64) -> Histogram {
-        let mut histogram = Histogram::default();
+    fn histogram(counts: &[(f64, f64)], sum: f64) -> ScrapedHistogram {
+        let mut histogram = ScrapedHistogram::default();
         counts
             .iter()
             .for_each(|(bound, count)| histogram.add_bucket(*bound, *count));
@@ -104,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_lie_within_their_bucket() {
+    fn quantiles_are_interpolated_within_their_bucket() {
         let all = histogram(
             &[(f64::INFINITY, 10.0), (1.0, 0.0), (2.0, 8.0), (4.0, 10.0)],
             20.0,
@@ -112,17 +116,17 @@ mod tests {
         assert_eq!(all.quantile(0.5), Some(1.0 + 5.0 / 8.0));
         assert_eq!(all.quantile(0.9), Some(3.0));
         assert_eq!(all.quantile(1.0), Some(4.0));
-        assert_eq!(Histogram::default().quantile(0.5), None);
-        let beyond = histogram(&[(1.0, 0.0), (f64::INFINITY, 3.0)], 9.0);
+        assert_eq!(ScrapedHistogram::default().quantile(0.5), None);
+        let overflow = histogram(&[(1.0, 0.0), (f64::INFINITY, 3.0)], 9.0);
         assert_eq!(
-            beyond.quantile(0.5),
+            overflow.quantile(0.5),
             Some(1.0),
-            "no more is known than that it is longer"
+            "the overflow bucket reports its lower bound"
         );
     }
 
     #[test]
-    fn what_came_since_is_the_difference_and_a_process_that_began_anew_counts_from_zero() {
+    fn delta_handles_process_restart() {
         let before = histogram(&[(1.0, 5.0), (f64::INFINITY, 6.0)], 7.0);
         let after = histogram(&[(1.0, 8.0), (f64::INFINITY, 10.0)], 12.0);
         assert_eq!(
@@ -130,6 +134,6 @@ mod tests {
             histogram(&[(1.0, 3.0), (f64::INFINITY, 4.0)], 5.0)
         );
         assert_eq!(before.since(&after), before);
-        assert_eq!(after.since(&Histogram::default()), after);
+        assert_eq!(after.since(&ScrapedHistogram::default()), after);
     }
 }

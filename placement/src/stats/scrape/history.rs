@@ -1,21 +1,21 @@
-//! The last samples. Pure.
+//! Ring buffer of recent statistics samples. Performs no I/O.
 
 use std::collections::VecDeque;
 
 use serde_json::Value;
 
-/// Most samples kept: a quarter of an hour while somebody watches.
+/// Maximum number of samples: 15 minutes while a console is connected.
 const MAX_SAMPLES: usize = 450;
 
-/// The last samples, by number.
+/// The most recent samples, with sequence numbers.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct StatsHistory {
     samples: VecDeque<Value>,
     next: u64,
 }
 
-impl History {
-    /// Keeps a sample.
+impl StatsHistory {
+    /// Appends a sample, evicting the oldest at the limit.
     pub fn push(&mut self, sample: Value) {
         self.samples.push_back(sample);
         self.next += 1;
@@ -24,7 +24,7 @@ impl History {
         }
     }
 
-    /// Those from number `from` on that are still kept, and the number of the next one.
+    /// Returns the retained samples from sequence number `from` on, and the next sequence number.
     pub fn since(&self, from: u64) -> (Vec<Value>, u64) {
         let new = usize::try_from(self.next.saturating_sub(from)).unwrap_or(usize::MAX);
         let old = self.samples.len().saturating_sub(new);
@@ -37,8 +37,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_told_once_and_only_so_many_are_kept() {
-        let mut history = History::default();
+    fn history_is_bounded_and_read_incrementally() {
+        let mut history = StatsHistory::default();
         for i in 0..MAX_SAMPLES + 5 {
             history.push(i.into());
         }

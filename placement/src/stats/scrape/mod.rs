@@ -1,8 +1,10 @@
-//! What the metrics of routers and stores say of the last seconds: traffic, latency, and where the time of a write goes.
+//! Recent cluster statistics for the console, aggregated from router and store metrics: traffic,
+//! latency and the time spent in each write stage.
 //!
-//! [`scraper`] asks them while this member leads; [`exposition`] reads what they answer, [`histogram`] and [`sample`] make
-//! figures of two answers in a row, and [`history`] keeps those for as long as a chart is wide. A monitoring system does this
-//! better and for longer; this is so that the console has something to show without one.
+//! [`scraper`] scrapes the metrics while this member is the leader, and [`exposition`] parses them.
+//! [`histogram`] and [`sample`] compute statistics from two consecutive scrapes, and [`history`]
+//! keeps enough samples to fill a chart. This does not replace a monitoring system; it gives the
+//! console data without one.
 
 pub(crate) mod exposition;
 pub(crate) mod histogram;

@@ -1,4 +1,4 @@
-//! Figures of the cluster over the time between two looks at its members' metrics. Pure.
+//! Computes cluster statistics for the interval between two scrapes. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,10 @@ use holdfast_common::types::ids::StoreId;
 use serde_json::{Map, Value, json};
 
 use super::exposition::{self, Series};
-use super::histogram::Histogram;
+use super::histogram::ScrapedHistogram;
 
-/// Where the time of a write goes on a store, in the order in which it passes there: name and metric.
+/// Name and metric of each stage of a write on a store, in pipeline order, followed by total write
+/// and read latency.
 const STAGES: [(&str, &str); 9] = [
     ("propose_wait", "holdfast_raft_propose_wait_seconds"),
     ("log_append", "holdfast_raft_log_append_seconds"),
@@ -26,39 +27,39 @@ const ROUTER_REQUESTS: &str = "holdfast_router_requests_total";
 const ROUTER_IN: &str = "holdfast_router_request_bytes_total";
 const ROUTER_OUT: &str = "holdfast_router_response_bytes_total";
 
-/// The operations that clients see, as the console groups them.
-const CLASSES: [&str; 4] = ["read", "write", "scan", "other"];
+/// Classes into which the console groups client operations.
+const OP_CLASSES: [&str; 4] = ["read", "write", "scan", "other"];
 
-/// Who was asked.
+/// A scraped process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Source {
+pub(crate) enum ScrapeTarget {
     /// A router, by address.
     Router(String),
     /// A store.
     Store(StoreId),
 }
 
-/// What one process has counted since it began.
+/// The cumulative counters and histograms of one process.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Counted {
-    histograms: BTreeMap<&'static str, Histogram>,
+pub(crate) struct ScrapedMetrics {
+    histograms: BTreeMap<&'static str, ScrapedHistogram>,
     counters: BTreeMap<&'static str, f64>,
 }
 
-impl Counted {
-    /// Reads what a process says of itself.
-    pub(crate) fn read(text: &str) -> Self {
-        let mut counted = Self::default();
-        for series in exposition::series(text, "holdfast_") {
-            counted.take(&series);
+impl ScrapedMetrics {
+    /// Parses a process's `/metrics` response.
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut metrics = Self::default();
+        for series in exposition::parse_series(text, "holdfast_") {
+            metrics.add_series(&series);
         }
-        counted
+        metrics
     }
 
-    fn take(&mut self, series: &Series<'_>) {
+    fn add_series(&mut self, series: &Series<'_>) {
         match series.name {
             ROUTER_REQUESTS => {
-                *self.counters.entry(class(series)).or_default() += series.value;
+                *self.counters.entry(op_class(series)).or_default() += series.value;
                 let failed = series
                     .label("code")
                     .is_some_and(|code| code.starts_with('5') || code == "429");
@@ -72,11 +73,13 @@ impl Counted {
                 let Some((metric, part)) = histogram_part(name) else {
                     return;
                 };
-                let Some(kind) = kind(metric, series) else { return };
+                let Some(kind) = histogram_name(metric, series) else {
+                    return;
+                };
                 let histogram = self.histograms.entry(kind).or_default();
                 match part {
-                    Part::Sum => histogram.add_sum(series.value),
-                    Part::Bucket => {
+                    HistogramPart::Sum => histogram.add_sum(series.value),
+                    HistogramPart::Bucket => {
                         let bound = series.label("le").and_then(|bound| bound.parse().ok());
                         histogram.add_bucket(bound.unwrap_or(f64::INFINITY), series.value);
                     }
@@ -85,14 +88,16 @@ impl Counted {
         }
     }
 
-    /// What it counted since `earlier`; everything, if it began anew meanwhile.
+    /// Returns the increase since `earlier`, or the full values if the process has restarted.
     fn since(&self, earlier: &Self) -> Self {
-        let began_anew = self
-            .counters
-            .iter()
-            .any(|(name, now)| earlier.counters.get(name).is_some_and(|before| before > now));
+        let restarted = self.counters.iter().any(|(name, now)| {
+            earlier
+                .counters
+                .get(name)
+                .is_some_and(|before| before > now)
+        });
         let empty = Self::default();
-        let earlier = if began_anew { &empty } else { earlier };
+        let earlier = if restarted { &empty } else { earlier };
         let histograms = self.histograms.iter().map(|(name, now)| {
             (
                 *name,
@@ -102,10 +107,12 @@ impl Counted {
                     .map_or_else(|| now.clone(), |before| now.since(before)),
             )
         });
-        let counters = self
-            .counters
-            .iter()
-            .map(|(name, now)| (*name, now - earlier.counters.get(name).copied().unwrap_or(0.0)));
+        let counters = self.counters.iter().map(|(name, now)| {
+            (
+                *name,
+                now - earlier.counters.get(name).copied().unwrap_or(0.0),
+            )
+        });
         Self {
             histograms: histograms.collect(),
             counters: counters.collect(),
@@ -126,7 +133,11 @@ impl Counted {
     }
 
     fn summaries(&self, names: impl Iterator<Item = &'static str>) -> Value {
-        let summary = |name: &str| self.histograms.get(name).map_or(Value::Null, Histogram::summary);
+        let summary = |name: &str| {
+            self.histograms
+                .get(name)
+                .map_or(Value::Null, ScrapedHistogram::summary)
+        };
         Value::Object(
             names
                 .map(|name| (name.to_owned(), summary(name)))
@@ -135,32 +146,37 @@ impl Counted {
     }
 }
 
-enum Part {
+enum HistogramPart {
     Bucket,
     Sum,
 }
 
-fn histogram_part(name: &str) -> Option<(&str, Part)> {
-    let bucket = name.strip_suffix("_bucket").map(|metric| (metric, Part::Bucket));
-    bucket.or_else(|| name.strip_suffix("_sum").map(|metric| (metric, Part::Sum)))
+fn histogram_part(name: &str) -> Option<(&str, HistogramPart)> {
+    let bucket = name
+        .strip_suffix("_bucket")
+        .map(|metric| (metric, HistogramPart::Bucket));
+    bucket.or_else(|| {
+        name.strip_suffix("_sum")
+            .map(|metric| (metric, HistogramPart::Sum))
+    })
 }
 
-/// What a histogram is called here.
-fn kind(metric: &str, series: &Series<'_>) -> Option<&'static str> {
+/// Returns the stage or operation class that a histogram belongs to.
+fn histogram_name(metric: &str, series: &Series<'_>) -> Option<&'static str> {
     if metric == ROUTER_SECONDS {
-        return Some(class(series));
+        return Some(op_class(series));
     }
-    let of = |wanted: &str| match wanted.split_once('/') {
-        Some((wanted, op)) => wanted == metric && series.label("op") == Some(op),
-        None => wanted == metric,
+    let matches_stage = |stage_metric: &str| match stage_metric.split_once('/') {
+        Some((stage_metric, op)) => stage_metric == metric && series.label("op") == Some(op),
+        None => stage_metric == metric,
     };
     STAGES
         .iter()
-        .find(|(_, wanted)| of(wanted))
+        .find(|(_, stage_metric)| matches_stage(stage_metric))
         .map(|(name, _)| *name)
 }
 
-fn class(series: &Series<'_>) -> &'static str {
+fn op_class(series: &Series<'_>) -> &'static str {
     match series.label("op") {
         Some("get" | "head") => "read",
         Some("put" | "delete" | "batch" | "txn") => "write",
@@ -169,29 +185,34 @@ fn class(series: &Series<'_>) -> &'static str {
     }
 }
 
-/// What there is to say of the `seconds` between `before` and `now`. A member that is new since says nothing yet.
-pub(crate) fn between(
-    before: &BTreeMap<Source, Counted>,
-    now: &BTreeMap<Source, Counted>,
+/// Computes the statistics for the `seconds` between scrapes `before` and `now`. Processes that are
+/// missing from `before` are skipped.
+pub(crate) fn compute_sample(
+    before: &BTreeMap<ScrapeTarget, ScrapedMetrics>,
+    now: &BTreeMap<ScrapeTarget, ScrapedMetrics>,
     seconds: f64,
     at_ms: u64,
 ) -> Value {
-    let (mut clients, mut pipeline, mut stores) = (Counted::default(), Counted::default(), Vec::new());
+    let (mut clients, mut pipeline, mut stores) = (
+        ScrapedMetrics::default(),
+        ScrapedMetrics::default(),
+        Vec::new(),
+    );
     let stages = || STAGES.iter().map(|(name, _)| *name);
-    let mut asked = 0_usize;
-    for (source, counted) in now {
+    let mut router_count = 0_usize;
+    for (source, metrics) in now {
         let Some(before) = before.get(source) else {
             continue;
         };
-        let since = counted.since(before);
+        let delta = metrics.since(before);
         match source {
-            Source::Router(_) => {
-                asked += 1;
-                clients.add(&since);
+            ScrapeTarget::Router(_) => {
+                router_count += 1;
+                clients.add(&delta);
             }
-            Source::Store(id) => {
-                stores.push(json!({"id": id, "stages": since.summaries(stages())}));
-                pipeline.add(&since);
+            ScrapeTarget::Store(id) => {
+                stores.push(json!({"id": id, "stages": delta.summaries(stages())}));
+                pipeline.add(&delta);
             }
         }
     }
@@ -199,7 +220,7 @@ pub(crate) fn between(
     json!({
         "at_ms": at_ms,
         "seconds": seconds,
-        "routers": asked,
+        "routers": router_count,
         "traffic": {
             "reads": per_second("read"),
             "writes": per_second("write"),
@@ -208,7 +229,7 @@ pub(crate) fn between(
             "bytes_in": per_second("in"),
             "bytes_out": per_second("out"),
         },
-        "latency": clients.summaries(CLASSES.into_iter()),
+        "latency": clients.summaries(OP_CLASSES.into_iter()),
         "stages": pipeline.summaries(stages()),
         "stores": stores,
     })
@@ -218,17 +239,18 @@ pub(crate) fn between(
 mod tests {
     use super::*;
 
-    fn router(puts: u32, failed: u32) -> Counted {
-        Counted::read(&format!(
-            "holdfast_router_requests_total{{op=\"put\",code=\"201\"}} {puts}\n\
-             holdfast_router_requests_total{{op=\"put\",code=\"503\"}} {failed}\n\
-             holdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"0.001\"}} {puts}\n\
-             holdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"+Inf\"}} {puts}\n"
+    fn router(puts: u32, failed: u32) -> ScrapedMetrics {
+        ScrapedMetrics::parse(&format!(
+            "holdfast_router_requests_total{{op=\"put\",code=\"201\"}} \
+             {puts}\nholdfast_router_requests_total{{op=\"put\",code=\"503\"}} \
+             {failed}\nholdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"0.001\"}} \
+             {puts}\nholdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"+Inf\"}} \
+             {puts}\n"
         ))
     }
 
-    fn store(writes: u32) -> Counted {
-        Counted::read(&format!(
+    fn store(writes: u32) -> ScrapedMetrics {
+        ScrapedMetrics::parse(&format!(
             "holdfast_store_op_duration_seconds_bucket{{op=\"write\",le=\"+Inf\"}} {writes}\n\
              holdfast_store_op_duration_seconds_bucket{{op=\"scan\",le=\"+Inf\"}} 9\n\
              holdfast_wal_fsync_seconds_bucket{{le=\"0.01\"}} {writes}\n\
@@ -238,15 +260,15 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_time_between_and_of_all_members_together() {
-        let source = |name: &str| Source::Router(name.to_owned());
+    fn rates_cover_the_interval_and_sum_over_routers() {
+        let source = |name: &str| ScrapeTarget::Router(name.to_owned());
         let before = BTreeMap::from([(source("a"), router(10, 0)), (source("b"), router(0, 0))]);
         let now = BTreeMap::from([
             (source("a"), router(20, 2)),
             (source("b"), router(10, 0)),
             (source("new"), router(999, 0)),
         ]);
-        let sample = between(&before, &now, 2.0, 5);
+        let sample = compute_sample(&before, &now, 2.0, 5);
         assert_eq!(sample["traffic"]["writes"], 11.0);
         assert_eq!(sample["traffic"]["failed"], 1.0);
         assert_eq!(sample["traffic"]["reads"], 0.0);
@@ -255,19 +277,21 @@ mod tests {
     }
 
     #[test]
-    fn each_store_has_its_stages_and_one_that_began_anew_counts_from_zero() {
+    fn stages_are_per_store_and_handle_restarts() {
         let before = BTreeMap::from([
-            (Source::Store(StoreId(1)), store(5)),
-            (Source::Store(StoreId(2)), store(50)),
+            (ScrapeTarget::Store(StoreId(1)), store(5)),
+            (ScrapeTarget::Store(StoreId(2)), store(50)),
         ]);
         let now = BTreeMap::from([
-            (Source::Store(StoreId(1)), store(8)),
-            (Source::Store(StoreId(2)), store(4)),
+            (ScrapeTarget::Store(StoreId(1)), store(8)),
+            (ScrapeTarget::Store(StoreId(2)), store(4)),
         ]);
-        let sample = between(&before, &now, 1.0, 5);
+        let sample = compute_sample(&before, &now, 1.0, 5);
         assert_eq!(sample["stages"]["write"]["count"], 7.0);
         assert_eq!(
-            sample["stages"]["fsync"]["p99"].as_f64().map(|p99| p99 <= 0.01),
+            sample["stages"]["fsync"]["p99"]
+                .as_f64()
+                .map(|p99| p99 <= 0.01),
             Some(true)
         );
         assert_eq!(sample["stores"][0]["stages"]["fsync"]["count"], 3.0);

@@ -1,4 +1,4 @@
-//! Asks routers and stores for their metrics, for as long as this member leads.
+//! Scrapes the metrics of routers and stores while this member is the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,95 +12,108 @@ use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
-use super::sample::{self, Counted, Source};
+use super::sample::{self, ScrapeTarget, ScrapedMetrics};
 use crate::api::fetch_text;
-use crate::coordinator::leader_state::Lead;
+use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 
-/// Time between two looks while somebody watches.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Interval between scrapes while a console is connected.
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// One look in how many is taken while nobody watches, so that charts have a past when somebody comes.
-const UNWATCHED_SHARE: u32 = 5;
+/// Without a console, only one in this many scrapes runs, so that charts have some history when one
+/// connects.
+const IDLE_SCRAPE_DIVISOR: u32 = 5;
 
-/// How long a member may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// Timeout for scraping one process.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most members asked at a time.
-const AT_A_TIME: usize = 16;
+/// Maximum number of processes scraped concurrently.
+const MAX_CONCURRENT_SCRAPES: usize = 16;
 
-/// Most bytes taken from one.
-const MAX_BYTES: usize = 1 << 20;
+/// Maximum size of one process's response.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// What was last counted.
-type Look = (Instant, BTreeMap<Source, Counted>);
+/// Time and results of one scrape.
+type Scrape = (Instant, BTreeMap<ScrapeTarget, ScrapedMetrics>);
 
-/// Samples the metrics of `routers` and of all stores while `member` leads, until `shutdown`.
+/// Scrapes `routers` and all stores whenever `member` is the leader, until `shutdown`.
 pub(crate) async fn run(
     member: Arc<Member>,
     routers: Vec<String>,
     tls: Option<Tls>,
     shutdown: CancellationToken,
 ) {
-    let (mut ticks, mut turn) = (clock::every(LOOK_EVERY), 0_u32);
-    let mut before: Option<Look> = None;
+    let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
+    let mut previous: Option<Scrape> = None;
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             () = shutdown.cancelled() => return,
         }
-        turn = turn.wrapping_add(1);
-        let Ok(lead) = member.lead() else {
-            before = None;
+        tick_count = tick_count.wrapping_add(1);
+        let Ok(leader) = member.leader_state() else {
+            previous = None;
             continue;
         };
-        let is_watched = lead.watchers.load(Ordering::Acquire) > 0;
-        if !is_watched && turn % UNWATCHED_SHARE != 0 {
+        let is_watched = leader.watchers.load(Ordering::Acquire) > 0;
+        if !is_watched && tick_count % IDLE_SCRAPE_DIVISOR != 0 {
             continue;
         }
-        let asked = tokio::select! {
-            asked = ask(targets(&member, &lead, &routers), tls.as_ref()) => asked,
+        let scraped = tokio::select! {
+            scraped = scrape(targets(&member, &leader, &routers), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
-        let now = (clock::now(), asked);
-        if let Some((then, before)) = &before {
-            let seconds = now.0.duration_since(*then).as_secs_f64();
-            lead.figures()
-                .push(sample::between(before, &now.1, seconds, clock::wall_ms()));
-            lead.note_sample();
+        let now = (clock::now(), scraped);
+        if let Some((previous_time, previous)) = &previous {
+            let seconds = now.0.duration_since(*previous_time).as_secs_f64();
+            leader.stats_history().push(sample::compute_sample(
+                previous,
+                &now.1,
+                seconds,
+                clock::wall_ms(),
+            ));
+            leader.notify_stats_sample();
         }
-        before = Some(now);
+        previous = Some(now);
     }
 }
 
-fn targets(member: &Member, lead: &Lead, routers: &[String]) -> Vec<(Source, String)> {
+fn targets(
+    member: &Member,
+    leader: &LeaderState,
+    routers: &[String],
+) -> Vec<(ScrapeTarget, String)> {
     let routers = routers
         .iter()
-        .map(|address| (Source::Router(address.clone()), address.clone()));
-    let stores: Vec<_> = member.look(lead, |view| {
-        let present = view.state.living_stores();
-        present
-            .map(|store| (Source::Store(store.id), store.http_address.clone()))
+        .map(|address| (ScrapeTarget::Router(address.clone()), address.clone()));
+    let stores: Vec<_> = member.with_view(leader, |view| {
+        let live = view.state.live_stores();
+        live.map(|store| (ScrapeTarget::Store(store.id), store.http_address.clone()))
             .collect()
     });
     routers.chain(stores).collect()
 }
 
-/// What they answer; those that don't are left out.
-async fn ask(targets: Vec<(Source, String)>, tls: Option<&Tls>) -> BTreeMap<Source, Counted> {
-    let one = |(source, address): (Source, String)| async move {
+/// Scrapes all targets, omitting those that do not respond.
+async fn scrape(
+    targets: Vec<(ScrapeTarget, String)>,
+    tls: Option<&Tls>,
+) -> BTreeMap<ScrapeTarget, ScrapedMetrics> {
+    let scrape_one = |(source, address): (ScrapeTarget, String)| async move {
         let role = match source {
-            Source::Router(_) => Role::Router,
-            Source::Store(_) => Role::Store,
+            ScrapeTarget::Router(_) => Role::Router,
+            ScrapeTarget::Store(_) => Role::Store,
         };
-        let secured = tls.map(|tls| (tls, role));
+        let tls_role = tls.map(|tls| (tls, role));
         let text = clock::timeout(
-            ANSWER_WITHIN,
-            fetch_text(&address, secured, "/metrics", MAX_BYTES),
+            SCRAPE_TIMEOUT,
+            fetch_text(&address, tls_role, "/metrics", MAX_RESPONSE_BYTES),
         )
         .await;
-        Some((source, Counted::read(&text.ok()??)))
+        Some((source, ScrapedMetrics::parse(&text.ok()??)))
     };
-    let answers = stream::iter(targets).map(one).buffer_unordered(AT_A_TIME);
-    answers.filter_map(std::future::ready).collect().await
+    let responses = stream::iter(targets)
+        .map(scrape_one)
+        .buffer_unordered(MAX_CONCURRENT_SCRAPES);
+    responses.filter_map(std::future::ready).collect().await
 }

@@ -1,99 +1,108 @@
-//! A cluster made of thin air: stores that obey steps at once and report what they have. For tests of decisions.
+//! Mock cluster for scheduling tests. Its stores execute steps instantly and report their replicas.
 
 mod stores;
 mod traffic;
 
 use std::collections::BTreeMap;
 
-use holdfast_common::proto::placement::{Heartbeat, Register, Step};
+use holdfast_common::proto::placement::{RegisterRequest, Step, StoreHeartbeat};
 use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-pub(crate) use self::stores::Stores;
-use crate::cluster::reports::Reports;
-use crate::cluster::view::{Millis, View};
-use crate::fsm::command::{Changes, Command, Outcome};
-use crate::fsm::state::{Member, State};
-use crate::operator::progress::{Verdict, judge};
-use crate::operator::{Intent, Kind, Operator, Recovery, Refusal, Status};
+pub(crate) use self::stores::MockStores;
+use crate::cluster::reports::StoreReports;
+use crate::cluster::view::{ClusterView, Millis};
+use crate::fsm::command::{Command, PlacementResult, StateChanges};
+use crate::fsm::state::{ClusterState, MemberRecord};
+use crate::operator::progress::{OperatorProgress, check_progress};
+use crate::operator::{
+    Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, RecoverySpec,
+};
 
-/// When the leading member began to lead.
-const BEGAN: Millis = 1_000_000;
+/// Time at which the placement leader was elected.
+const LEADER_SINCE: Millis = 1_000_000;
 
-/// State, reports and the stores they are about.
+/// The replicated state, the reports, and the mock stores that they describe.
 #[derive(Default)]
-pub(crate) struct World {
-    pub(crate) state: State,
-    pub(crate) reports: Reports,
+pub(crate) struct MockCluster {
+    pub(crate) state: ClusterState,
+    pub(crate) reports: StoreReports,
     pub(crate) now: Millis,
-    /// What the stores really have.
-    pub(crate) stores: Stores,
+    /// The actual state of the stores.
+    pub(crate) stores: MockStores,
     sequence: u64,
 }
 
-/// Has a range brought back from its first replica, which lacks nothing that is known of it.
-pub(crate) fn recovery(range: &Descriptor) -> Kind {
-    Kind::Recover(Box::new(Recovery {
+/// Returns an unsafe recovery of a range from its first replica, which is assumed to be up to date.
+pub(crate) fn recovery(range: &Descriptor) -> OperatorKind {
+    OperatorKind::Recover(Box::new(RecoverySpec {
         survivor: range.replicas[0],
-        last: LogEnd::default(),
-        lost: Vec::new(),
+        log_end: LogEnd::default(),
+        lost_stores: Vec::new(),
         span: range.span.clone(),
-        seen: range.epoch,
+        max_epoch: range.epoch,
     }))
 }
 
-impl World {
-    /// A cluster of `stores` stores, one in each of the zones given, and one range on the first, led there.
+impl MockCluster {
+    /// Creates a cluster with one store per entry of `zones`, and one range on the first store.
     pub(crate) fn new(zones: &[&str]) -> Self {
-        let mut world = Self {
-            now: BEGAN,
+        let mut cluster = Self {
+            now: LEADER_SINCE,
             ..Self::default()
         };
-        let founder = Member {
+        let member = MemberRecord {
             name: "p".into(),
-            directory: 1,
+            dir_nonce: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,
         };
-        world.apply(Command::Found {
+        cluster.apply(Command::Bootstrap {
             cluster: ClusterId(7),
-            number: MemberId(1),
-            founder,
+            member_id: MemberId(1),
+            member,
         });
         for (i, zone) in zones.iter().enumerate() {
             let store = register(i as u64 + 1, zone);
-            world.apply(Command::Register { store, now_ms: 0 });
-            world.stores.holds.insert(StoreId(i as u64 + 1), BTreeMap::new());
+            cluster.apply(Command::RegisterStore { store, now_ms: 0 });
+            cluster
+                .stores
+                .running
+                .insert(StoreId(i as u64 + 1), BTreeMap::new());
         }
-        world.heartbeats();
-        world.run();
-        world
+        cluster.heartbeats();
+        cluster.run();
+        cluster
     }
 
-    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
-        let outcome = self.state.apply(&command, &mut Changes::default());
+    pub(crate) fn apply(&mut self, command: Command) -> PlacementResult {
+        let result = self.state.apply(&command, &mut StateChanges::default());
         self.state.validate().unwrap();
-        outcome
+        result
     }
 
-    pub(crate) fn view(&self) -> View<'_> {
-        View::new(&self.state, &self.reports, self.now, BEGAN)
+    pub(crate) fn view(&self) -> ClusterView<'_> {
+        ClusterView::new(&self.state, &self.reports, self.now, LEADER_SINCE)
     }
 
-    pub(crate) fn start(&mut self, range: u64, kind: Kind) -> Result<OperatorId, Refusal> {
-        let intent = Intent {
+    pub(crate) fn start(
+        &mut self,
+        range: u64,
+        kind: OperatorKind,
+    ) -> Result<OperatorId, PlanError> {
+        let intent = OperatorIntent {
             range: RangeId(range),
             kind,
             source: "test".into(),
-            why: "the test wants it".into(),
+            reason: "requested by the test".into(),
         };
-        match self.apply(Command::Start {
+        match self.apply(Command::StartOperator {
             intent,
             now_ms: self.now,
         }) {
-            Outcome::Started(started) => started,
+            PlacementResult::Started(started) => started,
             other => panic!("{other:?}"),
         }
     }
@@ -102,71 +111,82 @@ impl World {
         self.state.operators.get(id).unwrap()
     }
 
-    /// Adds voters of range 1 on other stores, as if they had always been there.
+    /// Adds voters of range 1 on the given stores and runs the operators to completion.
     pub(crate) fn replicate(&mut self, stores: &[u64]) {
         for store in stores {
-            let id = self.start(1, Kind::AddReplica { to: StoreId(*store) }).unwrap();
+            let id = self
+                .start(
+                    1,
+                    OperatorKind::AddReplica {
+                        to: StoreId(*store),
+                    },
+                )
+                .unwrap();
             self.run();
-            assert_eq!(self.operator(id).status, Status::Done);
+            assert_eq!(self.operator(id).status, OperatorStatus::Done);
         }
     }
 
-    /// Every store that is not silent reports all that it has, and the driver learns from it.
+    /// Advances time by one second and applies a full heartbeat from every running store.
     pub(crate) fn heartbeats(&mut self) {
         self.now += 1_000;
         self.sequence += 1;
-        self.stores.traffic.pass(&self.stores.ranges);
-        let beats: Vec<Heartbeat> = self
+        self.stores.traffic.tick(&self.stores.ranges);
+        let heartbeats: Vec<StoreHeartbeat> = self
             .stores
-            .holds
+            .running
             .keys()
             .map(|store| self.stores.heartbeat(*store, store.0, self.sequence))
             .collect();
-        for beat in beats {
-            self.reports.accept(&beat, self.now);
-            let seen = beat
+        for heartbeat in heartbeats {
+            self.reports.apply_heartbeat(&heartbeat, self.now);
+            let descriptors = heartbeat
                 .replicas
                 .iter()
                 .map(|report| report.descriptor.clone())
                 .collect();
-            self.apply(Command::Observe(seen));
+            self.apply(Command::UpdateRanges(descriptors));
         }
     }
 
-    /// One look of the leading member at every operator: what it is told to do next, and the trace of it.
+    /// Checks every running operator once and executes its next command. Returns a trace of the
+    /// commands.
     pub(crate) fn tick(&mut self) -> Vec<String> {
         let mut trace = Vec::new();
         let view = self.view();
         let operators: Vec<Operator> = view.state.operators.running().cloned().collect();
-        let judged: Vec<_> = operators
+        let checked: Vec<_> = operators
             .iter()
-            .map(|operator| (operator.clone(), judge(operator, self.now, &view)))
+            .map(|operator| (operator.clone(), check_progress(operator, self.now, &view)))
             .collect();
-        for (operator, verdict) in judged {
+        for (operator, progress) in checked {
             let (id, now_ms) = (operator.id, self.now);
-            match verdict {
-                Verdict::Wait => {}
-                Verdict::Advance => drop(self.apply(Command::Advance {
+            match progress {
+                OperatorProgress::Wait => {}
+                OperatorProgress::Advance => drop(self.apply(Command::AdvanceOperator {
                     id,
                     step: operator.current,
                     now_ms,
                 })),
-                Verdict::End(status) => drop(self.apply(Command::End { id, status, now_ms })),
+                OperatorProgress::End(status) => {
+                    drop(self.apply(Command::EndOperator { id, status, now_ms }))
+                }
             }
         }
         for operator in self.state.operators.running().cloned().collect::<Vec<_>>() {
-            let due = operator
-                .action()
-                .and_then(|action| action.due(operator.range(), &self.view()));
-            if let Some((store, step)) = due {
-                trace.push(format!("store {store}: {}", shown(&step)));
-                self.stores.obey(store, step);
+            let command = operator
+                .current_step()
+                .and_then(|step| step.next_command(operator.range(), &self.view()));
+            if let Some((store, step)) = command {
+                trace.push(format!("store {store}: {}", describe(&step)));
+                self.stores.execute(store, step);
             }
         }
         trace
     }
 
-    /// Ticks and heartbeats until nothing is under way, or for fifty rounds; the trace, repetitions left out.
+    /// Alternates ticks and heartbeats until no operator is running, for at most 50 rounds. Returns
+    /// the trace without consecutive duplicates.
     pub(crate) fn run(&mut self) -> Vec<String> {
         let mut trace: Vec<String> = Vec::new();
         for _ in 0..50 {
@@ -184,35 +204,44 @@ impl World {
     }
 }
 
-/// How the store with this number registers.
-pub(crate) fn register(number: u64, zone: &str) -> Register {
-    Register {
+/// Returns the registration request of the store with this number.
+pub(crate) fn register(number: u64, zone: &str) -> RegisterRequest {
+    RegisterRequest {
         name: format!("store-{number}"),
-        known: None,
-        directory: 1_000 + number,
+        identity: None,
+        directory_id: 1_000 + number,
         rpc_address: format!("s{number}:1"),
         http_address: format!("s{number}:2"),
         labels: BTreeMap::from([("zone".to_owned(), zone.to_owned())]),
     }
 }
 
-fn shown(step: &Step) -> String {
+fn describe(step: &Step) -> String {
     match step {
-        Step::CreateFirst { range, replica } => format!("create range {range} with replica {replica}"),
-        Step::CreateReplica { range, replica } => format!("create replica {replica} of range {range}"),
-        Step::AddLearner { replica, .. } => format!("add learner {} on store {}", replica.id, replica.store),
+        Step::CreateFirst { range, replica } => {
+            format!("create range {range} with replica {replica}")
+        }
+        Step::CreateReplica { range, replica } => {
+            format!("create replica {replica} of range {range}")
+        }
+        Step::AddLearner { replica, .. } => {
+            format!("add learner {} on store {}", replica.id, replica.store)
+        }
         Step::ChangeVoters { change, .. } => {
             let (promote, remove) = (&change.promote, &change.remove);
             format!("promote {promote:?}, remove {remove:?}").replace("ReplicaId", "")
         }
-        Step::TransferLeader { to, .. } => format!("hand the leadership to {to}"),
+        Step::TransferLeader { to, .. } => format!("transfer leader to {to}"),
         Step::Split { at, right, .. } => format!(
             "split off {right} at {}",
             at.as_ref().map_or("the middle".into(), ToString::to_string)
         ),
         Step::DestroyReplica { replica, .. } => format!("destroy replica {replica}"),
         Step::Merge { range, .. } => format!("merge range {range} into its left neighbour"),
-        Step::Recover { order, .. } => format!("go on with {} as {} alone", order.from, order.to),
+        Step::Recover { request, .. } => format!(
+            "recover from replica {} as replica {}",
+            request.from, request.to
+        ),
         Step::Fence { replica, .. } => format!("fence replica {replica}"),
     }
 }

@@ -1,213 +1,219 @@
-//! Stores that do as they are told, all in one place, and the truth about their ranges.
+//! Mock stores, which execute steps instantly, and the actual state of their ranges.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use holdfast_common::proto::placement::{
-    Capacity, Heartbeat, Leading, PeerProgress, ReplicaReport, Step, StepError, VoterChange,
+    Capacity, LeaderStats, PeerProgress, ReplicaReport, Step, StepError, StoreHeartbeat,
+    VoterChange,
 };
-use holdfast_common::proto::recovery::Recover;
+use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use super::traffic::Traffic;
-use crate::operator::step::voters;
+use super::traffic::MockTraffic;
+use crate::operator::step::voter_ids;
 
-/// Size of every store's disk, bytes.
-const DISK: u64 = 1000 << 30;
+/// Size of every store's disk, in bytes.
+const DISK_BYTES: u64 = 1000 << 30;
 
-/// Stores, those that sleep apart.
+/// All stores of a mock cluster.
 #[derive(Default)]
-pub(crate) struct Stores {
-    /// The truth about each range, and who leads it.
-    pub(crate) ranges: BTreeMap<RangeId, Truth>,
-    /// Replicas on each store; a store that is not here is silent.
-    pub(crate) holds: BTreeMap<StoreId, BTreeMap<ReplicaId, RangeId>>,
-    /// What silent stores have.
-    pub(crate) asleep: BTreeMap<StoreId, BTreeMap<ReplicaId, RangeId>>,
-    /// Replicas that were destroyed.
-    pub(crate) buried: BTreeSet<ReplicaId>,
-    /// What stores report of replicas that have missed what happened since.
-    pub(crate) behind: BTreeMap<StoreId, Vec<ReplicaReport>>,
-    /// Whether changes of membership stop half-way, as when their leader crashes.
-    pub(crate) stop_half_way: bool,
-    /// What stores answer to splits, one after the other, which they don't do then. The last word stands.
-    pub(crate) on_split: VecDeque<StepError>,
-    /// What is asked of the ranges.
-    pub(crate) traffic: Traffic,
-    /// Bytes that a store could fill if it had nothing; all of its disk where it is not here.
-    pub(crate) room: BTreeMap<StoreId, u64>,
+pub(crate) struct MockStores {
+    /// The actual state of each range.
+    pub(crate) ranges: BTreeMap<RangeId, MockRange>,
+    /// The replicas of each running store. A store without an entry sends no heartbeats.
+    pub(crate) running: BTreeMap<StoreId, BTreeMap<ReplicaId, RangeId>>,
+    /// The replicas of each stopped store.
+    pub(crate) stopped: BTreeMap<StoreId, BTreeMap<ReplicaId, RangeId>>,
+    /// The destroyed replicas.
+    pub(crate) tombstones: BTreeSet<ReplicaId>,
+    /// Outdated reports that a store sends for its lagging replicas.
+    pub(crate) stale_reports: BTreeMap<StoreId, Vec<ReplicaReport>>,
+    /// If true, membership changes stall in the joint configuration, as if the leader had crashed.
+    pub(crate) stall_in_joint: bool,
+    /// Errors returned for splits, in order, instead of executing them. The last error repeats.
+    pub(crate) split_errors: VecDeque<StepError>,
+    /// The simulated read load.
+    pub(crate) traffic: MockTraffic,
+    /// Bytes that each store could fill if it were empty. Defaults to the whole disk.
+    pub(crate) usable_bytes: BTreeMap<StoreId, u64>,
 }
 
-/// The truth about a range.
+/// The actual state of a range.
 #[derive(Clone, Debug)]
-pub(crate) struct Truth {
+pub(crate) struct MockRange {
     pub(crate) descriptor: Descriptor,
     pub(crate) leader: Option<ReplicaId>,
     pub(crate) term: u64,
     pub(crate) size_bytes: u64,
-    /// Entries that each replica but the leader lacks.
+    /// Lag of every follower, in log entries.
     pub(crate) lag: u64,
 }
 
-impl Stores {
-    /// Everything that a store has.
-    pub(crate) fn heartbeat(&self, store: StoreId, incarnation: u64, sequence: u64) -> Heartbeat {
-        let held = self.holds[&store].iter();
-        let behind = self.behind.get(&store).cloned().unwrap_or_default();
-        let held = held.filter(|(replica, _)| behind.iter().all(|late| late.replica != **replica));
-        let mut replicas: Vec<_> = held
+impl MockStores {
+    /// Returns a full heartbeat of a store.
+    pub(crate) fn heartbeat(
+        &self,
+        store: StoreId,
+        incarnation: u64,
+        sequence: u64,
+    ) -> StoreHeartbeat {
+        let replicas_on_store = self.running[&store].iter();
+        let stale_reports = self.stale_reports.get(&store).cloned().unwrap_or_default();
+        let replicas_on_store = replicas_on_store
+            .filter(|(replica, _)| stale_reports.iter().all(|stale| stale.replica != **replica));
+        let mut replicas: Vec<_> = replicas_on_store
             .map(|(replica, range)| self.report(*replica, *range))
             .collect();
-        replicas.extend(behind);
-        Heartbeat {
+        replicas.extend(stale_reports);
+        StoreHeartbeat {
             store,
             incarnation,
             sequence,
             full: true,
             capacity: self.capacity(store),
             replicas,
-            gone: Vec::new(),
+            removed_replicas: Vec::new(),
         }
     }
 
     fn capacity(&self, store: StoreId) -> Capacity {
-        let held = self.holds[&store].values();
-        let ranges = held.filter_map(|range| self.ranges.get(range));
-        let used = ranges.map(|truth| truth.size_bytes).sum();
-        let room = self.room.get(&store).copied().unwrap_or(DISK);
+        let replicas_on_store = self.running[&store].values();
+        let ranges = replicas_on_store.filter_map(|range| self.ranges.get(range));
+        let used = ranges.map(|mock_range| mock_range.size_bytes).sum();
+        let usable_bytes = self.usable_bytes.get(&store).copied().unwrap_or(DISK_BYTES);
         Capacity {
-            total: DISK,
+            total: DISK_BYTES,
             used,
-            available: room.saturating_sub(used),
+            available: usable_bytes.saturating_sub(used),
         }
     }
 
     pub(crate) fn report(&self, replica: ReplicaId, range: RangeId) -> ReplicaReport {
-        let Some(truth) = self.ranges.get(&range) else {
-            return empty(replica, range);
+        let Some(mock_range) = self.ranges.get(&range) else {
+            return uninitialized_report(replica, range);
         };
-        let mut descriptor = truth.descriptor.clone();
+        let mut descriptor = mock_range.descriptor.clone();
         if descriptor.replica(replica).is_none() {
             descriptor.replicas.clear();
             descriptor.epoch = Epoch::default();
         }
-        let leading = (truth.leader == Some(replica)).then(|| Leading {
-            size_bytes: truth.size_bytes,
+        let stats = (mock_range.leader == Some(replica)).then(|| LeaderStats {
+            size_bytes: mock_range.size_bytes,
             keys: 0,
-            reads_per_second: self.traffic.reads_of(truth),
+            reads_per_second: self.traffic.reads_of(mock_range),
             writes_per_second: 0.0,
-            peers: self.peers(truth, replica),
+            peers: self.peers(mock_range, replica),
             read_bytes_per_second: 0.0,
             written_bytes_per_second: 0.0,
             is_measured: self.traffic.is_measured(range),
-            hot: self.traffic.hot_spot(truth),
+            hot: self.traffic.hot_spot(mock_range),
         });
         ReplicaReport {
             replica,
             descriptor,
-            term: truth.term,
-            leading,
+            term: mock_range.term,
+            leader_stats: stats,
         }
     }
 
-    fn peers(&self, truth: &Truth, leader: ReplicaId) -> Vec<PeerProgress> {
-        let others = truth
+    fn peers(&self, mock_range: &MockRange, leader: ReplicaId) -> Vec<PeerProgress> {
+        let others = mock_range
             .descriptor
             .replicas
             .iter()
             .filter(|replica| replica.id != leader);
         let progress = |peer: &Replica| {
-            let live = self.has(peer);
+            let live = self.is_live(peer);
             PeerProgress {
                 replica: peer.id,
-                lag_entries: live.then_some(truth.lag),
+                lag_entries: live.then_some(mock_range.lag),
                 live,
             }
         };
         others.map(progress).collect()
     }
 
-    /// Whether a replica is there and answers.
-    pub(crate) fn has(&self, replica: &Replica) -> bool {
-        self.holds
+    /// Returns true if a replica exists on a running store.
+    pub(crate) fn is_live(&self, replica: &Replica) -> bool {
+        self.running
             .get(&replica.store)
-            .is_some_and(|held| held.contains_key(&replica.id))
+            .is_some_and(|replicas_on_store| replicas_on_store.contains_key(&replica.id))
     }
 
-    /// The store falls silent.
-    pub(crate) fn sleep(&mut self, store: StoreId) {
-        if let Some(held) = self.holds.remove(&store) {
-            self.asleep.insert(store, held);
+    /// Stops a store.
+    pub(crate) fn stop(&mut self, store: StoreId) {
+        if let Some(replicas_on_store) = self.running.remove(&store) {
+            self.stopped.insert(store, replicas_on_store);
         }
-        self.elect();
+        self.elect_leaders();
     }
 
-    /// The store is back.
-    pub(crate) fn wake(&mut self, store: StoreId) {
-        if let Some(held) = self.asleep.remove(&store) {
-            self.holds.insert(store, held);
+    /// Restarts a stopped store.
+    pub(crate) fn restart(&mut self, store: StoreId) {
+        if let Some(replicas_on_store) = self.stopped.remove(&store) {
+            self.running.insert(store, replicas_on_store);
         }
-        self.elect();
+        self.elect_leaders();
     }
 
-    /// Every range whose leader is gone gets another, if a majority lives.
-    pub(crate) fn elect(&mut self) {
+    /// Elects a new leader for every range that has lost its leader but has a quorum.
+    pub(crate) fn elect_leaders(&mut self) {
         for range in self.ranges.keys().copied().collect::<Vec<_>>() {
             let descriptor = &self.ranges[&range].descriptor;
             let live: Vec<ReplicaId> = descriptor
                 .voters()
-                .filter(|voter| self.has(voter))
+                .filter(|voter| self.is_live(voter))
                 .map(|voter| voter.id)
                 .collect();
-            let has_majority = 2 * live.len() > descriptor.voters().count();
-            let truth = self.truth(range);
-            let next = if has_majority {
-                truth
+            let has_quorum = 2 * live.len() > descriptor.voters().count();
+            let mock_range = self.range_mut(range);
+            let next_leader = if has_quorum {
+                mock_range
                     .leader
                     .filter(|id| live.contains(id))
                     .or(live.first().copied())
             } else {
                 None
             };
-            if truth.leader != next {
-                (truth.leader, truth.term) = (next, truth.term + 1);
+            if mock_range.leader != next_leader {
+                (mock_range.leader, mock_range.term) = (next_leader, mock_range.term + 1);
             }
         }
     }
 
-    /// A store does as it is told, unless it is silent, or the step is not for it any more.
-    pub(crate) fn obey(&mut self, store: StoreId, step: Step) {
-        if !self.holds.contains_key(&store) {
+    /// Executes a step on a store, unless the store is stopped or the step no longer applies to it.
+    pub(crate) fn execute(&mut self, store: StoreId, step: Step) {
+        if !self.running.contains_key(&store) {
             return;
         }
         match step {
             Step::CreateFirst { range, replica } => self.create_first(store, range, replica),
             Step::CreateReplica { range, replica } => self.create(store, range, replica),
-            Step::Recover { range, order } => self.recover(store, range, &order),
+            Step::Recover { range, request } => self.recover(store, range, &request),
             Step::DestroyReplica { replica, .. } | Step::Fence { replica, .. } => {
-                self.buried.insert(replica);
-                self.holds.entry(store).or_default().remove(&replica);
+                self.tombstones.insert(replica);
+                self.running.entry(store).or_default().remove(&replica);
             }
-            Step::AddLearner { range, replica } if self.leads(store, range) => {
-                self.change(range, |members| {
+            Step::AddLearner { range, replica } if self.is_leader(store, range) => self
+                .change_members(range, |members| {
                     if members.iter().all(|member| member.id != replica.id) {
                         members.push(replica);
                     }
-                })
-            }
-            Step::ChangeVoters { range, change } if self.leads(store, range) => {
+                }),
+            Step::ChangeVoters { range, change } if self.is_leader(store, range) => {
                 self.change_voters(range, &change)
             }
-            Step::TransferLeader { range, to } if self.leads(store, range) => {
-                let truth = &self.ranges[&range];
-                if truth
+            Step::TransferLeader { range, to } if self.is_leader(store, range) => {
+                let mock_range = &self.ranges[&range];
+                if mock_range
                     .descriptor
                     .replica(to)
-                    .is_some_and(|to| to.role == Role::Voter && self.has(to))
+                    .is_some_and(|to| to.role == Role::Voter && self.is_live(to))
                 {
-                    let truth = self.truth(range);
-                    (truth.leader, truth.term) = (Some(to), truth.term + 1);
+                    let mock_range = self.range_mut(range);
+                    (mock_range.leader, mock_range.term) = (Some(to), mock_range.term + 1);
                 }
             }
             Step::Split {
@@ -216,62 +222,68 @@ impl Stores {
                 at,
                 right,
                 replicas,
-            } if self.leads(store, range) && self.on_split.is_empty() => {
+            } if self.is_leader(store, range) && self.split_errors.is_empty() => {
                 self.split(range, bounds, at, right, &replicas);
             }
-            Step::Merge { range, bounds } if self.leads(store, range) => self.merge(range, bounds),
+            Step::Merge { range, bounds } if self.is_leader(store, range) => {
+                self.merge(range, bounds)
+            }
             _ => {}
         }
     }
 
-    /// What a store that is told this answers.
-    pub(crate) fn answer(&mut self, step: &Step) -> Result<(), StepError> {
-        let refusals = &mut self.on_split;
-        let refusal = match step {
-            Step::Split { .. } if refusals.len() > 1 => refusals.pop_front(),
-            Step::Split { .. } => refusals.front().cloned(),
+    /// Returns a store's response to a step.
+    pub(crate) fn respond(&mut self, step: &Step) -> Result<(), StepError> {
+        let errors = &mut self.split_errors;
+        let error = match step {
+            Step::Split { .. } if errors.len() > 1 => errors.pop_front(),
+            Step::Split { .. } => errors.front().cloned(),
             _ => None,
         };
-        refusal.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     }
 
-    /// The survivor ends, and its successor is all there is of the range.
-    fn recover(&mut self, store: StoreId, range: RangeId, order: &Recover) {
-        let held = self.holds.entry(store).or_default();
-        let is_done = held.contains_key(&order.to) || self.buried.contains(&order.to);
-        if is_done || (held.remove(&order.from).is_none() && order.from.is_some()) {
+    /// Destroys the survivor and makes its successor the range's only replica.
+    fn recover(&mut self, store: StoreId, range: RangeId, request: &RecoverRequest) {
+        let replicas_on_store = self.running.entry(store).or_default();
+        let is_done =
+            replicas_on_store.contains_key(&request.to) || self.tombstones.contains(&request.to);
+        if is_done || (replicas_on_store.remove(&request.from).is_none() && request.from.is_some())
+        {
             return;
         }
-        held.insert(order.to, range);
-        self.buried.insert(order.from);
+        replicas_on_store.insert(request.to, range);
+        self.tombstones.insert(request.from);
         let before = self.ranges.get(&range);
         let (size_bytes, lag) = before.map_or((0, 0), |before| (before.size_bytes, before.lag));
         let replicas = vec![Replica {
-            id: order.to,
+            id: request.to,
             store,
             role: Role::Voter,
         }];
         let descriptor = Descriptor {
             id: range,
-            span: order.span.clone(),
-            epoch: order.epoch,
+            span: request.span.clone(),
+            epoch: request.epoch,
             replicas,
         };
-        let truth = Truth {
+        let mock_range = MockRange {
             descriptor,
-            leader: Some(order.to),
+            leader: Some(request.to),
             term: 1,
             size_bytes,
             lag,
         };
-        self.ranges.insert(range, truth);
+        self.ranges.insert(range, mock_range);
     }
 
-    fn leads(&self, store: StoreId, range: RangeId) -> bool {
-        let Some(truth) = self.ranges.get(&range) else {
+    fn is_leader(&self, store: StoreId, range: RangeId) -> bool {
+        let Some(mock_range) = self.ranges.get(&range) else {
             return false;
         };
-        let leader = truth.leader.and_then(|leader| truth.descriptor.replica(leader));
+        let leader = mock_range
+            .leader
+            .and_then(|leader| mock_range.descriptor.replica(leader));
         leader.is_some_and(|leader| leader.store == store)
     }
 
@@ -296,7 +308,7 @@ impl Stores {
         };
         self.ranges.insert(
             range,
-            Truth {
+            MockRange {
                 descriptor,
                 leader: Some(id),
                 term: 1,
@@ -306,35 +318,45 @@ impl Stores {
         );
     }
 
-    /// One replica of a range at a time, and none that was destroyed.
+    /// Creates a replica, unless it is tombstoned or the store already has a replica of the range.
     fn create(&mut self, store: StoreId, range: RangeId, replica: ReplicaId) {
-        let is_buried = self.buried.contains(&replica);
-        let held = self.holds.entry(store).or_default();
-        if !is_buried && held.values().all(|other| *other != range) {
-            held.insert(replica, range);
+        let is_tombstoned = self.tombstones.contains(&replica);
+        let replicas_on_store = self.running.entry(store).or_default();
+        if !is_tombstoned && replicas_on_store.values().all(|other| *other != range) {
+            replicas_on_store.insert(replica, range);
         }
     }
 
     fn change_voters(&mut self, range: RangeId, change: &VoterChange) {
         let (promote, remove) = (&change.promote, &change.remove);
         if self.ranges[&range].descriptor.is_joint() {
-            self.change(range, |members| {
+            self.change_members(range, |members| {
                 members.retain(|member| member.role != Role::Outgoing)
             });
         }
-        let truth = &self.ranges[&range];
-        if voters(&truth.descriptor) != change.from {
+        let mock_range = &self.ranges[&range];
+        if voter_ids(&mock_range.descriptor) != change.from {
             return;
         }
-        let known = promote.iter().all(|id| truth.descriptor.replica(*id).is_some());
-        let someone_stays = truth.descriptor.voters().any(|voter| !remove.contains(&voter.id));
-        if !known || !someone_stays || truth.leader.is_some_and(|leader| remove.contains(&leader)) {
+        let are_members = promote
+            .iter()
+            .all(|id| mock_range.descriptor.replica(*id).is_some());
+        let keeps_a_voter = mock_range
+            .descriptor
+            .voters()
+            .any(|voter| !remove.contains(&voter.id));
+        if !are_members
+            || !keeps_a_voter
+            || mock_range
+                .leader
+                .is_some_and(|leader| remove.contains(&leader))
+        {
             return;
         }
-        let stop_half_way = self.stop_half_way;
-        self.change(range, |members| {
+        let stall_in_joint = self.stall_in_joint;
+        self.change_members(range, |members| {
             members.retain(|member| {
-                !remove.contains(&member.id) || (stop_half_way && member.role == Role::Voter)
+                !remove.contains(&member.id) || (stall_in_joint && member.role == Role::Voter)
             });
             for member in members {
                 if promote.contains(&member.id) {
@@ -346,12 +368,16 @@ impl Stores {
         });
     }
 
-    pub(crate) fn truth(&mut self, range: RangeId) -> &mut Truth {
+    pub(crate) fn range_mut(&mut self, range: RangeId) -> &mut MockRange {
         self.ranges.get_mut(&range).unwrap()
     }
 
-    pub(crate) fn change(&mut self, range: RangeId, change: impl FnOnce(&mut Vec<Replica>)) {
-        let descriptor = &mut self.truth(range).descriptor;
+    pub(crate) fn change_members(
+        &mut self,
+        range: RangeId,
+        change: impl FnOnce(&mut Vec<Replica>),
+    ) {
+        let descriptor = &mut self.range_mut(range).descriptor;
         let before = descriptor.replicas.clone();
         change(&mut descriptor.replicas);
         if descriptor.replicas != before {
@@ -359,34 +385,42 @@ impl Stores {
         }
     }
 
-    /// The range goes into its left neighbour, if all replicas of both are there and side by side.
+    /// Merges the range into its left neighbour, if both are on the same stores and all its
+    /// replicas are live.
     fn merge(&mut self, source: RangeId, bounds: u64) {
         let right = self.ranges[&source].descriptor.clone();
         let mut others = self.ranges.values();
-        let left = others.find_map(|truth| truth.descriptor.span.join(&right.span).map(|span| (truth, span)));
+        let left = others.find_map(|mock_range| {
+            mock_range
+                .descriptor
+                .span
+                .join(&right.span)
+                .map(|span| (mock_range, span))
+        });
         let Some((left, span)) = left else { return };
         let stores = |range: &Descriptor| -> BTreeSet<StoreId> {
             range.replicas.iter().map(|replica| replica.store).collect()
         };
         let target = left.descriptor.id;
-        let side_by_side = stores(&left.descriptor) == stores(&right);
-        let all_there = right.replicas.iter().all(|replica| self.has(replica));
-        let settled = !left.descriptor.is_joint() && !right.is_joint() && left.leader.is_some();
-        if right.epoch.bounds != bounds || !side_by_side || !all_there || !settled {
+        let is_colocated = stores(&left.descriptor) == stores(&right);
+        let all_live = right.replicas.iter().all(|replica| self.is_live(replica));
+        let is_stable = !left.descriptor.is_joint() && !right.is_joint() && left.leader.is_some();
+        if right.epoch.bounds != bounds || !is_colocated || !all_live || !is_stable {
             return;
         }
         let size = self.ranges[&source].size_bytes;
         self.ranges.remove(&source);
-        for held in self.holds.values_mut().chain(self.asleep.values_mut()) {
-            held.retain(|_, range| *range != source);
+        for replicas_on_store in self.running.values_mut().chain(self.stopped.values_mut()) {
+            replicas_on_store.retain(|_, range| *range != source);
         }
-        let left = self.truth(target);
+        let left = self.range_mut(target);
         left.size_bytes += size;
         left.descriptor.span = span;
         left.descriptor.epoch.bounds = left.descriptor.epoch.bounds.max(bounds + 1) + 1;
     }
 
-    /// A store that sleeps gets no replica of the right part: it will learn of the split from a snapshot.
+    /// Splits a range. A stopped store gets no replica of the right half, as if it later learned of
+    /// the split from a snapshot.
     fn split(
         &mut self,
         range: RangeId,
@@ -395,7 +429,7 @@ impl Stores {
         right: RangeId,
         ids: &[(StoreId, ReplicaId)],
     ) {
-        let left = self.truth(range);
+        let left = self.range_mut(range);
         let at = at.unwrap_or_else(|| Key::new("m").unwrap());
         let members: BTreeSet<StoreId> = left
             .descriptor
@@ -406,8 +440,11 @@ impl Stores {
         let Some((left_span, right_span)) = left.descriptor.span.split_at(&at) else {
             return;
         };
-        let named: BTreeSet<StoreId> = ids.iter().map(|(store, _)| *store).collect();
-        if left.descriptor.epoch.bounds != bounds || left.descriptor.is_joint() || named != members {
+        let requested: BTreeSet<StoreId> = ids.iter().map(|(store, _)| *store).collect();
+        if left.descriptor.epoch.bounds != bounds
+            || left.descriptor.is_joint()
+            || requested != members
+        {
             return;
         }
         left.descriptor.span = left_span;
@@ -416,27 +453,31 @@ impl Stores {
             .leader
             .and_then(|leader| left.descriptor.replica(leader))
             .map(|leader| leader.store);
-        let mut born = left.clone();
+        let mut right_range = left.clone();
         (
-            born.descriptor.id,
-            born.descriptor.span,
-            born.descriptor.epoch.membership,
+            right_range.descriptor.id,
+            right_range.descriptor.span,
+            right_range.descriptor.epoch.membership,
         ) = (right, right_span, 5);
-        for replica in &mut born.descriptor.replicas {
-            replica.id = ids.iter().find(|(store, _)| *store == replica.store).unwrap().1;
-            if let Some(held) = self.holds.get_mut(&replica.store) {
-                held.insert(replica.id, right);
+        for replica in &mut right_range.descriptor.replicas {
+            replica.id = ids
+                .iter()
+                .find(|(store, _)| *store == replica.store)
+                .unwrap()
+                .1;
+            if let Some(replicas_on_store) = self.running.get_mut(&replica.store) {
+                replicas_on_store.insert(replica.id, right);
             }
         }
-        born.leader = leader
-            .and_then(|store| born.descriptor.replica_on(store))
+        right_range.leader = leader
+            .and_then(|store| right_range.descriptor.replica_on(store))
             .map(|replica| replica.id);
-        self.ranges.insert(right, born);
+        self.ranges.insert(right, right_range);
     }
 }
 
-/// What a store says of a replica that was created after its range had gone.
-fn empty(replica: ReplicaId, range: RangeId) -> ReplicaReport {
+/// Returns the report of a replica that was created after its range was merged away.
+fn uninitialized_report(replica: ReplicaId, range: RangeId) -> ReplicaReport {
     let descriptor = Descriptor {
         id: range,
         span: Span::everything(),
@@ -447,6 +488,6 @@ fn empty(replica: ReplicaId, range: RangeId) -> ReplicaReport {
         replica,
         descriptor,
         term: 0,
-        leading: None,
+        leader_stats: None,
     }
 }

@@ -1,87 +1,94 @@
-//! Requests to the stores made of thin air: so many reads a second of each key, and what leaders say of them.
+//! Simulated read load for the mock cluster, and the load stats that leaders report for it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use holdfast_common::proto::placement::{HotKey, HotSpot, LoadCut};
+use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Key;
 
-use super::stores::Truth;
+use super::stores::MockRange;
 
-/// Heartbeats until a leader's rates say something.
-const MEASURED_AFTER: u32 = 5;
+/// Number of heartbeats until a leader's rates count as measured.
+const WARM_UP_HEARTBEATS: u32 = 5;
 
-/// Reads a second of each key, and since when each leader has counted them.
+/// Read rates by key, and how long each range has been measured.
 #[derive(Default)]
-pub(crate) struct Traffic {
-    /// Reads a second, by key.
+pub(crate) struct MockTraffic {
+    /// Reads per second, by key.
     pub(crate) reads: BTreeMap<Key, f64>,
-    /// The leader and the bounds version that each range is counted under, and for how many heartbeats.
-    counted: BTreeMap<RangeId, ((Option<ReplicaId>, u64), u32)>,
+    /// For each range, the leader and bounds version being measured, and the number of heartbeats
+    /// since they changed.
+    measurements: BTreeMap<RangeId, ((Option<ReplicaId>, u64), u32)>,
 }
 
-impl Traffic {
-    /// A heartbeat's time has gone by.
-    pub(crate) fn pass(&mut self, ranges: &BTreeMap<RangeId, Truth>) {
-        for (range, truth) in ranges {
-            let now = (truth.leader, truth.descriptor.epoch.bounds);
-            let counted = self.counted.entry(*range).or_insert((now, 0));
-            *counted = if counted.0 == now {
-                (now, counted.1 + 1)
+impl MockTraffic {
+    /// Advances the measurements by one heartbeat interval.
+    pub(crate) fn tick(&mut self, ranges: &BTreeMap<RangeId, MockRange>) {
+        for (range, mock_range) in ranges {
+            let current = (mock_range.leader, mock_range.descriptor.epoch.bounds);
+            let measurement = self.measurements.entry(*range).or_insert((current, 0));
+            *measurement = if measurement.0 == current {
+                (current, measurement.1 + 1)
             } else {
-                (now, 0)
+                (current, 0)
             };
         }
     }
 
-    pub(crate) fn reads_of(&self, truth: &Truth) -> f64 {
-        self.within(truth).map(|(_, reads)| reads).sum()
+    pub(crate) fn reads_of(&self, mock_range: &MockRange) -> f64 {
+        self.keys_in(mock_range).map(|(_, reads)| reads).sum()
     }
 
     pub(crate) fn is_measured(&self, range: RangeId) -> bool {
-        self.for_heartbeats(range) >= MEASURED_AFTER
+        self.heartbeats_measured(range) >= WARM_UP_HEARTBEATS
     }
 
-    fn for_heartbeats(&self, range: RangeId) -> u32 {
-        self.counted.get(&range).map_or(0, |counted| counted.1)
+    fn heartbeats_measured(&self, range: RangeId) -> u32 {
+        self.measurements
+            .get(&range)
+            .map_or(0, |measurement| measurement.1)
     }
 
-    fn within<'a>(&'a self, truth: &'a Truth) -> impl Iterator<Item = (&'a Key, f64)> {
-        let span = &truth.descriptor.span;
+    fn keys_in<'a>(&'a self, mock_range: &'a MockRange) -> impl Iterator<Item = (&'a Key, f64)> {
+        let span = &mock_range.descriptor.span;
         let end = match span.end() {
             end if end.is_empty() => Bound::Unbounded,
             end => Bound::Excluded(&end[..]),
         };
-        let within = self
+        let keys_in = self
             .reads
             .range::<[u8], _>((Bound::Included(&span.start()[..]), end));
-        within.map(|(key, reads)| (key, *reads))
+        keys_in.map(|(key, reads)| (key, *reads))
     }
 
-    /// What an exact sample would say.
-    pub(crate) fn hot_spot(&self, truth: &Truth) -> Option<Box<HotSpot>> {
-        let total = self.reads_of(truth);
+    /// Returns the hot spot that exact sampling would report.
+    pub(crate) fn hot_spot(&self, mock_range: &MockRange) -> Option<Box<HotSpot>> {
+        let total = self.reads_of(mock_range);
         let percent = |part: f64| (100.0 * part / total).round() as u8;
-        let hottest = self.within(truth).max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let hottest = self
+            .keys_in(mock_range)
+            .max_by(|a, b| a.1.total_cmp(&b.1))?;
         let mut left = 0.0;
-        let mut cuts = Vec::new();
-        for (key, reads) in self.within(truth) {
-            cuts.push((left, key));
+        let mut splits = Vec::new();
+        for (key, reads) in self.keys_in(mock_range) {
+            splits.push((left, key));
             left += reads;
         }
-        let busier = |left: f64| left.max(total - left);
-        let cut = cuts
+        let larger_side = |left: f64| left.max(total - left);
+        let split = splits
             .into_iter()
-            .min_by(|a, b| busier(a.0).total_cmp(&busier(b.0)))?;
-        let range = truth.descriptor.id;
+            .min_by(|a, b| larger_side(a.0).total_cmp(&larger_side(b.0)))?;
+        let range = mock_range.descriptor.id;
         Some(Box::new(HotSpot {
-            for_seconds: self.for_heartbeats(range).saturating_sub(MEASURED_AFTER),
+            duration_seconds: self
+                .heartbeats_measured(range)
+                .saturating_sub(WARM_UP_HEARTBEATS),
             is_conclusive: true,
-            cut: (busier(cut.0) <= 0.7 * total).then(|| LoadCut {
-                at: cut.1.clone(),
-                left_percent: percent(cut.0),
-                right_percent: percent(total - cut.0),
+            split: (larger_side(split.0) <= 0.7 * total).then(|| LoadSplit {
+                at: split.1.clone(),
+                left_percent: percent(split.0),
+                right_percent: percent(total - split.0),
             }),
             key: (hottest.1 >= 0.5 * total).then(|| HotKey {
                 key: hottest.0.clone(),

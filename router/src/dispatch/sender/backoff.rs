@@ -1,135 +1,154 @@
-//! Between a failed attempt and the next: what [`retry::decide`] is told, and the wait that it asks for.
+//! Backoff between attempts: builds the input for [`retry::decide`] and performs the wait that it
+//! returns.
 
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 
-use super::{Course, Failed, Operation, Sender};
+use super::{Operation, RequestError, RequestSender, RetryState};
 use crate::dispatch::retry;
-use crate::dispatch::retry::{Code, Decision, Failure, Refresh, Standing};
-use crate::metrics::Lookup;
-use crate::routing::directory::{Choice, Place};
+use crate::dispatch::retry::{
+    AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision,
+};
+use crate::metrics::CacheLookup;
+use crate::routing::directory::{Destination, RouteKey};
 
-impl Sender {
-    /// What follows a failed attempt: another one after this pause, once that is [prepared](Self::prepare).
+impl RequestSender {
+    /// Records a failed attempt and returns the backoff and the action to pass to
+    /// [`Self::prepare_retry`].
     ///
     /// # Errors
-    /// None does.
-    pub(crate) fn judge<O: Operation>(
+    /// The request must not be retried.
+    pub(crate) fn on_failure<O: Operation>(
         &self,
         operation: &O,
-        asked: Option<&Choice>,
-        failure: Failure,
-        course: &mut Course,
+        destination: Option<&Destination>,
+        failure: AttemptFailure,
+        retry_state: &mut RetryState,
         deadline: Instant,
-    ) -> Result<(Duration, Refresh), Failed> {
-        let news = self.look_again(operation, asked, failure, course);
-        course.attempts += 1;
-        course.in_a_row += 1;
-        course.unanswered += u32::from(failure == Failure::NoAnswerInTime);
-        course.busy += u32::from(matches!(failure, Failure::Busy { .. } | Failure::Congested));
-        course.may_be_applied |= O::WRITES && failure.may_have_applied();
-        let failed = |code| Failed {
-            asked: asked.map(|choice| (choice.route.descriptor.id, choice.store)),
-            ..Failed::new(code, failure)
+    ) -> Result<(Duration, RetryAction), RequestError> {
+        let has_new_destination = self.advance_round(operation, destination, failure, retry_state);
+        retry_state.attempts += 1;
+        retry_state.attempts_since_backoff += 1;
+        retry_state.timeouts += u32::from(failure == AttemptFailure::ResponseTimeout);
+        retry_state.busy_attempts += u32::from(matches!(
+            failure,
+            AttemptFailure::Busy { .. } | AttemptFailure::StoreQueueFull
+        ));
+        retry_state.may_be_applied |= O::IS_WRITE && failure.may_have_applied();
+        let request_error = |code| RequestError {
+            last_target: destination
+                .map(|destination| (destination.route.descriptor.id, destination.store)),
+            ..RequestError::new(code, failure)
         };
-        if !O::REPEATS && course.may_be_applied {
-            return Err(failed(Code::OutcomeUnknown));
+        if !O::RETRY_IF_AMBIGUOUS && retry_state.may_be_applied {
+            return Err(request_error(FailureCode::OutcomeUnknown));
         }
-        let left = match operation.is_awaited() {
+        let time_left = match operation.is_awaited() {
             true => deadline.saturating_duration_since(clock::now()),
             false => Duration::ZERO,
         };
-        let standing = Standing {
-            attempts: course.attempts,
-            in_a_row: course.in_a_row,
-            busy: course.busy,
-            left,
-            may_be_applied: course.may_be_applied,
-            news,
-            is_patient: course.is_patient,
+        let context = RetryContext {
+            attempts: retry_state.attempts,
+            attempts_since_backoff: retry_state.attempts_since_backoff,
+            busy_attempts: retry_state.busy_attempts,
+            time_left,
+            may_be_applied: retry_state.may_be_applied,
+            has_new_destination,
+            is_background: retry_state.is_background,
         };
-        match retry::decide(failure, standing) {
-            Decision::Fail(code) => Err(failed(code)),
-            Decision::Retry { after, refresh } => {
-                self.metrics.retried(failure);
-                if !after.is_zero() {
-                    course.in_a_row = 0;
+        match retry::decide(failure, context) {
+            RetryDecision::Fail(code) => Err(request_error(code)),
+            RetryDecision::Retry { backoff, action } => {
+                self.metrics.record_retry(failure);
+                if !backoff.is_zero() {
+                    retry_state.attempts_since_backoff = 0;
                 }
-                Ok((after, refresh))
+                Ok((backoff, action))
             }
         }
     }
 
-    /// After a failure: whether the next attempt would go somewhere that has not been asked in this round. A round ends
-    /// when every replica has been asked.
-    fn look_again<O: Operation>(
+    /// Records the failed store and returns true if the next attempt has a destination not yet
+    /// tried in this round. A round ends when every replica has been tried.
+    fn advance_round<O: Operation>(
         &self,
         operation: &O,
-        asked: Option<&Choice>,
-        failure: Failure,
-        course: &mut Course,
+        destination: Option<&Destination>,
+        failure: AttemptFailure,
+        retry_state: &mut RetryState,
     ) -> bool {
-        let Some(asked) = asked else {
-            course.tried.clear();
+        let Some(destination) = destination else {
+            retry_state.tried.clear();
             return false;
         };
-        if !failure.points_elsewhere() {
+        if !failure.should_try_another_store() {
             return false;
         }
         if matches!(
             failure,
-            Failure::NotLeader | Failure::StaleEpoch | Failure::NoSuchRange
+            AttemptFailure::NotLeader | AttemptFailure::StaleEpoch | AttemptFailure::NoSuchRange
         ) {
-            self.metrics.looked_up(Lookup::Stale);
+            self.metrics.record_cache_lookup(CacheLookup::Stale);
         } else {
-            self.directory.suspect(asked);
+            self.routing.invalidate_leader(destination);
         }
-        course.tried.push(asked.store);
-        match self.directory.choose(operation.place(), operation.ask(), &[]) {
-            Ok(next) if next.route.target() != asked.route.target() => {
-                course.tried.clear();
+        retry_state.tried.push(destination.store);
+        match self
+            .routing
+            .select(operation.route_key(), operation.selector(), &[])
+        {
+            Ok(next) if next.route.target() != destination.route.target() => {
+                retry_state.tried.clear();
                 true
             }
             Ok(_) => {
-                let others = self
-                    .directory
-                    .choose(operation.place(), operation.ask(), &course.tried)
+                let has_untried = self
+                    .routing
+                    .select(
+                        operation.route_key(),
+                        operation.selector(),
+                        &retry_state.tried,
+                    )
                     .is_ok();
-                if !others {
-                    course.tried.clear();
+                if !has_untried {
+                    retry_state.tried.clear();
                 }
-                others
+                has_untried
             }
             Err(_) => false,
         }
     }
 
-    /// Returns when it is time for the next attempt of `operation`.
-    pub(crate) async fn prepare<O: Operation>(
+    /// Performs `action` and the backoff. Returns when the next attempt of `operation` may start.
+    pub(crate) async fn prepare_retry<O: Operation>(
         &self,
         operation: &mut O,
-        after: Duration,
-        refresh: Refresh,
+        backoff: Duration,
+        action: RetryAction,
         deadline: Instant,
     ) {
-        match refresh {
-            Refresh::Number => operation.renumber(),
-            Refresh::Map => self.wait_for_route(operation.place(), deadline).await,
-            Refresh::Route => {}
+        match action {
+            RetryAction::NewSequence => operation.reset_sequence(),
+            RetryAction::WaitForRoute => self.wait_for_route(operation.route_key(), deadline).await,
+            RetryAction::Reroute => {}
         }
-        if !after.is_zero() {
-            clock::sleep_until(deadline.min(clock::now() + clock::jittered(after))).await;
+        if !backoff.is_zero() {
+            clock::sleep_until(deadline.min(clock::now() + clock::jittered(backoff))).await;
         }
     }
 
-    /// Waits until something is learned that gives `place` a route, at most until the deadline.
-    async fn wait_for_route(&self, place: Place<'_>, deadline: Instant) {
-        let mut changes = self.directory.changes();
-        while !self.directory.has_route(place) {
-            // An error is the deadline: the directory, which this borrows, holds the other end.
-            if !matches!(clock::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+    /// Waits until `route_key` has a route, or until the deadline.
+    async fn wait_for_route(&self, route_key: RouteKey<'_>, deadline: Instant) {
+        let mut changes = self.routing.subscribe();
+        while !self.routing.has_route(route_key) {
+            // The only possible error is the timeout, because the borrowed routing table owns the
+            // channel's sender.
+            if !matches!(
+                clock::timeout_at(deadline, changes.changed()).await,
+                Ok(Ok(()))
+            ) {
                 return;
             }
         }

@@ -1,8 +1,9 @@
-//! Sends an operation to the store that should answer it, again and again until one does or [`decide`](crate::dispatch::retry::decide) gives up.
+//! The request sender: routes an operation to a store and retries until it succeeds or
+//! [`decide`](crate::dispatch::retry::decide) gives up.
 //!
-//! An [`Operation`] says what to ask and where its keys lie. The sender finds the store, makes an attempt, teaches the
-//! [`Directory`] what a refusal tells, and does as the decision says. There is no task per request: all of it is one
-//! future, polled by the client's connection.
+//! An [`Operation`] supplies the request and its routing key. The sender selects a store, makes an
+//! attempt, updates the [`RoutingTable`] from any rejection and follows the retry decision. No task
+//! is spawned per request: the whole loop is one future, polled by the client's connection.
 
 mod backoff;
 
@@ -21,372 +22,419 @@ use holdfast_common::types::key::Span;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
 
-use super::retry::{Code, Failure};
-use super::sessions::Sessions;
-use super::write_batching::Waves;
-use crate::metrics::{Lookup, Metrics};
-use crate::routing::directory::{Ask, Choice, Directory, Host, Missing, Place};
+use super::retry::{AttemptFailure, FailureCode};
+use super::sessions::SessionPool;
+use super::write_batching::WriteBatcher;
+use crate::metrics::{CacheLookup, RouterMetrics};
+use crate::routing::directory::{
+    Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreClient,
+};
 use crate::routing::range_cache::Route;
-use crate::txn::{self, Transactions};
+use crate::txn::{self, TxnManager};
 
-/// One operation on one range, in a form that can be sent to wherever its range turns out to be.
+/// An operation on one range, which can be re-encoded for whichever range currently holds its keys.
 pub(crate) trait Operation {
-    /// What a store answers.
-    type Answer: DeserializeOwned;
+    /// The store's response type.
+    type Response: DeserializeOwned;
 
-    /// Whether it changes anything.
-    const WRITES: bool;
+    /// True if the operation modifies state.
+    const IS_WRITE: bool;
 
-    /// Whether a request may be made again of which it is not known whether it was carried out.
-    const REPEATS: bool = true;
+    /// True if the request may be resent after an attempt with an unknown outcome.
+    const RETRY_IF_AMBIGUOUS: bool = true;
 
-    /// Where its keys lie.
-    fn place(&self) -> Place<'_>;
+    /// Returns the key by which the operation is routed.
+    fn route_key(&self) -> RouteKey<'_>;
 
-    /// The method of the wire.
+    /// Returns the RPC method.
     fn method(&self) -> u16;
 
-    /// Which replica may answer.
-    fn ask(&self) -> Ask;
+    /// Returns the replicas that may serve the operation.
+    fn selector(&self) -> ReplicaSelector;
 
-    /// By which lane it travels.
+    /// Returns the connection lane to use.
     fn lane(&self) -> Lane;
 
-    /// The request, as it is put to the range of `route`.
-    fn request(&mut self, route: &Route) -> Bytes;
+    /// Encodes the request for the range of `route`.
+    fn encode_request(&mut self, route: &Route) -> Bytes;
 
-    /// Makes the next request go out under a new number.
-    fn renumber(&mut self) {}
+    /// Makes the next request use a new sequence number.
+    fn reset_sequence(&mut self) {}
 
-    /// How often the same was asked for before, and not answered in time: the range has so much more time from the start.
-    fn unanswered(&self) -> u32 {
+    /// Returns the number of earlier equivalent requests that timed out. Each one doubles the
+    /// initial attempt timeout.
+    fn prior_timeouts(&self) -> u32 {
         0
     }
 
-    /// Whether anybody waits for it. If not, it ends with the next failure.
+    /// Returns true if a caller still waits for the result. Otherwise the operation ends at the
+    /// next failure.
     fn is_awaited(&self) -> bool {
         true
     }
 
-    /// Whether it wants to be told of its attempts.
+    /// True if [`Self::on_attempt`] should be called.
     const TRACED: bool = false;
 
-    /// An attempt ended after so long, well or with a failure. Only called if [`Self::TRACED`].
-    fn attempted(&mut self, attempt: Attempt<'_>) {
+    /// Called after each attempt, successful or not, if [`Self::TRACED`] is set.
+    fn on_attempt(&mut self, attempt: AttemptInfo<'_>) {
         let _ = attempt;
     }
 
-    /// Whether an answer is a possible one to the last request.
-    fn accepts(&self, answer: &Self::Answer) -> bool {
-        let _ = answer;
+    /// Returns true if `response` is consistent with the last request.
+    fn is_valid_response(&self, response: &Self::Response) -> bool {
+        let _ = response;
         true
     }
 }
 
-/// What became of one attempt.
-pub(crate) struct Attempt<'a> {
-    /// Where it went; none if there was nowhere to go.
-    pub choice: Option<&'a Choice>,
-    /// Why it failed, if it did.
-    pub failure: Option<Failure>,
-    /// How long it took.
-    pub took: Duration,
+/// Result of one attempt, for tracing.
+pub(crate) struct AttemptInfo<'a> {
+    /// Destination, or `None` if routing failed.
+    pub destination: Option<&'a Destination>,
+    /// Failure, or `None` on success.
+    pub failure: Option<AttemptFailure>,
+    /// Duration of the attempt.
+    pub elapsed: Duration,
 }
 
-/// An operation failed for good.
+/// Final error of an operation, after all retries.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) struct Failed {
-    /// How.
-    pub code: Code,
-    /// What became of the last attempt.
-    pub failure: Failure,
-    /// Which range that was put to, and which store was asked, if any.
-    pub asked: Option<(RangeId, StoreId)>,
+pub(crate) struct RequestError {
+    /// Error code for the client.
+    pub code: FailureCode,
+    /// Failure of the last attempt.
+    pub failure: AttemptFailure,
+    /// Range and store of the last attempt, if it had a destination.
+    pub last_target: Option<(RangeId, StoreId)>,
 }
 
-impl Failed {
-    /// A failure of no store in particular.
-    pub(crate) const fn new(code: Code, failure: Failure) -> Self {
+impl RequestError {
+    /// Creates an error that is not attributed to a store.
+    pub(crate) const fn new(code: FailureCode, failure: AttemptFailure) -> Self {
         Self {
             code,
             failure,
-            asked: None,
+            last_target: None,
         }
     }
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.failure)?;
-        match (self.code, self.asked) {
-            // Where to look: these are matters of whoever runs the cluster.
-            (Code::Unavailable | Code::OutcomeUnknown | Code::DiskFull, Some((range, store))) => {
-                write!(f, " (range {range}, last asked of store {store})")
+        match (self.code, self.last_target) {
+            // These errors need an operator's attention, so include the location.
+            (
+                FailureCode::Unavailable | FailureCode::OutcomeUnknown | FailureCode::DiskFull,
+                Some((range, store)),
+            ) => {
+                write!(f, " (range {range}, last tried store {store})")
             }
             _ => Ok(()),
         }
     }
 }
 
-/// See the module.
-pub(crate) struct Sender {
-    directory: Arc<Directory>,
-    /// The number of the worker whose requests it sends.
+/// Sends one worker's operations to the stores, with routing and retries.
+pub(crate) struct RequestSender {
+    routing: Arc<RoutingTable>,
+    /// Index of the worker whose connections are used.
     worker: usize,
-    sessions: Arc<Sessions>,
-    transactions: Arc<Transactions>,
-    waves: Arc<Waves>,
-    metrics: Arc<Metrics>,
+    sessions: Arc<SessionPool>,
+    txn_manager: Arc<TxnManager>,
+    batcher: Arc<WriteBatcher>,
+    metrics: Arc<RouterMetrics>,
     attempt_timeout: Duration,
-    /// Spreads reads that any replica may answer.
-    turn: AtomicUsize,
+    /// Round-robin counter that spreads stale reads across replicas.
+    next_replica: AtomicUsize,
 }
 
-impl Sender {
-    /// The sender of the first worker. It gives the first attempt of a request `attempt_timeout`, and twice as much after each that got no
-    /// answer in time. A write waits up to `wave_wait` to [leave with others](crate::dispatch::write_batching).
+impl RequestSender {
+    /// Creates the sender of the first worker. The first attempt of a request times out after
+    /// `attempt_timeout`, which doubles after each timeout. A write waits up to
+    /// `write_batch_max_delay` to be [batched](crate::dispatch::write_batching).
     pub(crate) fn new(
-        directory: Arc<Directory>,
-        metrics: Arc<Metrics>,
+        routing: Arc<RoutingTable>,
+        metrics: Arc<RouterMetrics>,
         attempt_timeout: Duration,
-        wave_wait: Duration,
+        write_batch_max_delay: Duration,
     ) -> Self {
         Self {
-            directory,
+            routing,
             worker: 0,
-            sessions: Arc::new(Sessions::new()),
-            // Who meets a lock that was left behind had better wait less than at a store that is silent.
-            transactions: Arc::new(Transactions::new(attempt_timeout / 2)),
-            waves: Waves::new(wave_wait, metrics.clone()),
+            sessions: Arc::new(SessionPool::new()),
+            // A request should wait less for an abandoned lock than for an unresponsive store.
+            txn_manager: Arc::new(TxnManager::new(attempt_timeout / 2)),
+            batcher: WriteBatcher::new(write_batch_max_delay, metrics.clone()),
             metrics,
             attempt_timeout,
-            turn: AtomicUsize::new(0),
+            next_replica: AtomicUsize::new(0),
         }
     }
 
-    /// The same for the worker with this number. All share their sessions, of which ranges remember few, and what they know of transactions.
-    pub(crate) fn of(&self, worker: usize) -> Self {
+    /// Returns a sender for another worker. All workers share the transaction state, and also the
+    /// sessions, because a range retains only a few.
+    pub(crate) fn for_worker(&self, worker: usize) -> Self {
         Self {
             worker,
-            waves: self.waves.alike(),
-            ..self.another()
+            batcher: self.batcher.for_another_worker(),
+            ..self.clone_handle()
         }
     }
 
-    /// Another one of the same worker, for what outlasts a request.
-    pub(crate) fn another(&self) -> Self {
+    /// Returns another sender for the same worker, for tasks that outlive a request.
+    pub(crate) fn clone_handle(&self) -> Self {
         Self {
-            directory: self.directory.clone(),
+            routing: self.routing.clone(),
             worker: self.worker,
             sessions: self.sessions.clone(),
-            transactions: self.transactions.clone(),
-            waves: self.waves.clone(),
+            txn_manager: self.txn_manager.clone(),
+            batcher: self.batcher.clone(),
             metrics: self.metrics.clone(),
             attempt_timeout: self.attempt_timeout,
-            turn: AtomicUsize::new(0),
+            next_replica: AtomicUsize::new(0),
         }
     }
 
-    /// The names of the writes that go through here.
-    pub(crate) fn sessions(&self) -> &Sessions {
+    /// Returns the write sessions.
+    pub(crate) fn sessions(&self) -> &SessionPool {
         &self.sessions
     }
 
-    /// What is known of transactions over several ranges.
-    pub(crate) fn transactions(&self) -> &Transactions {
-        &self.transactions
+    /// Returns the state of cross-range transactions.
+    pub(crate) fn txn_manager(&self) -> &TxnManager {
+        &self.txn_manager
     }
 
-    /// Where they are counted.
-    pub(crate) fn metrics(&self) -> &Metrics {
+    /// Returns the router's metrics.
+    pub(crate) fn metrics(&self) -> &RouterMetrics {
         &self.metrics
     }
 
-    /// See [`Directory::lie_together`].
-    pub(crate) fn lie_together(&self, first: &[u8], last: &[u8]) -> bool {
-        self.directory.lie_together(first, last)
+    /// See [`RoutingTable::in_same_range`].
+    pub(crate) fn in_same_range(&self, first: &[u8], last: &[u8]) -> bool {
+        self.routing.in_same_range(first, last)
     }
 
-    /// See [`Directory::parts`].
-    pub(crate) fn parts(&self, span: &Span, reverse: bool, most: usize) -> Vec<Span> {
-        self.directory.parts(span, reverse, most)
+    /// See [`RoutingTable::split_by_range`].
+    pub(crate) fn split_by_range(&self, span: &Span, reverse: bool, max_parts: usize) -> Vec<Span> {
+        self.routing.split_by_range(span, reverse, max_parts)
     }
 
-    /// See [`Directory::hosts`].
-    pub(crate) fn hosts(&self) -> Vec<Host> {
-        self.directory.hosts(self.worker)
+    /// See [`RoutingTable::store_clients`].
+    pub(crate) fn store_clients(&self) -> Vec<StoreClient> {
+        self.routing.store_clients(self.worker)
     }
 
-    /// Which replica to ask for a read of this consistency.
-    pub(crate) fn ask_for(&self, consistency: kv::Consistency) -> Ask {
+    /// Returns the replica selector for a read with the given consistency.
+    pub(crate) fn selector_for(&self, consistency: kv::Consistency) -> ReplicaSelector {
         match consistency {
-            kv::Consistency::Linearizable => Ask::Leader,
-            kv::Consistency::Stale => Ask::Any(self.turn.fetch_add(1, Ordering::Relaxed)),
+            kv::Consistency::Linearizable => ReplicaSelector::Leader,
+            kv::Consistency::Stale => {
+                ReplicaSelector::Any(self.next_replica.fetch_add(1, Ordering::Relaxed))
+            }
         }
     }
 
-    /// Gets an answer to `operation` by `deadline`.
+    /// Sends `operation`, with retries, and returns its response by `deadline`.
     pub(crate) async fn send<O: Operation>(
         &self,
         operation: &mut O,
         deadline: Instant,
-    ) -> Result<O::Answer, Failed> {
-        let mut course = Course {
-            unanswered: operation.unanswered(),
-            ..Course::default()
+    ) -> Result<O::Response, RequestError> {
+        let mut retry_state = RetryState {
+            timeouts: operation.prior_timeouts(),
+            ..RetryState::default()
         };
         loop {
-            let choice = self.choose(operation, &course);
-            let begun = O::TRACED.then(clock::now);
-            let ended = match &choice {
-                Ok(choice) => self.attempt(operation, choice, &course, deadline).await,
-                Err(missing) => Err((*missing).into()),
+            let destination = self.select_destination(operation, &retry_state);
+            let started = O::TRACED.then(clock::now);
+            let result = match &destination {
+                Ok(destination) => {
+                    self.attempt(operation, destination, &retry_state, deadline)
+                        .await
+                }
+                Err(error) => Err((*error).into()),
             };
-            if let Some(begun) = begun {
-                operation.attempted(Attempt {
-                    choice: choice.as_ref().ok(),
-                    failure: ended.as_ref().err().copied(),
-                    took: begun.elapsed(),
+            if let Some(started) = started {
+                operation.on_attempt(AttemptInfo {
+                    destination: destination.as_ref().ok(),
+                    failure: result.as_ref().err().copied(),
+                    elapsed: started.elapsed(),
                 });
             }
-            let failure = match ended {
-                Ok(answer) => {
-                    if let (Ok(choice), Ask::Leader) = (&choice, operation.ask()) {
-                        self.directory.learn_leader(choice);
+            let failure = match result {
+                Ok(response) => {
+                    if let (Ok(destination), ReplicaSelector::Leader) =
+                        (&destination, operation.selector())
+                    {
+                        self.routing.confirm_leader(destination);
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(failure) => failure,
             };
-            let (after, refresh) =
-                self.judge(operation, choice.ok().as_ref(), failure, &mut course, deadline)?;
-            // Its timers have a place of their own: few requests get here, and all would carry them.
-            Box::pin(self.prepare(operation, after, refresh, deadline)).await;
+            let (backoff, action) = self.on_failure(
+                operation,
+                destination.ok().as_ref(),
+                failure,
+                &mut retry_state,
+                deadline,
+            )?;
+            // Boxed so that its timers do not enlarge every request's future. Few requests get
+            // here.
+            Box::pin(self.prepare_retry(operation, backoff, action, deadline)).await;
         }
     }
 
-    /// Where the next attempt goes.
+    /// Selects the destination of the next attempt.
     ///
     /// # Errors
-    /// Nowhere.
-    pub(crate) fn choose<O: Operation>(&self, operation: &O, course: &Course) -> Result<Choice, Missing> {
-        let choice = self
-            .directory
-            .choose(operation.place(), operation.ask(), &course.tried);
-        self.metrics
-            .looked_up(if choice.is_ok() { Lookup::Hit } else { Lookup::Miss });
-        choice
+    /// The range has no route, or no untried store with a known address.
+    pub(crate) fn select_destination<O: Operation>(
+        &self,
+        operation: &O,
+        retry_state: &RetryState,
+    ) -> Result<Destination, RouteError> {
+        let destination = self.routing.select(
+            operation.route_key(),
+            operation.selector(),
+            &retry_state.tried,
+        );
+        self.metrics.record_cache_lookup(if destination.is_ok() {
+            CacheLookup::Hit
+        } else {
+            CacheLookup::Miss
+        });
+        destination
     }
 
     async fn attempt<O: Operation>(
         &self,
         operation: &mut O,
-        choice: &Choice,
-        course: &Course,
+        destination: &Destination,
+        retry_state: &RetryState,
         deadline: Instant,
-    ) -> Result<O::Answer, Failure> {
-        // A large write has little to share, and would hold the next wave up.
-        let _under_way = match O::WRITES && operation.lane() == Lane::Fast {
-            true => Some(self.waves.leave(deadline).await),
+    ) -> Result<O::Response, AttemptFailure> {
+        // A large write gains little from batching and would delay the next batch.
+        let _in_flight = match O::IS_WRITE && operation.lane() == Lane::Fast {
+            true => Some(self.batcher.admit(deadline).await),
             false => None,
         };
-        let request = operation.request(&choice.route);
+        let request = operation.encode_request(&destination.route);
         let now = clock::now();
-        let deadline = self.attempt_deadline(course, now, deadline);
-        let answered = choice
-            .peers
-            .of(self.worker, operation.lane())
+        let deadline = self.attempt_deadline(retry_state, now, deadline);
+        let result = destination
+            .connections
+            .peer(self.worker, operation.lane())
             .call_at(now, operation.method(), request, deadline)
             .await;
-        let answer = answered.map_err(|error| transport_failure(choice, &error))?;
-        match proto::decode::<Result<O::Answer, kv::Error>>(&answer) {
-            Ok(Ok(answer)) if operation.accepts(&answer) => Ok(answer),
+        let response = result.map_err(|error| transport_failure(destination, &error))?;
+        match proto::decode::<Result<O::Response, kv::Error>>(&response) {
+            Ok(Ok(response)) if operation.is_valid_response(&response) => Ok(response),
             Ok(Ok(_)) => {
-                tracing::error!(store = %choice.store, "a store's answer contradicts the request");
-                Err(Failure::Nonsense)
+                tracing::error!(store = %destination.store, "store response contradicts the \
+                    request");
+                Err(AttemptFailure::InvalidResponse)
             }
-            Ok(Err(error)) => Err(self.refused(choice, &error)),
+            Ok(Err(error)) => Err(self.on_rejection(destination, &error)),
             Err(error) => {
-                tracing::error!(store = %choice.store, %error, "a store's answer can't be read");
-                Err(Failure::Nonsense)
+                tracing::error!(store = %destination.store, %error, "cannot decode store response");
+                Err(AttemptFailure::InvalidResponse)
             }
         }
     }
 
-    /// By when an attempt that begins now has to be answered.
-    fn attempt_deadline(&self, course: &Course, now: Instant, deadline: Instant) -> Instant {
-        let patience = self.attempt_timeout * (1 << course.unanswered.min(8));
-        deadline.min(now + patience)
+    /// Returns the deadline for an attempt that starts at `now`.
+    fn attempt_deadline(
+        &self,
+        retry_state: &RetryState,
+        now: Instant,
+        deadline: Instant,
+    ) -> Instant {
+        let timeout = self.attempt_timeout * (1 << retry_state.timeouts.min(8));
+        deadline.min(now + timeout)
     }
 
-    /// Opens the stream by which `operation` is answered, and says by when its first item has to come.
-    pub(crate) async fn open<O: Operation>(
+    /// Opens the response stream for `operation`. Also returns the deadline for its first item.
+    pub(crate) async fn open_stream<O: Operation>(
         &self,
         operation: &mut O,
-        choice: &Choice,
-        course: &Course,
+        destination: &Destination,
+        retry_state: &RetryState,
         deadline: Instant,
-    ) -> Result<(ResponseStream, Instant), Failure> {
-        let request = operation.request(&choice.route);
-        let deadline = self.attempt_deadline(course, clock::now(), deadline);
-        let peer = choice.peers.of(self.worker, operation.lane());
+    ) -> Result<(ResponseStream, Instant), AttemptFailure> {
+        let request = operation.encode_request(&destination.route);
+        let deadline = self.attempt_deadline(retry_state, clock::now(), deadline);
+        let peer = destination.connections.peer(self.worker, operation.lane());
         match peer.stream(operation.method(), request, deadline).await {
             Ok(items) => Ok((items, deadline)),
-            Err(error) => Err(transport_failure(choice, &error)),
+            Err(error) => Err(transport_failure(destination, &error)),
         }
     }
 
-    /// Learns from what a store says instead of an answer.
-    pub(crate) fn refused(&self, choice: &Choice, error: &kv::Error) -> Failure {
+    /// Handles a store's rejection: logs it, updates the routing table and records any lock
+    /// conflict.
+    pub(crate) fn on_rejection(
+        &self,
+        destination: &Destination,
+        error: &kv::Error,
+    ) -> AttemptFailure {
         match error {
             kv::Error::Invalid(reason) => {
-                tracing::error!(store = %choice.store, range = %choice.route.descriptor.id, reason, "invalid request");
+                tracing::error!(store = %destination.store, range = %destination.route.descriptor.id, reason, "invalid request");
             }
             _ => {
-                tracing::debug!(store = %choice.store, range = %choice.route.descriptor.id, %error, "refused")
+                tracing::debug!(store = %destination.store, range = %destination.route.descriptor.id, %error, "store rejected request")
             }
         }
-        self.directory.learn_refusal(choice, error);
+        self.routing.on_rejection(destination, error);
         if let kv::Error::Locked(holder) = error {
-            txn::meet(self, holder);
+            txn::on_lock_conflict(self, holder);
         }
-        Failure::from(error)
+        AttemptFailure::from(error)
     }
 }
 
-/// What a request has been through.
+/// Retry history of one request.
 #[derive(Debug, Default)]
-pub(crate) struct Course {
+pub(crate) struct RetryState {
     attempts: u32,
-    /// Attempts since the last pause.
-    in_a_row: u32,
-    /// Attempts that got no answer in time.
-    unanswered: u32,
-    /// Attempts that met a range with too much to do.
-    busy: u32,
+    /// Number of attempts since the last backoff.
+    attempts_since_backoff: u32,
+    /// Number of attempts that timed out waiting for a response.
+    timeouts: u32,
+    /// Number of attempts rejected because of overload.
+    busy_attempts: u32,
     may_be_applied: bool,
-    /// Stores that did not help in this round.
+    /// Stores that have failed in this round.
     tried: Vec<StoreId>,
-    is_patient: bool,
+    is_background: bool,
 }
 
-impl Course {
-    /// Of what nobody waits for: it goes on for as long as it takes.
-    pub(crate) fn patient() -> Self {
+impl RetryState {
+    /// Returns the initial state of a background request, which keeps retrying because no client
+    /// waits for it.
+    pub(crate) fn background() -> Self {
         Self {
-            is_patient: true,
+            is_background: true,
             ..Self::default()
         }
     }
 }
 
-/// Why a request to a store, or the stream that answers it, has failed.
-pub(crate) fn transport_failure(choice: &Choice, error: &rpc::Error) -> Failure {
-    let failure = Failure::from(error);
-    if matches!(failure, Failure::Invalid | Failure::Unsupported) {
-        tracing::error!(store = %choice.store, %error, "a store can't take a request of this router");
+/// Logs and classifies a transport error of a request or a response stream.
+pub(crate) fn transport_failure(destination: &Destination, error: &rpc::Error) -> AttemptFailure {
+    let failure = AttemptFailure::from(error);
+    if matches!(
+        failure,
+        AttemptFailure::InvalidRequest | AttemptFailure::Unsupported
+    ) {
+        tracing::error!(store = %destination.store, %error, "store cannot accept this router's \
+            request: invalid or unsupported");
     } else {
-        tracing::debug!(store = %choice.store, %error, "no answer");
+        tracing::debug!(store = %destination.store, %error, "store RPC failed");
     }
     failure
 }

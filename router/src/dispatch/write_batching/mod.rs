@@ -1,9 +1,13 @@
-//! Writes that leave together, while that has them answered sooner.
+//! Adaptive write batching: holds writes and sends them together, as long as that lowers their
+//! latency.
 //!
-//! Writes to different ranges are answered at different moments, so their writers come back one by one, and each few of them cost the stores
-//! messages, wake-ups and an fsync of their own. In waves, what comes while writes are under way waits until those are answered, as segments
-//! do by Nagle's rule (RFC 896), and then shares all of that. Where stores are short of processor time this saves more than the wait; where
-//! they wait for networks and disks it does not. The [`tuner`] finds out which it is. See `docs/adr/0023-adaptive-write-batching.md`.
+//! Writes to different ranges complete at different times, so their clients send the next ones a
+//! few at a time, and each small group costs the stores its own messages, wake-ups and fsync. With
+//! batching, writes that arrive while others are in flight wait until those complete, like TCP
+//! segments under Nagle's algorithm (RFC 896), and then share these costs. If the stores are
+//! CPU-bound, this saves more than the wait. If they are bound by network or disk latency, it does
+//! not. The [`BatchingTuner`] measures which case applies. See
+//! `docs/adr/0023-adaptive-write-batching.md`.
 
 mod tuner;
 
@@ -17,111 +21,130 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::tuner::{Duel, Way};
-use crate::metrics::Metrics;
+use self::tuner::{BatchingTuner, SendMode};
+use crate::metrics::RouterMetrics;
 
-/// The waves of one worker.
-pub(crate) struct Waves {
-    /// How long a wave waits for the one before it, at most.
-    patience: Duration,
-    metrics: Arc<Metrics>,
-    state: Mutex<State>,
+/// Write batcher of one worker.
+pub(crate) struct WriteBatcher {
+    /// Maximum time that a batch waits for the previous one.
+    max_delay: Duration,
+    metrics: Arc<RouterMetrics>,
+    state: Mutex<BatcherState>,
 }
 
-struct State {
-    duel: Duel,
-    /// The latest wave, while any of its writes is not over.
-    latest: Weak<Wave>,
-    /// Ends when they all are.
-    latest_over: Option<oneshot::Receiver<Infallible>>,
+struct BatcherState {
+    tuner: BatchingTuner,
+    /// The latest batch, while any of its writes is unfinished.
+    latest: Weak<PendingBatch>,
+    /// Closes when all writes of the latest batch have finished.
+    latest_done: Option<oneshot::Receiver<Infallible>>,
 }
 
-/// Owned by its writes together: it is over with the last of them, however that ends.
-struct Wave {
-    left: CancellationToken,
-    _over: oneshot::Sender<Infallible>,
+/// A batch, jointly owned by its writes. It is done when the last of them is dropped, regardless of
+/// their outcomes.
+struct PendingBatch {
+    released: CancellationToken,
+    _done_tx: oneshot::Sender<Infallible>,
 }
 
-/// A write that may be sent. To be dropped when it is answered, or given up.
-pub(crate) struct UnderWay<'a> {
-    waves: &'a Waves,
-    came: Instant,
-    _wave: Option<Arc<Wave>>,
+/// Guard for a write that may be sent. Drop it when the write completes or is abandoned.
+pub(crate) struct InFlightWrite<'a> {
+    batcher: &'a WriteBatcher,
+    arrived: Instant,
+    _batch: Option<Arc<PendingBatch>>,
 }
 
-impl Waves {
-    /// Waves that wait for `patience` at most. With none, there are no waves.
-    pub(crate) fn new(patience: Duration, metrics: Arc<Metrics>) -> Arc<Self> {
-        let state = Mutex::new(State {
-            duel: Duel::new(clock::now()),
+impl WriteBatcher {
+    /// Creates a batcher that delays writes by at most `max_delay`. Zero disables batching.
+    pub(crate) fn new(max_delay: Duration, metrics: Arc<RouterMetrics>) -> Arc<Self> {
+        let state = Mutex::new(BatcherState {
+            tuner: BatchingTuner::new(clock::now()),
             latest: Weak::new(),
-            latest_over: None,
+            latest_done: None,
         });
         Arc::new(Self {
-            patience,
+            max_delay,
             metrics,
             state,
         })
     }
 
-    /// Those of another worker.
-    pub(crate) fn alike(&self) -> Arc<Self> {
-        Self::new(self.patience, self.metrics.clone())
+    /// Creates an independent batcher with the same settings.
+    pub(crate) fn for_another_worker(&self) -> Arc<Self> {
+        Self::new(self.max_delay, self.metrics.clone())
     }
 
-    /// Returns when a write may be sent that is to be answered by `deadline`: at once, if it can't afford to wait.
-    pub(crate) async fn leave(self: &Arc<Self>, deadline: Instant) -> UnderWay<'_> {
-        let came = clock::now();
-        let may_wait =
-            !self.patience.is_zero() && self.patience < deadline.saturating_duration_since(came) / 4;
-        let wave = if may_wait { self.join() } else { None };
-        if let Some(wave) = &wave {
-            self.metrics.joined_wave();
-            wave.left.cancelled().await;
+    /// Waits until a write may be sent. Returns immediately if `deadline` is too close to allow for
+    /// the delay.
+    pub(crate) async fn admit(self: &Arc<Self>, deadline: Instant) -> InFlightWrite<'_> {
+        let arrived = clock::now();
+        let may_wait = !self.max_delay.is_zero()
+            && self.max_delay < deadline.saturating_duration_since(arrived) / 4;
+        let batch = if may_wait { self.join_batch() } else { None };
+        if let Some(batch) = &batch {
+            self.metrics.record_batched_write();
+            batch.released.cancelled().await;
         }
-        UnderWay {
-            waves: self,
-            came,
-            _wave: wave,
+        InFlightWrite {
+            batcher: self,
+            arrived,
+            _batch: batch,
         }
     }
 
-    /// The wave that leaves next, if writes go in waves.
-    fn join(self: &Arc<Self>) -> Option<Arc<Wave>> {
+    /// Joins or opens the next batch. Returns `None` if batching is currently off.
+    fn join_batch(self: &Arc<Self>) -> Option<Arc<PendingBatch>> {
         let mut state = self.state.lock();
-        if state.duel.way() == Way::AtOnce {
+        if state.tuner.mode() == SendMode::Immediate {
             return None;
         }
-        if let Some(gathering) = state.latest.upgrade().filter(|wave| !wave.left.is_cancelled()) {
-            return Some(gathering);
+        if let Some(open_batch) = state
+            .latest
+            .upgrade()
+            .filter(|batch| !batch.released.is_cancelled())
+        {
+            return Some(open_batch);
         }
-        let (_over, is_over) = oneshot::channel();
-        let wave = Arc::new(Wave {
-            left: CancellationToken::new(),
-            _over,
+        let (_done_tx, done_rx) = oneshot::channel();
+        let batch = Arc::new(PendingBatch {
+            released: CancellationToken::new(),
+            _done_tx,
         });
-        state.latest = Arc::downgrade(&wave);
-        let ahead = state.latest_over.replace(is_over);
+        state.latest = Arc::downgrade(&batch);
+        let previous = state.latest_done.replace(done_rx);
         drop(state);
-        // Also with nothing ahead: by the time that a task runs, the writes that came with this one have joined.
-        tokio::spawn(self.clone().hold(wave.left.clone().drop_guard(), ahead));
-        Some(wave)
+        // Spawn even without a previous batch: by the time the task runs, writes that arrived
+        // together with this one have joined.
+        tokio::spawn(
+            self.clone()
+                .release_after(batch.released.clone().drop_guard(), previous),
+        );
+        Some(batch)
     }
 
-    /// Holds a wave back until the one `ahead` is over. It leaves when this ends, or is dropped.
-    async fn hold(self: Arc<Self>, _held: DropGuard, ahead: Option<oneshot::Receiver<Infallible>>) {
-        if let Some(ahead) = ahead
-            && clock::timeout(self.patience, ahead).await.is_err()
+    /// Holds a batch until the `previous` one is done or the maximum delay has passed. The batch is
+    /// released when this future completes or is dropped.
+    async fn release_after(
+        self: Arc<Self>,
+        _release_guard: DropGuard,
+        previous: Option<oneshot::Receiver<Infallible>>,
+    ) {
+        if let Some(previous) = previous
+            && clock::timeout(self.max_delay, previous).await.is_err()
         {
-            self.state.lock().duel.held_up(self.patience);
+            self.state.lock().tuner.record_stall(self.max_delay);
         }
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
         let now = clock::now();
-        self.waves.state.lock().duel.ended(self.came, now);
+        self.batcher
+            .state
+            .lock()
+            .tuner
+            .record_write(self.arrived, now);
     }
 }
 

@@ -1,4 +1,4 @@
-//! On a clock that stands still while anything can run.
+//! Write batching tests, on a paused clock that advances only when all tasks are idle.
 
 use std::pin::pin;
 
@@ -7,76 +7,84 @@ use futures::{FutureExt, join, poll};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_millis(5);
-const MOMENT: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(5);
+const TICK: Duration = Duration::from_millis(1);
 
-fn far() -> Instant {
+fn far_deadline() -> Instant {
     clock::now() + Duration::from_secs(10)
 }
 
-/// Waves after a crowded spell, upon which they are tried.
-async fn on_trial(patience: Duration) -> Arc<Waves> {
-    let waves = Waves::new(patience, Arc::new(Metrics::new()));
-    while waves.state.lock().duel.way() == Way::AtOnce {
-        let _crowd = join_all((0..16).map(|_| waves.leave(far()))).await;
-        clock::sleep(MOMENT).await;
+/// Returns a batcher that has seen a loaded window and is now in a batching trial.
+async fn batcher_in_trial(max_delay: Duration) -> Arc<WriteBatcher> {
+    let batcher = WriteBatcher::new(max_delay, Arc::new(RouterMetrics::new()));
+    while batcher.state.lock().tuner.mode() == SendMode::Immediate {
+        let _writes = join_all((0..16).map(|_| batcher.admit(far_deadline()))).await;
+        clock::sleep(TICK).await;
     }
-    waves
+    batcher
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_leave_together_when_the_last_before_them_is_over() {
-    let waves = on_trial(PATIENCE).await;
-    let begun = clock::now();
-    let (first, second) = join!(waves.leave(far()), waves.leave(far()));
-    assert_eq!(clock::now(), begun, "nothing was ahead of them");
+async fn batch_is_released_when_previous_completes() {
+    let batcher = batcher_in_trial(MAX_DELAY).await;
+    let start = clock::now();
+    let (first, second) = join!(batcher.admit(far_deadline()), batcher.admit(far_deadline()));
+    assert_eq!(clock::now(), start, "there was no previous batch");
 
-    let mut third = pin!(waves.leave(far()));
+    let mut third = pin!(batcher.admit(far_deadline()));
     assert!(poll!(&mut third).is_pending());
     drop(first);
-    assert!(clock::timeout(MOMENT, &mut third).await.is_err());
-    let mut fourth = pin!(waves.leave(far()));
+    assert!(clock::timeout(TICK, &mut third).await.is_err());
+    let mut fourth = pin!(batcher.admit(far_deadline()));
     assert!(poll!(&mut fourth).is_pending());
     drop(second);
     join!(third, fourth);
-    assert_eq!(clock::now(), begun + MOMENT);
+    assert_eq!(clock::now(), start + TICK);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_without_an_answer_holds_up_one_wave_and_not_for_long() {
-    let waves = on_trial(PATIENCE).await;
-    let begun = clock::now();
-    let _stuck = waves.leave(far()).await;
+async fn stuck_write_delays_only_one_batch() {
+    let batcher = batcher_in_trial(MAX_DELAY).await;
+    let start = clock::now();
+    let _stuck = batcher.admit(far_deadline()).await;
     for _ in 0..3 {
-        waves.leave(far()).await;
-        assert_eq!(clock::now(), begun + PATIENCE);
+        batcher.admit(far_deadline()).await;
+        assert_eq!(clock::now(), start + MAX_DELAY);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wave_leaves_although_who_began_it_has_given_up() {
-    let waves = on_trial(PATIENCE).await;
-    let begun = clock::now();
-    let ahead = waves.leave(far()).await;
-    let (mut first, mut second) = (waves.leave(far()).boxed(), waves.leave(far()).boxed());
+async fn batch_is_released_if_first_write_is_cancelled() {
+    let batcher = batcher_in_trial(MAX_DELAY).await;
+    let start = clock::now();
+    let previous = batcher.admit(far_deadline()).await;
+    let (mut first, mut second) = (
+        batcher.admit(far_deadline()).boxed(),
+        batcher.admit(far_deadline()).boxed(),
+    );
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
-    drop((first, ahead));
+    drop((first, previous));
     second.await;
-    waves.leave(far()).await;
-    assert_eq!(clock::now(), begun);
+    batcher.admit(far_deadline()).await;
+    assert_eq!(clock::now(), start);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_in_a_hurry_does_not_wait() {
-    let waves = on_trial(PATIENCE).await;
-    let _ahead = waves.leave(far()).await;
-    assert!(waves.leave(clock::now() + 2 * PATIENCE).now_or_never().is_some());
-    assert!(waves.leave(far()).now_or_never().is_none());
+async fn write_near_deadline_is_not_batched() {
+    let batcher = batcher_in_trial(MAX_DELAY).await;
+    let _previous = batcher.admit(far_deadline()).await;
+    assert!(
+        batcher
+            .admit(clock::now() + 2 * MAX_DELAY)
+            .now_or_never()
+            .is_some()
+    );
+    assert!(batcher.admit(far_deadline()).now_or_never().is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_patience_there_are_no_waves() {
-    let waves = on_trial(Duration::ZERO).await;
-    let _ahead = waves.leave(far()).await;
-    assert!(waves.leave(far()).now_or_never().is_some());
+async fn zero_max_delay_disables_batching() {
+    let batcher = batcher_in_trial(Duration::ZERO).await;
+    let _previous = batcher.admit(far_deadline()).await;
+    assert!(batcher.admit(far_deadline()).now_or_never().is_some());
 }

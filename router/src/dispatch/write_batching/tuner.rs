@@ -1,211 +1,225 @@
-//! Whether writes are answered sooner in waves or without: found out by trying both. Pure.
+//! Decides whether write batching lowers latency by running online A/B trials. Performs no I/O.
 //!
-//! Time is cut into spells. Most go the way that has been faster; now and then one goes the other way, and is compared with the spell before
-//! it. The more often such a trial confirms the choice, the longer it is until the next. Caches choose between two policies like that (Qureshi
-//! et al., "Adaptive Insertion Policies", ISCA 2007), by sets where this goes by time.
+//! Time is divided into measurement windows. Most use the mode that has been faster. Occasionally a
+//! trial window uses the other mode and is compared with the window before it. The more often
+//! trials confirm the current choice, the longer the interval between them. This resembles set
+//! dueling in caches (Qureshi et al., "Adaptive Insertion Policies", ISCA 2007), with time windows
+//! in place of sets.
 
 use std::mem;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
-/// How long a spell is, at least: dozens of waves, for writers take a few to fall into step, or out of it.
-const SPELL: Duration = Duration::from_millis(50);
+/// Minimum length of a window. It spans dozens of batches, because writers need a few to
+/// synchronize or desynchronize.
+const MIN_WINDOW: Duration = Duration::from_millis(50);
 
-/// Fewer writes in a spell are no load worth saving on, and too few to compare.
-const LEAST_WRITES: u32 = 100;
+/// Minimum number of writes in a window. With fewer, the load is not worth optimizing and the
+/// sample is too small.
+const MIN_WINDOW_WRITES: u32 = 100;
 
-/// Writes under way, on average, from which on a load has a verdict of its own. Fewer than the first have next to nothing to share.
-const CROWDS: [u32; 6] = [8, 16, 32, 64, 128, 256];
+/// Lower bounds on the mean number of in-flight writes. Each bucket has its own estimate. Below the
+/// first, batching has almost nothing to amortize.
+const CONCURRENCY_BUCKETS: [u32; 6] = [8, 16, 32, 64, 128, 256];
 
-/// Most spells between two trials: less than a hundredth of the time goes the slower way.
-const MAX_REST: u32 = 128;
+/// Maximum number of windows between trials, so that less than 1% of the time is spent in the
+/// slower mode.
+const MAX_TRIAL_INTERVAL: u32 = 128;
 
-/// What a single trial can show, either way: it may have met a pause that has nothing to do with it.
+/// Limit on the gain or loss that one trial can report, because an unrelated stall may have
+/// distorted it.
 const MAX_GAIN: f64 = 0.3;
 
-/// What the latest trial counts for among all.
-const WEIGHT: f64 = 0.125;
+/// Weight of the latest trial in the moving average.
+const EWMA_WEIGHT: f64 = 0.125;
 
-/// Unless waves gain this much, nobody is made to wait.
-const LEAST_GAIN: f64 = 0.02;
+/// Minimum gain for which batching is enabled.
+const MIN_GAIN: f64 = 0.02;
 
-/// How writes leave.
+/// Mode in which writes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
-    /// Each when it comes.
-    AtOnce,
-    /// Together, when those before them are answered.
-    InWaves,
+pub(super) enum SendMode {
+    /// Each write is sent on arrival.
+    Immediate,
+    /// Writes are sent together when the previous batch completes.
+    Batched,
 }
 
-impl Way {
-    fn favoured_by(gain: f64) -> Self {
-        if gain >= LEAST_GAIN {
-            Self::InWaves
+impl SendMode {
+    fn for_gain(gain: f64) -> Self {
+        if gain >= MIN_GAIN {
+            Self::Batched
         } else {
-            Self::AtOnce
+            Self::Immediate
         }
     }
 
-    fn other(self) -> Self {
+    fn opposite(self) -> Self {
         match self {
-            Self::AtOnce => Self::InWaves,
-            Self::InWaves => Self::AtOnce,
+            Self::Immediate => Self::Batched,
+            Self::Batched => Self::Immediate,
         }
     }
 }
 
-/// A stretch of time in which writes go one way.
+/// A period in which all writes use the same mode.
 #[derive(Debug)]
-struct Spell {
-    way: Way,
-    begun: Instant,
+struct MeasurementWindow {
+    mode: SendMode,
+    start: Instant,
     writes: u32,
-    /// What they took together, their waiting for a wave included.
-    took: Duration,
-    /// How long waves have waited in vain for those before them.
-    held_up: Duration,
+    /// Sum of the writes' latencies, including the batching delay.
+    total_latency: Duration,
+    /// Total time that batches waited for a previous batch and timed out.
+    stalled: Duration,
 }
 
-impl Spell {
-    fn begin(way: Way, begun: Instant) -> Self {
+impl MeasurementWindow {
+    fn new(mode: SendMode, start: Instant) -> Self {
         Self {
-            way,
-            begun,
+            mode,
+            start,
             writes: 0,
-            took: Duration::ZERO,
-            held_up: Duration::ZERO,
+            total_latency: Duration::ZERO,
+            stalled: Duration::ZERO,
         }
     }
 
-    /// Which of the [`CROWDS`] was under way in it, if any.
-    fn crowd(&self, length: Duration) -> Option<usize> {
-        let crowd = CROWDS.iter().rposition(|writes| self.took >= length * *writes);
-        crowd.filter(|_| self.writes >= LEAST_WRITES)
+    /// Returns the window's index in [`CONCURRENCY_BUCKETS`], or `None` if the load was too low.
+    fn bucket(&self, length: Duration) -> Option<usize> {
+        let bucket = CONCURRENCY_BUCKETS
+            .iter()
+            .rposition(|writes| self.total_latency >= length * *writes);
+        bucket.filter(|_| self.writes >= MIN_WINDOW_WRITES)
     }
 
-    fn seconds_a_write(&self) -> f64 {
-        self.took.as_secs_f64() / f64::from(self.writes)
+    fn mean_latency_secs(&self) -> f64 {
+        self.total_latency.as_secs_f64() / f64::from(self.writes)
     }
 }
 
-/// What trials have shown for loads of one size.
+/// Trial results for one concurrency bucket.
 #[derive(Clone, Copy, Debug)]
-struct Verdict {
-    /// The share of its time that waves save a write; negative if they cost.
+struct GainEstimate {
+    /// Fraction of write latency that batching saves. Negative if it adds latency.
     gain: f64,
-    /// Spells from the last trial to the next.
-    rest: u32,
-    /// Those of them that are over.
-    rested: u32,
+    /// Number of windows between trials.
+    trial_interval: u32,
+    /// Number of windows since the last trial.
+    windows_since_trial: u32,
 }
 
-impl Verdict {
-    const OPEN: Self = Self {
+impl GainEstimate {
+    const INITIAL: Self = Self {
         gain: 0.0,
-        rest: 1,
-        rested: 0,
+        trial_interval: 1,
+        windows_since_trial: 0,
     };
 
-    fn way(&self) -> Way {
-        Way::favoured_by(self.gain)
+    fn mode(&self) -> SendMode {
+        SendMode::for_gain(self.gain)
     }
 
-    /// Counts a spell, and tells whether a trial follows it.
-    fn is_tried_next(&mut self) -> bool {
-        self.rested += 1;
-        let is_due = self.rested >= self.rest;
+    /// Counts a window and returns true if the next one should be a trial.
+    fn tick_trial_due(&mut self) -> bool {
+        self.windows_since_trial += 1;
+        let is_due = self.windows_since_trial >= self.trial_interval;
         if is_due {
-            self.rested = 0;
+            self.windows_since_trial = 0;
         }
         is_due
     }
 
-    fn learn(&mut self, gain: f64) {
-        if Way::favoured_by(gain) == self.way() {
-            self.rest_longer();
+    fn record_trial(&mut self, gain: f64) {
+        if SendMode::for_gain(gain) == self.mode() {
+            self.double_interval();
         } else {
-            self.rest = self.rest.div_ceil(4);
+            self.trial_interval = self.trial_interval.div_ceil(4);
         }
-        self.gain += WEIGHT * (gain - self.gain);
+        self.gain += EWMA_WEIGHT * (gain - self.gain);
     }
 
-    fn rest_longer(&mut self) {
-        self.rest = (self.rest * 2).min(MAX_REST);
+    fn double_interval(&mut self) {
+        self.trial_interval = (self.trial_interval * 2).min(MAX_TRIAL_INTERVAL);
     }
 }
 
-/// See the module.
+/// Chooses the send mode from measured write latencies.
 #[derive(Debug)]
-pub(super) struct Duel {
-    spell: Spell,
-    /// During a trial, the spell that it is compared with.
-    rival: Option<Spell>,
-    verdicts: [Verdict; CROWDS.len()],
-    /// Which of them was last gone by.
-    crowd: usize,
+pub(super) struct BatchingTuner {
+    window: MeasurementWindow,
+    /// During a trial, the window that it is compared with.
+    baseline: Option<MeasurementWindow>,
+    estimates: [GainEstimate; CONCURRENCY_BUCKETS.len()],
+    /// Index of the most recently used estimate.
+    bucket: usize,
 }
 
-impl Duel {
-    /// Nothing is known, and nobody waits.
+impl BatchingTuner {
+    /// Creates a tuner with no measurements and batching off.
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            spell: Spell::begin(Way::AtOnce, now),
-            rival: None,
-            verdicts: [Verdict::OPEN; CROWDS.len()],
-            crowd: 0,
+            window: MeasurementWindow::new(SendMode::Immediate, now),
+            baseline: None,
+            estimates: [GainEstimate::INITIAL; CONCURRENCY_BUCKETS.len()],
+            bucket: 0,
         }
     }
 
-    /// How writes leave now.
-    pub(super) fn way(&self) -> Way {
-        self.spell.way
+    /// Returns the current send mode.
+    pub(super) fn mode(&self) -> SendMode {
+        self.window.mode
     }
 
-    /// A wave has left without the last one's answers, after waiting so long for them.
-    pub(super) fn held_up(&mut self, waited: Duration) {
-        self.spell.held_up += waited;
+    /// Records that a batch was released after waiting `waited` for a previous batch that did not
+    /// complete.
+    pub(super) fn record_stall(&mut self, waited: Duration) {
+        self.window.stalled += waited;
     }
 
-    /// A write that came at `came` is over.
-    pub(super) fn ended(&mut self, came: Instant, now: Instant) {
-        self.spell.writes = self.spell.writes.saturating_add(1);
-        self.spell.took += now.saturating_duration_since(came);
-        let length = now.saturating_duration_since(self.spell.begun);
-        if length >= SPELL {
-            let over = mem::replace(&mut self.spell, Spell::begin(Way::AtOnce, now));
-            self.spell.way = self.way_after(over, length);
+    /// Records the completion of a write that started at `arrived`.
+    pub(super) fn record_write(&mut self, arrived: Instant, now: Instant) {
+        self.window.writes = self.window.writes.saturating_add(1);
+        self.window.total_latency += now.saturating_duration_since(arrived);
+        let length = now.saturating_duration_since(self.window.start);
+        if length >= MIN_WINDOW {
+            let finished = mem::replace(
+                &mut self.window,
+                MeasurementWindow::new(SendMode::Immediate, now),
+            );
+            self.window.mode = self.next_mode(finished, length);
         }
     }
 
-    fn way_after(&mut self, spell: Spell, length: Duration) -> Way {
-        let verdict = &mut self.verdicts[self.crowd];
-        match (self.rival.take(), spell.crowd(length)) {
-            // A store is slow or far, and writes to all others wait for it. No need to compare, and its own writes would drown the difference.
-            _ if spell.held_up > length / 2 => verdict.learn(-MAX_GAIN),
-            (Some(rival), Some(_)) => verdict.learn(gain_of_waves(&spell, &rival)),
-            // The trial has thinned the crowd out, or met its end.
-            (Some(_), None) => verdict.rest_longer(),
-            (None, None) => return Way::AtOnce,
-            (None, Some(crowd)) => {
-                self.crowd = crowd;
-                if self.verdicts[crowd].is_tried_next() {
-                    return self.rival.insert(spell).way.other();
+    fn next_mode(&mut self, window: MeasurementWindow, length: Duration) -> SendMode {
+        let estimate = &mut self.estimates[self.bucket];
+        match (self.baseline.take(), window.bucket(length)) {
+            // A slow or distant store is delaying writes to all others. No comparison is needed,
+            // and that store's own latency would mask the difference.
+            _ if window.stalled > length / 2 => estimate.record_trial(-MAX_GAIN),
+            (Some(baseline), Some(_)) => estimate.record_trial(batching_gain(&window, &baseline)),
+            // The load fell below the threshold during the trial, or because of it.
+            (Some(_), None) => estimate.double_interval(),
+            (None, None) => return SendMode::Immediate,
+            (None, Some(bucket)) => {
+                self.bucket = bucket;
+                if self.estimates[bucket].tick_trial_due() {
+                    return self.baseline.insert(window).mode.opposite();
                 }
             }
         }
-        self.verdicts[self.crowd].way()
+        self.estimates[self.bucket].mode()
     }
 }
 
-/// What two crowded spells show, one of each way.
-fn gain_of_waves(one: &Spell, other: &Spell) -> f64 {
-    let (with, without) = match one.way {
-        Way::InWaves => (one.seconds_a_write(), other.seconds_a_write()),
-        Way::AtOnce => (other.seconds_a_write(), one.seconds_a_write()),
+/// Returns the gain from batching, given two loaded windows, one in each mode.
+fn batching_gain(one: &MeasurementWindow, other: &MeasurementWindow) -> f64 {
+    let (batched, immediate) = match one.mode {
+        SendMode::Batched => (one.mean_latency_secs(), other.mean_latency_secs()),
+        SendMode::Immediate => (other.mean_latency_secs(), one.mean_latency_secs()),
     };
-    ((without - with) / without.max(with)).clamp(-MAX_GAIN, MAX_GAIN)
+    ((immediate - batched) / immediate.max(batched)).clamp(-MAX_GAIN, MAX_GAIN)
 }
 
 #[cfg(test)]
@@ -214,117 +228,127 @@ mod tests {
 
     use super::*;
 
-    /// Writers that each come back when they are answered.
-    struct Load {
-        duel: Duel,
+    /// Closed-loop load: each writer sends its next write when the previous one completes.
+    struct ClosedLoopLoad {
+        tuner: BatchingTuner,
         now: Instant,
         writers: u32,
     }
 
-    impl Load {
-        fn of(writers: u32) -> Self {
+    impl ClosedLoopLoad {
+        fn with_writers(writers: u32) -> Self {
             let now = clock::now();
             Self {
-                duel: Duel::new(now),
+                tuner: BatchingTuner::new(now),
                 now,
                 writers,
             }
         }
 
-        /// One spell in which a write takes so many microseconds. Tells which way it went.
-        fn spell(&mut self, at_once: u64, in_waves: u64) -> Way {
-            let (way, begun) = (self.duel.way(), self.duel.spell.begun);
-            let takes = Duration::from_micros(if way == Way::AtOnce { at_once } else { in_waves });
-            while self.duel.spell.begun == begun {
-                self.now += takes / self.writers;
-                self.duel.ended(self.now - takes, self.now);
+        /// Runs one window with the given latency per mode, in microseconds. Returns the mode used.
+        fn run_window(&mut self, immediate_us: u64, batched_us: u64) -> SendMode {
+            let (mode, start) = (self.tuner.mode(), self.tuner.window.start);
+            let latency = Duration::from_micros(if mode == SendMode::Immediate {
+                immediate_us
+            } else {
+                batched_us
+            });
+            while self.tuner.window.start == start {
+                self.now += latency / self.writers;
+                self.tuner.record_write(self.now - latency, self.now);
             }
-            way
+            mode
         }
 
-        /// How many of so many spells went in waves.
-        fn in_waves(&mut self, spells: u32, at_once: u64, in_waves: u64) -> usize {
-            (0..spells)
-                .filter(|_| self.spell(at_once, in_waves) == Way::InWaves)
+        /// Runs `windows` windows and returns how many used batching.
+        fn count_batched(&mut self, windows: u32, immediate_us: u64, batched_us: u64) -> usize {
+            (0..windows)
+                .filter(|_| self.run_window(immediate_us, batched_us) == SendMode::Batched)
                 .count()
         }
     }
 
     #[test]
-    fn waves_that_gain_are_kept_and_seldom_tried_without() {
-        let mut load = Load::of(50);
-        assert!(load.in_waves(20, 2_000, 1_600) >= 15);
-        load.in_waves(MAX_REST, 2_000, 1_600);
-        assert!((991..1_000).contains(&load.in_waves(1_000, 2_000, 1_600)));
+    fn beneficial_batching_stays_on_with_rare_trials() {
+        let mut load = ClosedLoopLoad::with_writers(50);
+        assert!(load.count_batched(20, 2_000, 1_600) >= 15);
+        load.count_batched(MAX_TRIAL_INTERVAL, 2_000, 1_600);
+        assert!((991..1_000).contains(&load.count_batched(1_000, 2_000, 1_600)));
     }
 
     #[test]
-    fn waves_that_cost_or_gain_nothing_are_seldom_tried() {
-        for in_waves in [4_000, 2_000] {
-            let mut load = Load::of(50);
-            load.in_waves(MAX_REST, 2_000, in_waves);
-            assert!((1..10).contains(&load.in_waves(1_000, 2_000, in_waves)));
+    fn useless_batching_is_rarely_tried() {
+        for batched_us in [4_000, 2_000] {
+            let mut load = ClosedLoopLoad::with_writers(50);
+            load.count_batched(MAX_TRIAL_INTERVAL, 2_000, batched_us);
+            assert!((1..10).contains(&load.count_batched(1_000, 2_000, batched_us)));
         }
     }
 
     #[test]
-    fn few_writers_and_slow_ones_never_wait() {
-        assert_eq!(Load::of(4).in_waves(100, 400, 200), 0);
-        assert_eq!(Load::of(50).in_waves(100, 40_000, 20_000), 0);
+    fn light_load_is_never_batched() {
+        assert_eq!(
+            ClosedLoopLoad::with_writers(4).count_batched(100, 400, 200),
+            0
+        );
+        assert_eq!(
+            ClosedLoopLoad::with_writers(50).count_batched(100, 40_000, 20_000),
+            0
+        );
 
-        let mut load = Load::of(50);
-        load.in_waves(100, 2_000, 1_600);
+        let mut load = ClosedLoopLoad::with_writers(50);
+        load.count_batched(100, 2_000, 1_600);
         load.writers = 1;
-        load.spell(400, 200);
-        assert_eq!(load.in_waves(100, 400, 200), 0);
+        load.run_window(400, 200);
+        assert_eq!(load.count_batched(100, 400, 200), 0);
     }
 
     #[test]
-    fn a_long_habit_ends_when_the_other_way_becomes_faster() {
-        let mut load = Load::of(50);
-        load.in_waves(2_000, 2_000, 1_400);
-        load.in_waves(2 * MAX_REST, 2_000, 2_800);
-        assert!(load.in_waves(2_000, 2_000, 2_800) < 20);
-        load.in_waves(2 * MAX_REST, 2_000, 1_400);
-        assert!(load.in_waves(100, 2_000, 1_400) > 95);
+    fn mode_switches_when_other_mode_becomes_faster() {
+        let mut load = ClosedLoopLoad::with_writers(50);
+        load.count_batched(2_000, 2_000, 1_400);
+        load.count_batched(2 * MAX_TRIAL_INTERVAL, 2_000, 2_800);
+        assert!(load.count_batched(2_000, 2_000, 2_800) < 20);
+        load.count_batched(2 * MAX_TRIAL_INTERVAL, 2_000, 1_400);
+        assert!(load.count_batched(100, 2_000, 1_400) > 95);
     }
 
     #[test]
-    fn one_trial_that_meets_a_pause_changes_nothing() {
-        let mut load = Load::of(50);
-        load.in_waves(1_000, 2_000, 1_700);
-        while load.duel.rival.is_none() {
-            load.spell(2_000, 20_000);
+    fn single_outlier_trial_does_not_switch_mode() {
+        let mut load = ClosedLoopLoad::with_writers(50);
+        load.count_batched(1_000, 2_000, 1_700);
+        while load.tuner.baseline.is_none() {
+            load.run_window(2_000, 20_000);
         }
-        assert_eq!(load.spell(2_000, 1_700), Way::AtOnce);
-        assert_eq!(load.duel.way(), Way::InWaves);
+        assert_eq!(load.run_window(2_000, 1_700), SendMode::Immediate);
+        assert_eq!(load.tuner.mode(), SendMode::Batched);
     }
 
     #[test]
-    fn waves_that_wait_in_vain_end_without_a_trial() {
-        let mut load = Load::of(50);
-        load.in_waves(2_000, 2_000, 1_000);
-        let in_waves = (0..MAX_REST).take_while(|_| {
-            load.duel.held_up(SPELL);
-            load.spell(2_000, 1_000) == Way::InWaves
+    fn stalled_batches_disable_batching_without_trial() {
+        let mut load = ClosedLoopLoad::with_writers(50);
+        load.count_batched(2_000, 2_000, 1_000);
+        let batched_windows = (0..MAX_TRIAL_INTERVAL).take_while(|_| {
+            load.tuner.record_stall(MIN_WINDOW);
+            load.run_window(2_000, 1_000) == SendMode::Batched
         });
-        assert!((1..=6).contains(&in_waves.count()));
+        assert!((1..=6).contains(&batched_windows.count()));
     }
 
     #[test]
-    fn a_trial_that_leaves_too_few_writes_to_compare_is_seldom_repeated() {
-        let mut load = Load::of(12);
-        load.in_waves(MAX_REST, 5_000, 10_000);
-        assert!(load.in_waves(1_000, 5_000, 10_000) < 10);
+    fn inconclusive_trial_is_rarely_repeated() {
+        let mut load = ClosedLoopLoad::with_writers(12);
+        load.count_batched(MAX_TRIAL_INTERVAL, 5_000, 10_000);
+        assert!(load.count_batched(1_000, 5_000, 10_000) < 10);
     }
 
     #[test]
-    fn what_holds_for_a_large_crowd_is_not_taken_for_a_small_one() {
-        let mut load = Load::of(200);
-        load.in_waves(2_000, 2_000, 4_000);
+    fn estimates_are_separate_per_concurrency_bucket() {
+        let mut load = ClosedLoopLoad::with_writers(200);
+        load.count_batched(2_000, 2_000, 4_000);
         load.writers = 50;
-        assert!(load.in_waves(20, 2_000, 1_600) >= 15);
+        assert!(load.count_batched(20, 2_000, 1_600) >= 15);
         load.writers = 200;
-        assert!(load.in_waves(20, 2_000, 4_000) <= 3);
+        assert!(load.count_batched(20, 2_000, 4_000) <= 3);
     }
 }

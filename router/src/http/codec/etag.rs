@@ -1,4 +1,5 @@
-//! Entity tags: the revision of a record, in quotes; and the conditions that clients state with them (RFC 9110, 13).
+//! ETags (a record's revision in quotes) and the conditional request headers that use them (RFC
+//! 9110, section 13).
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::Condition;
@@ -6,100 +7,108 @@ use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 
-/// The `ETag` header of a record.
+/// Returns the `ETag` header value for a revision.
 pub(crate) fn header(revision: Revision) -> HeaderValue {
-    // Not `format!`, whose string grows twice: that was a thirtieth of all that a router does for a read.
+    // Avoids `format!`, whose string reallocates twice. That costs about 3% of the router's work
+    // for a read.
     let text = Bytes::from(["\"", itoa::Buffer::new().format(revision.0), "\""].concat());
-    // Digits in quotes make a valid header.
+    // Quoted digits are always a valid header value.
     HeaderValue::from_maybe_shared(text).unwrap_or_else(|_| HeaderValue::from_static("\"\""))
 }
 
-/// What a condition header names.
+/// Value of an `If-Match` or `If-None-Match` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Tags {
-    /// `*`: whatever is there.
+enum EntityTags {
+    /// `*`: matches any existing record.
     Any,
-    /// One tag or more.
-    These(Vec<Tag>),
+    /// One or more entity tags.
+    List(Vec<EntityTag>),
 }
 
-/// One entity tag.
+/// A parsed entity tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Tag {
+struct EntityTag {
     weak: bool,
-    /// The revision; none for a tag that this service never gave and that no record can have.
+    /// `None` for a tag that this service never issues and that therefore matches no record.
     revision: Option<Revision>,
 }
 
-/// What a `PUT` demands of the record that it replaces.
+/// Returns the precondition of a `PUT`.
 ///
 /// # Errors
-/// A malformed or unsupported header; or, at once, a condition that no record can meet.
+/// A header is malformed or unsupported. A condition that no record can meet fails immediately
+/// with 412.
 pub(crate) fn put_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
-    match (tags(headers, &IF_MATCH)?, tags(headers, &IF_NONE_MATCH)?) {
+    match (
+        parse_header(headers, &IF_MATCH)?,
+        parse_header(headers, &IF_NONE_MATCH)?,
+    ) {
         (None, None) => Ok(Condition::None),
-        (None, Some(Tags::Any)) => Ok(Condition::Absent),
+        (None, Some(EntityTags::Any)) => Ok(Condition::Absent),
         (Some(tags), None) => match_condition(tags),
-        (None, Some(Tags::These(_))) => Err(invalid(&IF_NONE_MATCH, "on a write it can only be *")),
-        (Some(_), Some(_)) => Err(invalid(&IF_NONE_MATCH, "it can't be combined with If-Match")),
+        (None, Some(EntityTags::List(_))) => {
+            Err(invalid(&IF_NONE_MATCH, "only * is supported on a write"))
+        }
+        (Some(_), Some(_)) => Err(invalid(&IF_NONE_MATCH, "cannot be combined with If-Match")),
     }
 }
 
-/// What a `DELETE` demands of the record that it removes.
+/// Returns the precondition of a `DELETE`.
 ///
 /// # Errors
 /// As for [`put_condition`].
 pub(crate) fn delete_condition(headers: &HeaderMap) -> Result<Condition, Problem> {
     if headers.contains_key(IF_NONE_MATCH) {
-        return Err(invalid(&IF_NONE_MATCH, "DELETE does not take it"));
+        return Err(invalid(&IF_NONE_MATCH, "not supported on DELETE"));
     }
-    tags(headers, &IF_MATCH)?.map_or(Ok(Condition::None), match_condition)
+    parse_header(headers, &IF_MATCH)?.map_or(Ok(Condition::None), match_condition)
 }
 
-/// Whether a reader who sends these headers has the record of `revision` already.
+/// Returns true if `If-None-Match` matches `revision`, meaning that the client already has this
+/// record.
 ///
 /// # Errors
-/// A malformed header.
-pub(crate) fn is_known(headers: &HeaderMap, revision: Revision) -> Result<bool, Problem> {
-    Ok(match tags(headers, &IF_NONE_MATCH)? {
+/// The header is malformed.
+pub(crate) fn is_not_modified(headers: &HeaderMap, revision: Revision) -> Result<bool, Problem> {
+    Ok(match parse_header(headers, &IF_NONE_MATCH)? {
         None => false,
-        Some(Tags::Any) => true,
-        // A weak tag is as good as a strong one here.
-        Some(Tags::These(tags)) => tags.iter().any(|tag| tag.revision == Some(revision)),
+        Some(EntityTags::Any) => true,
+        // `If-None-Match` uses weak comparison.
+        Some(EntityTags::List(tags)) => tags.iter().any(|tag| tag.revision == Some(revision)),
     })
 }
 
-/// Whether the headers of a read are well-formed: checked before the read is made.
+/// Validates the conditional header of a read before the read is sent.
 ///
 /// # Errors
-/// A malformed header.
-pub(crate) fn check_read(headers: &HeaderMap) -> Result<(), Problem> {
-    tags(headers, &IF_NONE_MATCH).map(drop)
+/// The header is malformed.
+pub(crate) fn validate_read_headers(headers: &HeaderMap) -> Result<(), Problem> {
+    parse_header(headers, &IF_NONE_MATCH).map(drop)
 }
 
-fn match_condition(tags: Tags) -> Result<Condition, Problem> {
+fn match_condition(tags: EntityTags) -> Result<Condition, Problem> {
     match tags {
-        Tags::Any => Ok(Condition::Exists),
-        Tags::These(tags) => match tags[..] {
+        EntityTags::Any => Ok(Condition::Exists),
+        EntityTags::List(tags) => match tags[..] {
             [
-                Tag {
+                EntityTag {
                     weak: false,
                     revision: Some(revision),
                 },
             ] => Ok(Condition::Revision(revision)),
             [_] => Err(Problem::new(
-                Code::PreconditionFailed,
-                "no record has such an entity tag",
+                ProblemCode::PreconditionFailed,
+                "entity tag cannot match any record",
             )),
-            _ => Err(invalid(&IF_MATCH, "it takes one entity tag")),
+            _ => Err(invalid(&IF_MATCH, "expected exactly one entity tag")),
         },
     }
 }
 
-fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
-    let mut found = None;
+fn parse_header(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTags>, Problem> {
+    let mut combined = None;
     for value in headers.get_all(name) {
         let parsed = parse(value.as_bytes()).ok_or_else(|| {
             invalid(
@@ -107,19 +116,19 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem>
                 "expected * or an entity tag: the revision in double quotes, as in ETag",
             )
         })?;
-        match (&mut found, parsed) {
-            (None, parsed) => found = Some(parsed),
-            (Some(Tags::These(tags)), Tags::These(more)) => tags.extend(more),
-            (Some(_), _) => return Err(invalid(name, "* stands alone")),
+        match (&mut combined, parsed) {
+            (None, parsed) => combined = Some(parsed),
+            (Some(EntityTags::List(tags)), EntityTags::List(more)) => tags.extend(more),
+            (Some(_), _) => return Err(invalid(name, "* cannot be combined with other values")),
         }
     }
-    Ok(found)
+    Ok(combined)
 }
 
-fn parse(header: &[u8]) -> Option<Tags> {
+fn parse(header: &[u8]) -> Option<EntityTags> {
     let mut rest = header.trim_ascii();
     if rest == b"*" {
-        return Some(Tags::Any);
+        return Some(EntityTags::Any);
     }
     let mut tags = Vec::with_capacity(1);
     loop {
@@ -135,27 +144,27 @@ fn parse(header: &[u8]) -> Option<Tags> {
         {
             return None;
         }
-        tags.push(Tag {
+        tags.push(EntityTag {
             weak,
-            revision: revision(opaque),
+            revision: parse_revision(opaque),
         });
         if after.is_empty() {
-            return Some(Tags::These(tags));
+            return Some(EntityTags::List(tags));
         }
         rest = after.strip_prefix(b",")?.trim_ascii();
     }
 }
 
-/// The revision that a tag of ours stands for; there is one way to write each.
-fn revision(opaque: &[u8]) -> Option<Revision> {
-    let canonical =
-        opaque.iter().all(u8::is_ascii_digit) && (opaque.len() == 1 || opaque.first() != Some(&b'0'));
+/// Parses the revision in an entity tag. Only the canonical decimal form is accepted.
+fn parse_revision(opaque: &[u8]) -> Option<Revision> {
+    let canonical = opaque.iter().all(u8::is_ascii_digit)
+        && (opaque.len() == 1 || opaque.first() != Some(&b'0'));
     let text = str::from_utf8(opaque).ok().filter(|_| canonical)?;
     text.parse().ok()
 }
 
-fn invalid(name: &HeaderName, why: &str) -> Problem {
-    Problem::new(Code::InvalidHeader, format!("{name}: {why}"))
+fn invalid(name: &HeaderName, reason: &str) -> Problem {
+    Problem::new(ProblemCode::InvalidHeader, format!("{name}: {reason}"))
 }
 
 #[cfg(test)]
@@ -169,17 +178,17 @@ mod tests {
             .collect()
     }
 
-    fn code<T: std::fmt::Debug>(result: Result<T, Problem>) -> Code {
-        result.expect_err("a problem").code
+    fn code<T: std::fmt::Debug>(result: Result<T, Problem>) -> ProblemCode {
+        result.expect_err("expected an error").code
     }
 
     #[test]
-    fn a_tag_is_a_revision_in_quotes() {
+    fn etag_is_a_quoted_revision() {
         assert_eq!(header(Revision(1_234)), "\"1234\"");
         let max = header(Revision(u64::MAX));
         assert_eq!(
             parse(max.as_bytes()),
-            Some(Tags::These(vec![Tag {
+            Some(EntityTags::List(vec![EntityTag {
                 weak: false,
                 revision: Some(Revision(u64::MAX))
             }]))
@@ -187,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_of_a_put() {
+    fn put_conditions_are_parsed() {
         let put = |pairs: &[(HeaderName, &'static str)]| put_condition(&headers(pairs));
         assert_eq!(put(&[]), Ok(Condition::None));
         assert_eq!(put(&[(IF_NONE_MATCH, "*")]), Ok(Condition::Absent));
@@ -196,12 +205,15 @@ mod tests {
             put(&[(IF_MATCH, " \"7\" ")]),
             Ok(Condition::Revision(Revision(7)))
         );
-        assert_eq!(put(&[(IF_MATCH, "\"0\"")]), Ok(Condition::Revision(Revision(0))));
+        assert_eq!(
+            put(&[(IF_MATCH, "\"0\"")]),
+            Ok(Condition::Revision(Revision(0)))
+        );
     }
 
     #[test]
-    fn a_condition_that_no_record_meets_fails_as_one() {
-        let unmet = [
+    fn unmatchable_etag_fails_the_precondition() {
+        let unmatchable = [
             "\"abc\"",
             "\"\"",
             "\"07\"",
@@ -211,19 +223,27 @@ mod tests {
             "W/\"7\"",
             "\"\u{e9}\"",
         ];
-        for tag in unmet {
+        for tag in unmatchable {
             let mut map = HeaderMap::new();
             map.insert(
                 IF_MATCH,
-                HeaderValue::from_bytes(tag.as_bytes()).expect("a header"),
+                HeaderValue::from_bytes(tag.as_bytes()).expect("valid header value"),
             );
-            assert_eq!(code(put_condition(&map)), Code::PreconditionFailed, "{tag}");
-            assert_eq!(code(delete_condition(&map)), Code::PreconditionFailed, "{tag}");
+            assert_eq!(
+                code(put_condition(&map)),
+                ProblemCode::PreconditionFailed,
+                "{tag}"
+            );
+            assert_eq!(
+                code(delete_condition(&map)),
+                ProblemCode::PreconditionFailed,
+                "{tag}"
+            );
         }
     }
 
     #[test]
-    fn malformed_conditions_are_refused() {
+    fn malformed_conditions_are_rejected() {
         for tag in [
             "",
             "7",
@@ -239,47 +259,49 @@ mod tests {
         ] {
             assert_eq!(
                 code(put_condition(&headers(&[(IF_MATCH, tag)]))),
-                Code::InvalidHeader,
+                ProblemCode::InvalidHeader,
                 "{tag}"
             );
             assert_eq!(
-                code(check_read(&headers(&[(IF_NONE_MATCH, tag)]))),
-                Code::InvalidHeader,
+                code(validate_read_headers(&headers(&[(IF_NONE_MATCH, tag)]))),
+                ProblemCode::InvalidHeader,
                 "{tag}"
             );
         }
         assert_eq!(
             code(put_condition(&headers(&[(IF_MATCH, "\"7\", \"8\"")]))),
-            Code::InvalidHeader
+            ProblemCode::InvalidHeader
         );
         assert_eq!(
             code(put_condition(&headers(&[(IF_NONE_MATCH, "\"7\"")]))),
-            Code::InvalidHeader
+            ProblemCode::InvalidHeader
         );
         assert_eq!(
             code(put_condition(&headers(&[
                 (IF_MATCH, "\"7\""),
                 (IF_NONE_MATCH, "*")
             ]))),
-            Code::InvalidHeader
+            ProblemCode::InvalidHeader
         );
         assert_eq!(
             code(delete_condition(&headers(&[(IF_NONE_MATCH, "*")]))),
-            Code::InvalidHeader
+            ProblemCode::InvalidHeader
         );
     }
 
     #[test]
-    fn a_reader_may_name_several_revisions() {
-        let known = |header, revision| is_known(&headers(&[(IF_NONE_MATCH, header)]), Revision(revision));
-        assert_eq!(known("\"7\"", 7), Ok(true));
-        assert_eq!(known("\"7\"", 8), Ok(false));
-        assert_eq!(known("W/\"7\"", 7), Ok(true));
-        assert_eq!(known("\"6\" , \"7\"", 7), Ok(true));
-        assert_eq!(known("*", 7), Ok(true));
-        assert_eq!(known("\"abc\"", 7), Ok(false));
+    fn if_none_match_accepts_several_revisions() {
+        let not_modified = |header, revision| {
+            is_not_modified(&headers(&[(IF_NONE_MATCH, header)]), Revision(revision))
+        };
+        assert_eq!(not_modified("\"7\"", 7), Ok(true));
+        assert_eq!(not_modified("\"7\"", 8), Ok(false));
+        assert_eq!(not_modified("W/\"7\"", 7), Ok(true));
+        assert_eq!(not_modified("\"6\" , \"7\"", 7), Ok(true));
+        assert_eq!(not_modified("*", 7), Ok(true));
+        assert_eq!(not_modified("\"abc\"", 7), Ok(false));
         let mut twice = headers(&[(IF_NONE_MATCH, "\"6\"")]);
         twice.append(IF_NONE_MATCH, HeaderValue::from_static("\"7\""));
-        assert_eq!(is_known(&twice, Revision(7)), Ok(true));
+        assert_eq!(is_not_modified(&twice, Revision(7)), Ok(true));
     }
 }

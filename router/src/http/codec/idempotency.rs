@@ -1,124 +1,155 @@
-//! `Idempotency-Key`: the name that a client gives a write, so that it can repeat the request without repeating the write. And
-//! `Idempotency-Done`: a client that numbers its names, as `PREFIX/NUMBER`, says below which number it repeats nothing.
+//! Parsing of the idempotency headers.
+//!
+//! `Idempotency-Key` identifies a write, so that a client can retry the request without applying
+//! the write twice. A client that numbers its keys as `PREFIX/NUMBER` can also send
+//! `Idempotency-Done` to promise that it will not retry any lower number.
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::Once;
+use holdfast_common::proto::kv::IdempotencyKey;
 use http::HeaderMap;
 use http::header::HeaderName;
 
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 
-/// The header.
+/// Header that identifies a write across retries.
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The header with the number.
+/// Header with the lowest key number that the client may still retry.
 pub(crate) const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
 
-/// Longest name that a client may give, bytes. What a batch adds to it fits [`holdfast_common::types::limits::MAX_TOKEN_BYTES`].
-pub(crate) const MAX_BYTES: usize = 200;
+/// Maximum length of a client's key in bytes. With the suffix that a batch appends, it still fits
+/// [`holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`].
+pub(crate) const MAX_KEY_LEN: usize = 200;
 
-/// The name that a request has for its write.
+/// Returns the request's idempotency key, if it has one.
 ///
 /// # Errors
-/// A header is malformed, or given twice, or one is missing that another needs.
-pub(crate) fn name(headers: &HeaderMap, window_ms: u64) -> Result<Option<Once>, Problem> {
-    let done = given(headers, &IDEMPOTENCY_DONE)?;
-    let Some(token) = given(headers, &IDEMPOTENCY_KEY)? else {
+/// A header is malformed or repeated, or `Idempotency-Done` is sent without `Idempotency-Key`.
+pub(crate) fn parse(
+    headers: &HeaderMap,
+    window_ms: u64,
+) -> Result<Option<IdempotencyKey>, Problem> {
+    let done = single_header(headers, &IDEMPOTENCY_DONE)?;
+    let Some(key) = single_header(headers, &IDEMPOTENCY_KEY)? else {
         return match done {
             None => Ok(None),
-            Some(_) => Err(invalid(&IDEMPOTENCY_DONE, "it needs an Idempotency-Key")),
+            Some(_) => Err(invalid(
+                &IDEMPOTENCY_DONE,
+                "requires an Idempotency-Key header",
+            )),
         };
     };
-    let visible = token.iter().all(u8::is_ascii_graphic);
-    if token.is_empty() || token.len() > MAX_BYTES || !visible {
-        let why = "expected 1 to 200 visible ASCII characters";
-        return Err(invalid(&IDEMPOTENCY_KEY, why));
+    let visible = key.iter().all(u8::is_ascii_graphic);
+    if key.is_empty() || key.len() > MAX_KEY_LEN || !visible {
+        let reason = "expected 1 to 200 visible ASCII characters";
+        return Err(invalid(&IDEMPOTENCY_KEY, reason));
     }
-    Ok(Some(Once {
-        token: Bytes::copy_from_slice(token),
+    Ok(Some(IdempotencyKey {
+        bytes: Bytes::copy_from_slice(key),
         window_ms,
-        done: done.map_or(Ok(0), |done| done_below(done, token))?,
+        done_below: done.map_or(Ok(0), |done| parse_done(done, key))?,
     }))
 }
 
-/// Below which number the client of `token` repeats nothing.
-fn done_below(done: &[u8], token: &[u8]) -> Result<u64, Problem> {
-    let slash = token.iter().rposition(|byte| *byte == b'/').filter(|at| *at > 0);
-    let own = slash.and_then(|slash| number(&token[slash + 1..]));
-    match (number(done), own) {
-        (Some(done), Some(own)) if (1..=own).contains(&done) => Ok(done),
+/// Parses `Idempotency-Done`, which must be between 1 and the number at the end of `key`.
+fn parse_done(done: &[u8], key: &[u8]) -> Result<u64, Problem> {
+    let slash = key
+        .iter()
+        .rposition(|byte| *byte == b'/')
+        .filter(|at| *at > 0);
+    let key_number = slash.and_then(|slash| parse_number(&key[slash + 1..]));
+    match (parse_number(done), key_number) {
+        (Some(done), Some(key_number)) if (1..=key_number).contains(&done) => Ok(done),
         _ => Err(invalid(
             &IDEMPOTENCY_DONE,
-            "expected 1 or more, and at most the number behind the last slash of the Idempotency-Key",
+            "expected a number from 1 to the number after the last slash of the Idempotency-Key",
         )),
     }
 }
 
-fn number(digits: &[u8]) -> Option<u64> {
+fn parse_number(digits: &[u8]) -> Option<u64> {
     let digits = str::from_utf8(digits).ok()?;
-    let is_plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| is_plain)
+    let all_digits = digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse().ok().filter(|_| all_digits)
 }
 
-/// The value of a header that may be given once.
-fn given<'a>(headers: &'a HeaderMap, header: &HeaderName) -> Result<Option<&'a [u8]>, Problem> {
+/// Returns the value of a header that may appear at most once.
+fn single_header<'a>(
+    headers: &'a HeaderMap,
+    header: &HeaderName,
+) -> Result<Option<&'a [u8]>, Problem> {
     let mut values = headers.get_all(header).into_iter();
     let value = values.next();
     match values.next() {
         None => Ok(value.map(|value| value.as_bytes())),
-        Some(_) => Err(invalid(header, "it is given twice")),
+        Some(_) => Err(invalid(header, "header is repeated")),
     }
 }
 
-/// The name of one operation of a request that has several.
-pub(crate) fn of_operation(once: &Once, index: usize) -> Once {
-    // A client can't send the separator.
-    let token = [&once.token[..], b"\0", index.to_string().as_bytes()].concat();
-    Once {
-        token: token.into(),
-        window_ms: once.window_ms,
-        done: once.done,
+/// Derives the idempotency key for the operation at `index` in a batch.
+pub(crate) fn for_operation(idempotency_key: &IdempotencyKey, index: usize) -> IdempotencyKey {
+    // A client cannot send the NUL separator, so derived keys never collide with client keys.
+    let key = [
+        &idempotency_key.bytes[..],
+        b"\0",
+        index.to_string().as_bytes(),
+    ]
+    .concat();
+    IdempotencyKey {
+        bytes: key.into(),
+        window_ms: idempotency_key.window_ms,
+        done_below: idempotency_key.done_below,
     }
 }
 
-fn invalid(header: &HeaderName, why: &'static str) -> Problem {
-    Problem::new(Code::InvalidHeader, format!("{header}: {why}"))
+fn invalid(header: &HeaderName, reason: &'static str) -> Problem {
+    Problem::new(ProblemCode::InvalidHeader, format!("{header}: {reason}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::types::limits::MAX_TOKEN_BYTES;
+    use holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
     use http::header::HeaderValue;
 
     use super::*;
 
-    fn named(values: &[&[u8]]) -> Result<Option<Bytes>, Code> {
+    fn parse_keys(values: &[&[u8]]) -> Result<Option<Bytes>, ProblemCode> {
         let mut headers = HeaderMap::new();
         for value in values {
-            headers.append(IDEMPOTENCY_KEY, HeaderValue::from_bytes(value).expect("a header"));
+            headers.append(
+                IDEMPOTENCY_KEY,
+                HeaderValue::from_bytes(value).expect("valid header value"),
+            );
         }
-        match name(&headers, 5) {
-            Ok(once) => Ok(once.map(|once| once.token)),
+        match parse(&headers, 5) {
+            Ok(idempotency_key) => Ok(idempotency_key.map(|idempotency_key| idempotency_key.bytes)),
             Err(problem) => Err(problem.code),
         }
     }
 
     #[test]
-    fn a_name_is_visible_and_bounded() {
-        assert_eq!(named(&[]), Ok(None));
+    fn key_must_be_short_visible_ascii() {
+        assert_eq!(parse_keys(&[]), Ok(None));
         assert_eq!(
-            named(&[b"\"8e03978e\""]),
+            parse_keys(&[b"\"8e03978e\""]),
             Ok(Some(Bytes::from_static(b"\"8e03978e\"")))
         );
-        assert_eq!(named(&[&[b'x'; 200]]), Ok(Some(Bytes::from(vec![b'x'; 200]))));
+        assert_eq!(
+            parse_keys(&[&[b'x'; 200]]),
+            Ok(Some(Bytes::from(vec![b'x'; 200])))
+        );
         for bad in [&[b'x'; 201][..], b"", b"a b", b"\xe9", b"a\tb"] {
-            assert_eq!(named(&[bad]), Err(Code::InvalidHeader), "{bad:?}");
+            assert_eq!(
+                parse_keys(&[bad]),
+                Err(ProblemCode::InvalidHeader),
+                "{bad:?}"
+            );
         }
-        assert_eq!(named(&[b"a", b"a"]), Err(Code::InvalidHeader));
+        assert_eq!(parse_keys(&[b"a", b"a"]), Err(ProblemCode::InvalidHeader));
     }
 
     #[test]
-    fn a_client_that_numbers_its_names_may_say_which_are_done() {
+    fn done_header_requires_a_numbered_key() {
         let done = |key: Option<&'static str>, done: &[&'static str]| {
             let mut headers = HeaderMap::new();
             if let Some(key) = key {
@@ -127,32 +158,37 @@ mod tests {
             for done in done {
                 headers.append(IDEMPOTENCY_DONE, HeaderValue::from_static(done));
             }
-            let name = name(&headers, 5).map_err(|problem| problem.code);
-            name.map(|once| once.map(|once| once.done))
+            let parsed = parse(&headers, 5).map_err(|problem| problem.code);
+            parsed.map(|idempotency_key| {
+                idempotency_key.map(|idempotency_key| idempotency_key.done_below)
+            })
         };
         assert_eq!(done(Some("a/7"), &[]), Ok(Some(0)));
         assert_eq!(done(Some("a/7"), &["1"]), Ok(Some(1)));
         assert_eq!(done(Some("a/b/7"), &["7"]), Ok(Some(7)));
-        let refused = Err(Code::InvalidHeader);
+        let invalid_header = Err(ProblemCode::InvalidHeader);
         for bad in ["0", "8", "", "+1", "-1", "x", "18446744073709551616"] {
-            assert_eq!(done(Some("a/7"), &[bad]), refused, "{bad}");
+            assert_eq!(done(Some("a/7"), &[bad]), invalid_header, "{bad}");
         }
         for key in ["a", "/7", "a/", "a/7x", "7"] {
-            assert_eq!(done(Some(key), &["1"]), refused, "{key}");
+            assert_eq!(done(Some(key), &["1"]), invalid_header, "{key}");
         }
-        assert_eq!(done(None, &["1"]), refused);
-        assert_eq!(done(Some("a/7"), &["1", "1"]), refused);
+        assert_eq!(done(None, &["1"]), invalid_header);
+        assert_eq!(done(Some("a/7"), &["1", "1"]), invalid_header);
     }
 
     #[test]
-    fn operations_of_one_request_have_names_of_their_own() {
-        let once = Once {
-            token: vec![b'x'; MAX_BYTES].into(),
+    fn batch_operations_get_distinct_keys() {
+        let idempotency_key = IdempotencyKey {
+            bytes: vec![b'x'; MAX_KEY_LEN].into(),
             window_ms: 5,
-            done: 0,
+            done_below: 0,
         };
-        let (first, last) = (of_operation(&once, 0), of_operation(&once, usize::MAX));
+        let (first, last) = (
+            for_operation(&idempotency_key, 0),
+            for_operation(&idempotency_key, usize::MAX),
+        );
         assert_ne!(first, last);
-        assert!(last.token.len() <= MAX_TOKEN_BYTES);
+        assert!(last.bytes.len() <= MAX_IDEMPOTENCY_KEY_BYTES);
     }
 }

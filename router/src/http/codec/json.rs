@@ -1,5 +1,6 @@
-//! Rows as JSON, written straight into the answer's bytes: `{"key","value","revision"}`, with `key_base64` and
-//! `value_base64` for what is not UTF-8, and `expires_ms` for a record with a time to live.
+//! JSON encoding of rows, written directly into the response buffer: `{"key","value","revision"}`,
+//! with `key_base64` and `value_base64` for data that is not UTF-8, and `expires_ms` for a record
+//! with a TTL.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -20,8 +21,9 @@ pub(crate) fn write_row(out: &mut Vec<u8>, row: &Row, keys_only: bool) {
     out.push(b'}');
 }
 
-/// Appends a row as files of exports have it: without its revision, which an import can't give it.
-pub(crate) fn write_exported(out: &mut Vec<u8>, row: &Row) {
+/// Appends a row in the export format, which omits the revision because an import cannot restore
+/// it.
+pub(crate) fn write_export_row(out: &mut Vec<u8>, row: &Row) {
     out.push(b'{');
     write_member(out, "key", row.key.as_bytes());
     out.push(b',');
@@ -30,14 +32,14 @@ pub(crate) fn write_exported(out: &mut Vec<u8>, row: &Row) {
     out.push(b'}');
 }
 
-/// Appends `,"expires_ms":…` behind other members, if the record ceases to exist.
+/// Appends `,"expires_ms":…` after other members if the record has a TTL.
 pub(crate) fn write_expiry(out: &mut Vec<u8>, expires_ms: u64) {
     if expires_ms != 0 {
         out.extend_from_slice(format!(",\"expires_ms\":{expires_ms}").as_bytes());
     }
 }
 
-/// Appends `"name":"…"` where the bytes are UTF-8, else `"name_base64":"…"`.
+/// Appends `"name":"…"` if the bytes are UTF-8, otherwise `"name_base64":"…"`.
 pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     out.push(b'"');
     out.extend_from_slice(name.as_bytes());
@@ -50,7 +52,7 @@ pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
             out.extend_from_slice(b"_base64\":\"");
             let start = out.len();
             out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-            // The room is exactly what padded base64 takes.
+            // The buffer has exactly the size of padded base64.
             let written = STANDARD.encode_slice(bytes, &mut out[start..]).unwrap_or(0);
             out.truncate(start + written);
             out.push(b'"');
@@ -59,7 +61,7 @@ pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
 }
 
 fn write_text(out: &mut Vec<u8>, text: &str) {
-    // A string always serializes, and a vector takes every byte.
+    // Serializing a string into a vector cannot fail.
     let _ = serde_json::to_writer(out, text);
 }
 
@@ -74,60 +76,60 @@ mod tests {
 
     use super::*;
 
-    fn written(key: &[u8], value: &[u8], keys_only: bool) -> Value {
-        written_until(0, key, value, keys_only)
+    fn encode(key: &[u8], value: &[u8], keys_only: bool) -> Value {
+        encode_with_expiry(0, key, value, keys_only)
     }
 
-    fn written_until(expires_ms: u64, key: &[u8], value: &[u8], keys_only: bool) -> Value {
+    fn encode_with_expiry(expires_ms: u64, key: &[u8], value: &[u8], keys_only: bool) -> Value {
         let record = Record {
             revision: Revision(u64::MAX),
             expires_ms,
             value: Bytes::copy_from_slice(value),
         };
         let row = Row {
-            key: Key::new(Bytes::copy_from_slice(key)).expect("a key"),
+            key: Key::new(Bytes::copy_from_slice(key)).expect("valid key"),
             record,
         };
         let mut out = Vec::new();
         write_row(&mut out, &row, keys_only);
-        serde_json::from_slice(&out).expect("JSON")
+        serde_json::from_slice(&out).expect("valid JSON")
     }
 
     #[test]
-    fn text_is_text_and_the_rest_is_base64() {
+    fn non_utf8_bytes_are_base64_encoded() {
         let revision = u64::MAX.to_string();
         assert_eq!(
-            written(b"k", b"v", false),
+            encode(b"k", b"v", false),
             json!({"key": "k", "value": "v", "revision": revision})
         );
         assert_eq!(
-            written(b"k", b"v", true),
+            encode(b"k", b"v", true),
             json!({"key": "k", "revision": revision})
         );
         assert_eq!(
-            written(b"\xff", b"", false),
+            encode(b"\xff", b"", false),
             json!({"key_base64": "/w==", "value": "", "revision": revision})
         );
         let expected = json!({"key": "\0\"\n", "value_base64": "gIA=", "revision": revision});
-        assert_eq!(written(b"\0\"\n", b"\x80\x80", false), expected);
+        assert_eq!(encode(b"\0\"\n", b"\x80\x80", false), expected);
     }
 
     #[test]
-    fn a_row_tells_when_it_ceases_to_exist() {
+    fn row_includes_its_expiry() {
         let revision = u64::MAX.to_string();
         assert_eq!(
-            written_until(1_700, b"k", b"v", false),
+            encode_with_expiry(1_700, b"k", b"v", false),
             json!({"key": "k", "value": "v", "revision": revision, "expires_ms": 1_700})
         );
         assert_eq!(
-            written_until(1_700, b"k", b"v", true),
+            encode_with_expiry(1_700, b"k", b"v", true),
             json!({"key": "k", "revision": revision, "expires_ms": 1_700})
         );
     }
 
-    /// `holdfast kv export` writes the same.
+    /// `holdfast kv export` writes the same format.
     #[test]
-    fn files_have_no_revisions() {
+    fn export_rows_omit_the_revision() {
         let mut out = Vec::new();
         for (key, value, expires_ms) in [("k", &b"v\n"[..], 1_700), ("l", &b"\xff"[..], 0)] {
             let record = Record {
@@ -135,19 +137,20 @@ mod tests {
                 expires_ms,
                 value: Bytes::from_static(value),
             };
-            let key = Key::new(key).expect("a key");
-            write_exported(&mut out, &Row { key, record });
+            let key = Key::new(key).expect("valid key");
+            write_export_row(&mut out, &Row { key, record });
         }
-        let expected = r#"{"key":"k","value":"v\n","expires_ms":1700}{"key":"l","value_base64":"/w=="}"#;
+        let expected =
+            r#"{"key":"k","value":"v\n","expires_ms":1700}{"key":"l","value_base64":"/w=="}"#;
         assert_eq!(str::from_utf8(&out), Ok(expected));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_come_back(key in prop::collection::vec(any::<u8>(), 1..50), value: Vec<u8>) {
-            let row = written(&key, &value, false);
+        fn arbitrary_bytes_round_trip(key in prop::collection::vec(any::<u8>(), 1..50), value: Vec<u8>) {
+            let row = encode(&key, &value, false);
             let bytes = |name: &str| match row.get(name) {
-                Some(text) => text.as_str().expect("text").as_bytes().to_vec(),
+                Some(text) => text.as_str().expect("valid UTF-8").as_bytes().to_vec(),
                 None => STANDARD.decode(row[format!("{name}_base64")].as_str().expect("base64")).expect("base64"),
             };
             prop_assert_eq!(bytes("key"), key);

@@ -1,26 +1,27 @@
-//! Percent-encoding, as strictly as keys of arbitrary bytes need it: every `%` is followed by two hexadecimal digits, every
-//! other byte stands for itself. Nothing is normalised: not `..`, not `//`, not the case of escapes.
+//! Strict percent-decoding for keys of arbitrary bytes. Every `%` must be followed by two
+//! hexadecimal digits, and all other bytes are literal. Nothing is normalized: not `..`, not `//`,
+//! not the case of escapes.
 
 use std::borrow::Cow;
 
-/// An escape is cut short or has other characters than hexadecimal digits.
+/// A percent escape is truncated or contains a non-hexadecimal character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a % that is not followed by two hexadecimal digits")]
-pub(crate) struct BadEscape;
+#[error("invalid percent-encoding: % must be followed by two hexadecimal digits")]
+pub(crate) struct InvalidEscape;
 
-/// What a `+` stands for.
+/// Meaning of `+` in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plus {
-    /// Itself, as in a path.
-    Itself,
-    /// A space, as in the query strings that browsers and most libraries write.
+pub(crate) enum PlusSign {
+    /// A literal plus, as in a path.
+    Literal,
+    /// A space, as in the query strings of browsers and most libraries.
     Space,
 }
 
-/// Decodes. What has nothing to decode is borrowed.
-pub(crate) fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, BadEscape> {
-    let special = |byte: &u8| *byte == b'%' || (*byte == b'+' && plus == Plus::Space);
-    let Some(first) = raw.iter().position(special) else {
+/// Percent-decodes `raw`. Borrows the input if it contains nothing to decode.
+pub(crate) fn decode(raw: &[u8], plus: PlusSign) -> Result<Cow<'_, [u8]>, InvalidEscape> {
+    let needs_decoding = |byte: &u8| *byte == b'%' || (*byte == b'+' && plus == PlusSign::Space);
+    let Some(first) = raw.iter().position(needs_decoding) else {
         return Ok(Cow::Borrowed(raw));
     };
     let mut decoded = Vec::with_capacity(raw.len());
@@ -28,20 +29,20 @@ pub(crate) fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, BadEscape>
     let mut rest = raw[first..].iter();
     while let Some(&byte) = rest.next() {
         decoded.push(match byte {
-            b'%' => digit(rest.next())? << 4 | digit(rest.next())?,
-            b'+' if plus == Plus::Space => b' ',
+            b'%' => hex_digit(rest.next())? << 4 | hex_digit(rest.next())?,
+            b'+' if plus == PlusSign::Space => b' ',
             byte => byte,
         });
     }
     Ok(Cow::Owned(decoded))
 }
 
-fn digit(character: Option<&u8>) -> Result<u8, BadEscape> {
+fn hex_digit(character: Option<&u8>) -> Result<u8, InvalidEscape> {
     match character {
         Some(digit @ b'0'..=b'9') => Ok(digit - b'0'),
         Some(digit @ b'a'..=b'f') => Ok(digit - b'a' + 10),
         Some(digit @ b'A'..=b'F') => Ok(digit - b'A' + 10),
-        _ => Err(BadEscape),
+        _ => Err(InvalidEscape),
     }
 }
 
@@ -56,12 +57,12 @@ mod tests {
         for byte in 0..=255u8 {
             for escape in [format!("%{byte:02x}"), format!("%{byte:02X}")] {
                 assert_eq!(
-                    decode(escape.as_bytes(), Plus::Itself).as_deref(),
+                    decode(escape.as_bytes(), PlusSign::Literal).as_deref(),
                     Ok(&[byte][..]),
                     "{escape}"
                 );
                 assert_eq!(
-                    decode(escape.as_bytes(), Plus::Space).as_deref(),
+                    decode(escape.as_bytes(), PlusSign::Space).as_deref(),
                     Ok(&[byte][..]),
                     "{escape}"
                 );
@@ -70,57 +71,67 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_but_the_escape_stands_for_itself_in_a_path() {
+    fn bytes_other_than_percent_are_literal_in_a_path() {
         for byte in (0..=255u8).filter(|byte| *byte != b'%') {
             assert_eq!(
-                decode(&[b'a', byte, b'z'], Plus::Itself).as_deref(),
+                decode(&[b'a', byte, b'z'], PlusSign::Literal).as_deref(),
                 Ok(&[b'a', byte, b'z'][..])
             );
         }
     }
 
     #[test]
-    fn a_plus_is_a_space_in_a_query_only() {
-        assert_eq!(decode(b"a+b%2B", Plus::Space).as_deref(), Ok(&b"a b+"[..]));
-        assert_eq!(decode(b"a+b%2B", Plus::Itself).as_deref(), Ok(&b"a+b+"[..]));
+    fn plus_is_a_space_only_in_a_query() {
+        assert_eq!(
+            decode(b"a+b%2B", PlusSign::Space).as_deref(),
+            Ok(&b"a b+"[..])
+        );
+        assert_eq!(
+            decode(b"a+b%2B", PlusSign::Literal).as_deref(),
+            Ok(&b"a+b+"[..])
+        );
     }
 
     #[test]
     fn nothing_is_normalised() {
         for path in ["../..", "a//b", ".", "a/", "%2e%2e", "%252F"] {
-            let once = path.replace("%2e", ".").replace("%25", "%");
+            let decoded_once = path.replace("%2e", ".").replace("%25", "%");
             assert_eq!(
-                decode(path.as_bytes(), Plus::Itself).as_deref(),
-                Ok(once.as_bytes())
+                decode(path.as_bytes(), PlusSign::Literal).as_deref(),
+                Ok(decoded_once.as_bytes())
             );
         }
     }
 
     #[test]
-    fn broken_escapes_are_refused() {
-        for broken in [
+    fn malformed_escapes_are_rejected() {
+        for malformed in [
             "%", "%4", "a%", "%zz", "%4g", "%g4", "%%41", "% 41", "%+4", "%-1", "%u0041",
         ] {
             assert_eq!(
-                decode(broken.as_bytes(), Plus::Itself),
-                Err(BadEscape),
-                "{broken}"
+                decode(malformed.as_bytes(), PlusSign::Literal),
+                Err(InvalidEscape),
+                "{malformed}"
             );
-            assert_eq!(decode(broken.as_bytes(), Plus::Space), Err(BadEscape), "{broken}");
+            assert_eq!(
+                decode(malformed.as_bytes(), PlusSign::Space),
+                Err(InvalidEscape),
+                "{malformed}"
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn what_is_encoded_comes_back(key: Vec<u8>) {
+        fn encoding_round_trips(key: Vec<u8>) {
             let encoded = percent_encoding::percent_encode(&key, percent_encoding::NON_ALPHANUMERIC).to_string();
-            let decoded = decode(encoded.as_bytes(), Plus::Itself);
+            let decoded = decode(encoded.as_bytes(), PlusSign::Literal);
             prop_assert_eq!(decoded.as_deref(), Ok(&key[..]));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(raw: Vec<u8>) {
-            let _ = decode(&raw, Plus::Space);
+            let _ = decode(&raw, PlusSign::Space);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The query of a request: every parameter known, none repeated, every value within its bounds, or the request is refused.
-//! A misspelt parameter that is silently ignored is a wrong answer that looks right.
+//! Strict query string parsing. Unknown, repeated and out-of-range parameters are rejected, because
+//! silently ignoring a misspelled parameter would give a wrong result that looks right.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -10,92 +10,109 @@ use bytes::Bytes;
 use holdfast_common::proto::kv::Consistency;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 
-use super::percent::{self, Plus};
-use crate::http::problem::{Code, Problem};
-use crate::kv::point::Freshness;
+use super::percent::{self, PlusSign};
+use crate::http::problem::{Problem, ProblemCode};
+use crate::kv::point::ReadConsistency;
 
-/// Largest bound on staleness that a reader may state: a day.
+/// Upper limit for `max_staleness`: one day.
 const MAX_STALENESS_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// The parameters of a request.
+/// Decoded query parameters of a request.
 #[derive(Debug, Default)]
 pub(crate) struct Query<'a> {
     parameters: Vec<(&'static str, Cow<'a, [u8]>)>,
 }
 
 impl<'a> Query<'a> {
-    /// Reads a raw query, none of whose parameters is other than the `known` ones.
+    /// Parses a raw query that may contain only the `allowed` parameters.
     ///
     /// # Errors
     /// A parameter is unknown, repeated or malformed.
-    pub(crate) fn parse(raw: Option<&'a str>, known: &[&'static str]) -> Result<Self, Problem> {
+    pub(crate) fn parse(raw: Option<&'a str>, allowed: &[&'static str]) -> Result<Self, Problem> {
         let mut parameters: Vec<(&'static str, Cow<'a, [u8]>)> = Vec::new();
-        let pairs = raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = raw
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty());
         for pair in pairs {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(name)?;
-            let Some(name) = known.iter().find(|known| known.as_bytes() == &name[..]) else {
+            let Some(name) = allowed
+                .iter()
+                .find(|allowed| allowed.as_bytes() == &name[..])
+            else {
                 return Err(invalid(format!(
-                    "unknown parameter {:?}; known: {}",
-                    show(&name),
-                    known.join(", ")
+                    "unknown parameter {:?}; expected one of: {}",
+                    printable(&name),
+                    allowed.join(", ")
                 )));
             };
-            if parameters.iter().any(|(present, _)| present == name) {
-                return Err(invalid(format!("{name} is given twice")));
+            if parameters.iter().any(|(existing, _)| existing == name) {
+                return Err(invalid(format!("parameter {name} is repeated")));
             }
             parameters.push((name, decode(value)?));
         }
         Ok(Self { parameters })
     }
 
-    /// The bytes of a parameter, if it is given.
+    /// Returns the bytes of a parameter, if present.
     pub(crate) fn bytes(&self, name: &str) -> Option<Bytes> {
         self.value(name).map(Bytes::copy_from_slice)
     }
 
-    /// A flag: `true`, `false`, `1` or `0`; false when it is not given.
+    /// Parses a boolean parameter: `true`, `false`, `1` or `0`. Defaults to false.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.value(name) {
             None | Some(b"false" | b"0") => Ok(false),
             Some(b"true" | b"1") => Ok(true),
-            Some(other) => Err(invalid(format!("{name} is true or false, not {:?}", show(other)))),
+            Some(other) => Err(invalid(format!(
+                "{name} must be true or false, got {:?}",
+                printable(other)
+            ))),
         }
     }
 
-    /// A whole number within `bounds`, if it is given.
-    pub(crate) fn number<T>(&self, name: &str, bounds: RangeInclusive<T>) -> Result<Option<T>, Problem>
+    /// Parses an integer parameter within `bounds`, if present.
+    pub(crate) fn number<T>(
+        &self,
+        name: &str,
+        bounds: RangeInclusive<T>,
+    ) -> Result<Option<T>, Problem>
     where
         T: FromStr + PartialOrd + std::fmt::Display,
     {
         let Some(value) = self.value(name) else {
             return Ok(None);
         };
-        let digits = Some(value).filter(|value| !value.is_empty() && value.iter().all(u8::is_ascii_digit));
+        let digits =
+            Some(value).filter(|value| !value.is_empty() && value.iter().all(u8::is_ascii_digit));
         let number = digits
             .and_then(|digits| str::from_utf8(digits).ok())
             .and_then(|digits| digits.parse().ok());
         let number = number.filter(|number| bounds.contains(number));
         number.map(Some).ok_or_else(|| {
-            let (least, most) = (bounds.start(), bounds.end());
+            let (min, max) = (bounds.start(), bounds.end());
             invalid(format!(
-                "{name} is a whole number from {least} to {most}, not {:?}",
-                show(value)
+                "{name} must be an integer from {min} to {max}, got {:?}",
+                printable(value)
             ))
         })
     }
 
-    /// What a read must see: linearizable unless the client settles for less, and says how much less.
-    pub(crate) fn freshness(&self) -> Result<Freshness, Problem> {
+    /// Returns the requested read consistency: linearizable unless the client allows a stale read,
+    /// optionally with a staleness bound.
+    pub(crate) fn read_consistency(&self) -> Result<ReadConsistency, Problem> {
         let max_staleness_ms = self.number("max_staleness", 0..=MAX_STALENESS_MS)?;
         let consistency = match (self.consistency()?, max_staleness_ms) {
             (Consistency::Linearizable, Some(_)) if self.value("consistency").is_some() => {
-                return Err(invalid("max_staleness goes with consistency=stale"));
+                return Err(invalid(
+                    "max_staleness cannot be combined with consistency=linearizable",
+                ));
             }
             (_, Some(_)) => Consistency::Stale,
             (consistency, None) => consistency,
         };
-        Ok(Freshness {
+        Ok(ReadConsistency {
             consistency,
             max_staleness_ms,
         })
@@ -106,51 +123,56 @@ impl<'a> Query<'a> {
             None | Some(b"linearizable") => Ok(Consistency::Linearizable),
             Some(b"stale") => Ok(Consistency::Stale),
             Some(other) => Err(invalid(format!(
-                "consistency is linearizable or stale, not {:?}",
-                show(other)
+                "consistency must be linearizable or stale, got {:?}",
+                printable(other)
             ))),
         }
     }
 
-    /// How long the client is willing to wait.
+    /// Returns the request timeout from `timeout_ms`, or the default.
     pub(crate) fn timeout(&self) -> Result<Duration, Problem> {
-        let most = MAX_DEADLINE.as_millis() as u64;
+        let max = MAX_DEADLINE.as_millis() as u64;
         Ok(self
-            .number("timeout_ms", 1..=most)?
+            .number("timeout_ms", 1..=max)?
             .map_or(DEFAULT_DEADLINE, Duration::from_millis))
     }
 
     fn value(&self, name: &str) -> Option<&[u8]> {
-        let (_, value) = self.parameters.iter().find(|(present, _)| *present == name)?;
+        let (_, value) = self
+            .parameters
+            .iter()
+            .find(|(existing, _)| *existing == name)?;
         Some(value)
     }
 }
 
-/// A parameter as it stands in a raw query, for what has to be known before the whole is read; the first, if it is given twice.
+/// Returns the first undecoded value of a parameter. Used where a value is needed before the query
+/// is parsed.
 pub(crate) fn raw_value<'a>(raw: Option<&'a str>, name: &str) -> Option<&'a str> {
     let mut pairs = raw.unwrap_or_default().split('&');
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// How long a request with this raw query may wait for what every request needs: the time that it names, at most the usual one.
-pub(crate) fn patience(raw: Option<&str>) -> Duration {
-    let given = raw_value(raw, "timeout_ms").and_then(|ms| ms.parse().ok());
-    let given = given.map(Duration::from_millis);
-    given.unwrap_or(DEFAULT_DEADLINE).min(DEFAULT_DEADLINE)
+/// Returns how long a request may wait for admission: its `timeout_ms`, capped at the default
+/// timeout.
+pub(crate) fn admission_timeout(raw: Option<&str>) -> Duration {
+    let requested = raw_value(raw, "timeout_ms").and_then(|ms| ms.parse().ok());
+    let requested = requested.map(Duration::from_millis);
+    requested.unwrap_or(DEFAULT_DEADLINE).min(DEFAULT_DEADLINE)
 }
 
-/// A problem with a parameter.
+/// Returns an `invalid_parameter` problem.
 pub(crate) fn invalid(detail: impl Into<Cow<'static, str>>) -> Problem {
-    Problem::new(Code::InvalidParameter, detail)
+    Problem::new(ProblemCode::InvalidParameter, detail)
 }
 
 fn decode(raw: &str) -> Result<Cow<'_, [u8]>, Problem> {
-    percent::decode(raw.as_bytes(), Plus::Space)
-        .map_err(|error| invalid(format!("{:?}: {error}", show(raw.as_bytes()))))
+    percent::decode(raw.as_bytes(), PlusSign::Space)
+        .map_err(|error| invalid(format!("{:?}: {error}", printable(raw.as_bytes()))))
 }
 
-/// Something a client sent, cut to fit an error.
-fn show(bytes: &[u8]) -> String {
+/// Formats client input for an error message, truncating it if necessary.
+fn printable(bytes: &[u8]) -> String {
     holdfast_common::types::key::Printable(bytes).to_string()
 }
 
@@ -158,16 +180,19 @@ fn show(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    const KNOWN: [&str; 4] = ["limit", "prefix", "reverse", "consistency"];
+    const ALLOWED: [&str; 4] = ["limit", "prefix", "reverse", "consistency"];
 
     fn parse(raw: &str) -> Result<Query<'_>, Problem> {
-        Query::parse(Some(raw), &KNOWN)
+        Query::parse(Some(raw), &ALLOWED)
     }
 
     #[test]
     fn parameters_are_decoded() {
-        let query = parse("prefix=a%00%FF%26b+c%3D&limit=7&reverse=true").expect("a query");
-        assert_eq!(query.bytes("prefix"), Some(Bytes::from_static(b"a\0\xff&b c=")));
+        let query = parse("prefix=a%00%FF%26b+c%3D&limit=7&reverse=true").expect("valid query");
+        assert_eq!(
+            query.bytes("prefix"),
+            Some(Bytes::from_static(b"a\0\xff&b c="))
+        );
         assert_eq!(query.number("limit", 1..=10u32), Ok(Some(7)));
         assert_eq!(query.flag("reverse"), Ok(true));
         assert_eq!(query.bytes("start"), None);
@@ -176,44 +201,48 @@ mod tests {
     }
 
     #[test]
-    fn how_stale_an_answer_may_be_is_for_the_reader_to_say() {
-        const KNOWN: [&str; 2] = ["consistency", "max_staleness"];
-        let freshness = |raw| Query::parse(Some(raw), &KNOWN).expect("a query").freshness();
-        assert_eq!(freshness(""), Ok(Freshness::LINEARIZABLE));
+    fn staleness_bound_is_parsed() {
+        const ALLOWED: [&str; 2] = ["consistency", "max_staleness"];
+        let read_consistency = |raw| {
+            Query::parse(Some(raw), &ALLOWED)
+                .expect("valid query")
+                .read_consistency()
+        };
+        assert_eq!(read_consistency(""), Ok(ReadConsistency::LINEARIZABLE));
         for (raw, max_staleness_ms) in [
             ("consistency=stale", None),
             ("max_staleness=0", Some(0)),
             ("consistency=stale&max_staleness=1500", Some(1_500)),
         ] {
             let consistency = Consistency::Stale;
-            let expected = Freshness {
+            let expected = ReadConsistency {
                 consistency,
                 max_staleness_ms,
             };
-            assert_eq!(freshness(raw), Ok(expected), "{raw}");
+            assert_eq!(read_consistency(raw), Ok(expected), "{raw}");
         }
         for bad in [
             "consistency=linearizable&max_staleness=1",
             "max_staleness=-1",
             "max_staleness=5s",
         ] {
-            assert!(freshness(bad).is_err(), "{bad}");
+            assert!(read_consistency(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn every_byte_can_stand_in_a_value() {
+    fn value_may_contain_any_byte() {
         for byte in 0..=255u8 {
             let raw = format!("prefix=%{byte:02X}");
             assert_eq!(
-                parse(&raw).expect("a query").bytes("prefix"),
+                parse(&raw).expect("valid query").bytes("prefix"),
                 Some(Bytes::copy_from_slice(&[byte]))
             );
         }
     }
 
     #[test]
-    fn a_time_is_known_before_the_rest() {
+    fn admission_timeout_is_read_without_full_parsing() {
         let ms = Duration::from_millis;
         for (raw, expected) in [
             (None, DEFAULT_DEADLINE),
@@ -222,23 +251,23 @@ mod tests {
             (Some("timeout_ms=x"), DEFAULT_DEADLINE),
             (Some("my_timeout_ms=30&timeout_ms"), DEFAULT_DEADLINE),
         ] {
-            assert_eq!(patience(raw), expected, "{raw:?}");
+            assert_eq!(admission_timeout(raw), expected, "{raw:?}");
         }
     }
 
     #[test]
-    fn an_empty_query_is_none() {
-        assert!(Query::parse(None, &KNOWN).is_ok());
+    fn empty_query_is_accepted() {
+        assert!(Query::parse(None, &ALLOWED).is_ok());
         assert!(parse("").is_ok());
         assert!(parse("&").is_ok());
         assert_eq!(
-            parse("prefix=").expect("a query").bytes("prefix"),
+            parse("prefix=").expect("valid query").bytes("prefix"),
             Some(Bytes::new())
         );
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn unknown_or_malformed_parameters_are_rejected() {
         for bad in [
             "nope=1",
             "limit=1&limit=1",
@@ -251,14 +280,14 @@ mod tests {
         ] {
             assert_eq!(
                 parse(bad).map(drop).map_err(|problem| problem.code),
-                Err(Code::InvalidParameter),
+                Err(ProblemCode::InvalidParameter),
                 "{bad}"
             );
         }
     }
 
     #[test]
-    fn values_out_of_bounds_are_refused() {
+    fn out_of_range_values_are_rejected() {
         for bad in [
             "",
             "0",
@@ -274,15 +303,28 @@ mod tests {
         ] {
             let raw = format!("limit={bad}").replace('+', "%2B");
             assert!(
-                parse(&raw).expect("a query").number("limit", 1..=10u64).is_err(),
+                parse(&raw)
+                    .expect("valid query")
+                    .number("limit", 1..=10u64)
+                    .is_err(),
                 "{bad}"
             );
         }
-        assert!(parse("reverse=yes").expect("a query").flag("reverse").is_err());
-        assert!(parse("reverse").expect("a query").flag("reverse").is_err());
+        assert!(
+            parse("reverse=yes")
+                .expect("valid query")
+                .flag("reverse")
+                .is_err()
+        );
+        assert!(
+            parse("reverse")
+                .expect("valid query")
+                .flag("reverse")
+                .is_err()
+        );
         assert!(
             parse("consistency=eventual")
-                .expect("a query")
+                .expect("valid query")
                 .consistency()
                 .is_err()
         );

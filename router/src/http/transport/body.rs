@@ -1,4 +1,5 @@
-//! Bodies: reading a request's within bounds of size, time and memory, and sending a response's.
+//! HTTP bodies: reading request bodies within size, time and memory limits, and the response body
+//! type.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,192 +13,225 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-use super::incoming_body::{Arrived, Upload};
-use crate::auth::quota::Spending;
-use crate::http::memory_budget::{Budget, Reservation};
-use crate::http::problem::{Code, Problem};
+use super::incoming_body::{ChunkResult, IncomingBody};
+use crate::auth::quota::QuotaGuard;
+use crate::http::memory_budget::{BodyBudget, Reservation};
+use crate::http::problem::{Problem, ProblemCode};
 
-/// Bodies up to this size, bytes, are not counted: the bound on connections bounds them.
+/// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
+/// their total.
 pub(crate) const SMALL_BYTES: usize = 16 * 1024;
 
-/// Bounds on reading a request's body.
+/// Limits for reading a request body.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadLimits {
-    /// Most bytes.
+pub(crate) struct BodyReadLimits {
+    /// Maximum size in bytes.
     pub bytes: usize,
-    /// Longest wait for the next byte.
+    /// Maximum wait for the next byte.
     pub idle: Duration,
-    /// Longest time for all of it.
+    /// Maximum time for the whole body.
     pub total: Duration,
 }
 
-/// A request's body, and the room that it takes.
+/// A request body and its memory reservation.
 #[derive(Debug)]
-pub(crate) struct Received {
-    /// The body.
+pub(crate) struct ReceivedBody {
+    /// Contents of the body.
     pub bytes: Bytes,
-    /// Held while the request is served.
-    pub room: Option<Reservation>,
+    /// Held while the request is served. `None` for small bodies.
+    pub reservation: Option<Reservation>,
 }
 
-impl Received {
-    /// An empty body.
-    pub(crate) fn nothing() -> Self {
+impl ReceivedBody {
+    /// Returns an empty body.
+    pub(crate) fn empty() -> Self {
         Self {
             bytes: Bytes::new(),
-            room: None,
+            reservation: None,
         }
     }
 }
 
-/// Reads a request's body. One that is announced as too large, or for which there is no room now, is refused before a byte of it is
-/// read or, under `Expect: 100-continue`, asked for; one of unknown length as soon as it turns out to be. One that ends before its end
-/// is none.
+/// Reads a request body. If the declared length exceeds the size limit or the free memory budget,
+/// the request is rejected before any byte is read or, with `Expect: 100-continue`, requested. A
+/// body of unknown length is rejected as soon as it exceeds either. A truncated body is an error.
 pub(crate) async fn read(
-    body: &mut Upload,
-    limits: ReadLimits,
-    budget: &Budget,
-) -> Result<Received, Problem> {
-    let announced = body
-        .announced
+    body: &mut IncomingBody,
+    limits: BodyReadLimits,
+    budget: &BodyBudget,
+) -> Result<ReceivedBody, Problem> {
+    let declared_len = body
+        .declared_len
         .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    if announced == Some(0) || body.is_over() {
-        return Ok(Received::nothing());
+    if declared_len == Some(0) || body.is_end_stream() {
+        return Ok(ReceivedBody::empty());
     }
-    if announced.is_some_and(|bytes| bytes > limits.bytes) {
+    if declared_len.is_some_and(|bytes| bytes > limits.bytes) {
         return Err(too_large(limits.bytes));
     }
-    if announced.is_some_and(|bytes| bytes > SMALL_BYTES && !budget.has_room_for(bytes)) {
-        return Err(Problem::no_room());
+    if declared_len.is_some_and(|bytes| bytes > SMALL_BYTES && !budget.has_capacity_for(bytes)) {
+        return Err(Problem::memory_exhausted());
     }
-    let mut reading = Reading {
+    let mut buffer = BodyBuffer {
         received: Vec::new(),
-        room: None,
-        most: announced.unwrap_or(limits.bytes),
+        reservation: None,
+        max_len: declared_len.unwrap_or(limits.bytes),
         limits,
         budget,
     };
     let total_deadline = clock::now() + limits.total;
     while let Some(data) = next_data(body, limits.idle, total_deadline).await? {
-        // The usual body is small and comes in one piece, which is taken as it is.
-        if reading.received.is_empty() && body.is_over() && data.len() <= limits.bytes {
-            reading.make_room(data.len())?;
-            return Ok(Received {
+        // Fast path: a typical body is small and arrives in one chunk, which is used without
+        // copying.
+        if buffer.received.is_empty() && body.is_end_stream() && data.len() <= limits.bytes {
+            buffer.reserve(data.len())?;
+            return Ok(ReceivedBody {
                 bytes: data,
-                room: reading.room,
+                reservation: buffer.reservation,
             });
         }
-        reading.append(&data)?;
+        buffer.append(&data)?;
     }
-    if announced.is_some_and(|bytes| bytes != reading.received.len()) {
-        return Err(Problem::new(Code::InvalidBody, "the body broke off"));
+    if declared_len.is_some_and(|bytes| bytes != buffer.received.len()) {
+        return Err(Problem::new(
+            ProblemCode::InvalidBody,
+            "request body is truncated",
+        ));
     }
-    Ok(Received {
-        bytes: reading.received.into(),
-        room: reading.room,
+    Ok(ReceivedBody {
+        bytes: buffer.received.into(),
+        reservation: buffer.reservation,
     })
 }
 
-async fn next_data(body: &mut Upload, idle: Duration, deadline: Instant) -> Result<Option<Bytes>, Problem> {
-    let arrived = match poll_fn(|context| Poll::Ready(body.poll_next(context))).await {
-        Poll::Ready(arrived) => arrived,
+async fn next_data(
+    body: &mut IncomingBody,
+    idle: Duration,
+    deadline: Instant,
+) -> Result<Option<Bytes>, Problem> {
+    let chunk_result = match poll_fn(|context| Poll::Ready(body.poll_next(context))).await {
+        Poll::Ready(chunk_result) => chunk_result,
         Poll::Pending => wait_for_data(body, idle, deadline).await?,
     };
-    arrived.map_err(|error| Problem::new(Code::InvalidBody, format!("the body can't be read: {error}")))
+    chunk_result.map_err(|error| {
+        Problem::new(
+            ProblemCode::InvalidBody,
+            format!("cannot read request body: {error}"),
+        )
+    })
 }
 
-/// Ends at the next poll, which it asks for. Unlike tokio's `yield_now` it does not go by way of the IO driver.
-async fn next_poll() {
-    let mut asked = false;
+/// Yields once and wakes itself. Unlike tokio's `yield_now`, it does not go through the I/O driver.
+async fn yield_once() {
+    let mut yielded = false;
     poll_fn(|context| {
-        if asked {
+        if yielded {
             return Poll::Ready(());
         }
-        asked = true;
+        yielded = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-async fn wait_for_data(body: &mut Upload, idle: Duration, deadline: Instant) -> Result<Arrived, Problem> {
-    // Being asked, the connection hands over what it has read already, which mostly is all there is: no timer for that.
-    next_poll().await;
+async fn wait_for_data(
+    body: &mut IncomingBody,
+    idle: Duration,
+    deadline: Instant,
+) -> Result<ChunkResult, Problem> {
+    // Once polled, the connection hands over what it has already read, which is usually the whole
+    // body. Yielding first avoids a timer in that case.
+    yield_once().await;
     let deadline = deadline.min(clock::now() + idle);
-    let timely = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
-    timely.map_err(|_| Problem::new(Code::RequestTimeout, "the body did not arrive in time"))
+    let result = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
+    result.map_err(|_| {
+        Problem::new(
+            ProblemCode::RequestTimeout,
+            "timed out reading the request body",
+        )
+    })
 }
 
 fn too_large(limit: usize) -> Problem {
-    Problem::new(Code::ValueTooLarge, format!("the body has at most {limit} bytes"))
+    Problem::new(
+        ProblemCode::ValueTooLarge,
+        format!("request body exceeds the limit of {limit} bytes"),
+    )
 }
 
-/// A body of several pieces on its way. Room is taken for what has come, not for what is announced: else a few clients that announce
-/// much and send little would keep all others out.
-struct Reading<'a> {
+/// Buffer for a body that arrives in several chunks. Memory is reserved for the bytes received, not
+/// for the declared length. Otherwise a few clients that declare a lot and send little could
+/// exhaust the budget.
+struct BodyBuffer<'a> {
     received: Vec<u8>,
-    room: Option<Reservation>,
-    /// How much may come.
-    most: usize,
-    limits: ReadLimits,
-    budget: &'a Budget,
+    reservation: Option<Reservation>,
+    /// Upper bound on the body length.
+    max_len: usize,
+    limits: BodyReadLimits,
+    budget: &'a BodyBudget,
 }
 
-impl Reading<'_> {
+impl BodyBuffer<'_> {
     fn append(&mut self, data: &[u8]) -> Result<(), Problem> {
         let len = self.received.len() + data.len();
         if len > self.limits.bytes {
             return Err(too_large(self.limits.bytes));
         }
-        self.make_room(len)?;
-        if let Some(room) = &self.room {
-            // Exactly as much as is counted.
-            self.received.reserve_exact(room.bytes() - self.received.len());
+        self.reserve(len)?;
+        if let Some(reservation) = &self.reservation {
+            // Allocate exactly the reserved amount.
+            self.received
+                .reserve_exact(reservation.bytes() - self.received.len());
         }
         self.received.extend_from_slice(data);
         Ok(())
     }
 
-    /// Sees that the first `len` bytes have their room: twice as much as before, if there is, so that few steps do for a large body.
-    fn make_room(&mut self, len: usize) -> Result<(), Problem> {
-        let held = self.room.as_ref().map_or(0, Reservation::bytes);
-        if len <= SMALL_BYTES.max(held) {
+    /// Ensures that the reservation covers `len` bytes. Doubles it if the budget allows, so that a
+    /// large body needs few steps.
+    fn reserve(&mut self, len: usize) -> Result<(), Problem> {
+        let reserved = self.reservation.as_ref().map_or(0, Reservation::bytes);
+        if len <= SMALL_BYTES.max(reserved) {
             return Ok(());
         }
-        let doubled = (2 * held.max(SMALL_BYTES)).min(self.most).max(len);
-        let has_grown = self.grow(doubled - held) || self.grow(len - held);
-        has_grown.then_some(()).ok_or_else(Problem::no_room)
+        let doubled = (2 * reserved.max(SMALL_BYTES)).min(self.max_len).max(len);
+        let has_grown = self.grow(doubled - reserved) || self.grow(len - reserved);
+        has_grown
+            .then_some(())
+            .ok_or_else(Problem::memory_exhausted)
     }
 
-    /// Takes room for `more` bytes, if there is.
+    /// Reserves `more` additional bytes. Returns false if the budget is exhausted.
     fn grow(&mut self, more: usize) -> bool {
-        match &mut self.room {
-            Some(room) => room.grow(more),
+        match &mut self.reservation {
+            Some(reservation) => reservation.grow(more),
             None => {
-                self.room = self.budget.reserve(more);
-                self.room.is_some()
+                self.reservation = self.budget.reserve(more);
+                self.reservation.is_some()
             }
         }
     }
 }
 
-/// A response's body.
+/// A response body.
 pub(crate) enum Body {
-    /// Nothing.
+    /// No body.
     Empty,
-    /// All of it is there; taken when it is sent.
+    /// A complete body in memory, taken when it is sent.
     Full(Option<Bytes>),
-    /// It is made as it is sent, no faster than the client reads.
-    Stream(BoxStream<'static, Result<Bytes, BrokenOff>>),
+    /// A body produced while it is sent, no faster than the client reads (backpressure).
+    Stream(BoxStream<'static, Result<Bytes, BodyAborted>>),
 }
 
-/// A body ends before its end. So does its connection, or its stream of HTTP/2: nobody takes what has come for all of it.
+/// A streamed body failed before its end. This aborts the connection, or the HTTP/2 stream, so that
+/// the client cannot mistake the partial body for a complete one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the answer broke off")]
-pub(crate) struct BrokenOff;
+#[error("response body aborted")]
+pub(crate) struct BodyAborted;
 
 impl Body {
-    /// A body that is there.
+    /// Creates a complete body.
     pub(crate) fn full(bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         if bytes.is_empty() {
@@ -207,51 +241,57 @@ impl Body {
         }
     }
 
-    /// A body that is there, and the room that it takes until its last byte is written.
-    pub(crate) fn held(bytes: Bytes, room: Reservation) -> Self {
-        Self::full(along_with(bytes, room))
+    /// Creates a complete body that holds `reservation` until its last byte is written.
+    pub(crate) fn with_reservation(bytes: Bytes, reservation: Reservation) -> Self {
+        Self::full(attach_guard(bytes, reservation))
     }
 
-    /// The same, and what is to be kept until the last byte of it is written. A small one is written at once.
-    pub(crate) fn keeping(self, kept: impl Send + Sync + 'static) -> Self {
+    /// Keeps `guard` alive until the last byte of the body is written. A small body is written
+    /// immediately and does not keep it.
+    pub(crate) fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
         match self {
-            Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => Self::full(along_with(bytes, kept)),
-            Self::Stream(pieces) => Self::breakable(pieces.inspect(move |_| {
-                let _ = &kept;
+            Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => {
+                Self::full(attach_guard(bytes, guard))
+            }
+            Self::Stream(chunks) => Self::try_stream(chunks.inspect(move |_| {
+                let _ = &guard;
             })),
             other => other,
         }
     }
 
-    /// The same, paid for by `spending` as it is sent. A request whose answer comes in pieces lasts as long as they do.
-    pub(crate) fn charged_to(self, spending: Spending) -> Self {
+    /// Charges the body to a quota as it is sent. A streamed response counts as an in-flight
+    /// request until the stream ends.
+    pub(crate) fn with_quota(self, quota_guard: QuotaGuard) -> Self {
         match self {
-            Self::Stream(pieces) => {
-                Self::breakable(pieces.inspect_ok(move |piece| spending.bytes(piece.len())))
-            }
-            whole => {
-                spending.bytes(whole.known_len().unwrap_or(0));
-                whole
+            Self::Stream(chunks) => Self::try_stream(
+                chunks.inspect_ok(move |chunk| quota_guard.charge_bytes(chunk.len())),
+            ),
+            complete => {
+                quota_guard.charge_bytes(complete.known_len().unwrap_or(0));
+                complete
             }
         }
     }
 
-    /// A body that comes in pieces, none of them empty.
-    pub(crate) fn stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self::breakable(pieces.map(Ok))
+    /// Creates a streamed body. The chunks must not be empty.
+    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+        Self::try_stream(chunks.map(Ok))
     }
 
-    /// The same, which may break off.
-    pub(crate) fn breakable(pieces: impl Stream<Item = Result<Bytes, BrokenOff>> + Send + 'static) -> Self {
-        Self::Stream(pieces.boxed())
+    /// Creates a streamed body that can fail midway.
+    pub(crate) fn try_stream(
+        chunks: impl Stream<Item = Result<Bytes, BodyAborted>> + Send + 'static,
+    ) -> Self {
+        Self::Stream(chunks.boxed())
     }
 
-    /// Whether it may take a while to write.
+    /// Returns true if the body is streamed or large, so that writing it may take a while.
     pub(crate) fn is_long(&self) -> bool {
         self.known_len().is_none_or(|len| len > SMALL_BYTES)
     }
 
-    /// Its length, if that is known.
+    /// Returns the length, or `None` for a streamed body.
     pub(crate) fn known_len(&self) -> Option<usize> {
         match self {
             Self::Empty => Some(0),
@@ -261,17 +301,20 @@ impl Body {
     }
 }
 
-/// The same bytes, and what goes with them when they are dropped.
-pub(crate) fn along_with(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(Held { bytes, _kept: kept })
+/// Wraps `bytes` so that `guard` is dropped together with them.
+pub(crate) fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(GuardedBytes {
+        bytes,
+        _guard: guard,
+    })
 }
 
-struct Held<T> {
+struct GuardedBytes<T> {
     bytes: Bytes,
-    _kept: T,
+    _guard: T,
 }
 
-impl<T> AsRef<[u8]> for Held<T> {
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -279,16 +322,16 @@ impl<T> AsRef<[u8]> for Held<T> {
 
 impl HttpBody for Body {
     type Data = Bytes;
-    type Error = BrokenOff;
+    type Error = BodyAborted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BrokenOff>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyAborted>>> {
         match &mut *self {
             Self::Empty => Poll::Ready(None),
             Self::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Self::Stream(pieces) => pieces.poll_next_unpin(context).map_ok(Frame::data),
+            Self::Stream(chunks) => chunks.poll_next_unpin(context).map_ok(Frame::data),
         }
     }
 
@@ -307,27 +350,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_in_pieces_takes_what_is_counted() {
-        const MOST: usize = 100_000;
-        let budget = Budget::new(MOST);
-        let mut reading = Reading {
+    fn buffer_capacity_stays_within_the_reservation() {
+        const MAX_LEN: usize = 100_000;
+        let budget = BodyBudget::new(MAX_LEN);
+        let mut buffer = BodyBuffer {
             received: Vec::new(),
-            room: None,
-            most: MOST,
-            limits: ReadLimits {
-                bytes: MOST,
+            reservation: None,
+            max_len: MAX_LEN,
+            limits: BodyReadLimits {
+                bytes: MAX_LEN,
                 idle: Duration::ZERO,
                 total: Duration::ZERO,
             },
             budget: &budget,
         };
-        reading.append(b"tiny").expect("room");
-        assert!(reading.room.is_none() && reading.received.capacity() < 100);
-        while reading.received.len() + 10_000 <= MOST {
-            reading.append(&[b'x'; 10_000]).expect("room");
-            let counted = reading.room.as_ref().map_or(SMALL_BYTES, Reservation::bytes);
-            assert!(reading.received.capacity() <= counted, "{counted}");
+        buffer.append(b"tiny").expect("within the limit");
+        assert!(buffer.reservation.is_none() && buffer.received.capacity() < 100);
+        while buffer.received.len() + 10_000 <= MAX_LEN {
+            buffer.append(&[b'x'; 10_000]).expect("within the limit");
+            let reserved = buffer
+                .reservation
+                .as_ref()
+                .map_or(SMALL_BYTES, Reservation::bytes);
+            assert!(buffer.received.capacity() <= reserved, "{reserved}");
         }
-        assert!(reading.append(&[b'x'; 10_000]).is_err());
+        assert!(buffer.append(&[b'x'; 10_000]).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! Packing listings for clients that ask for it: text shrinks to a fraction. Values are not packed, they may be anything.
+//! Gzip compression of listings for clients that accept it. Listings are text and compress well.
+//! Single values can be anything and are not compressed.
 
 use std::io::Write;
 
@@ -8,61 +9,66 @@ use flate2::write::GzEncoder;
 use http::HeaderMap;
 use http::header::ACCEPT_ENCODING;
 
-/// Pieces from this size on, bytes, are packed beside the connections.
-const LARGE_BYTES: usize = 32 * 1024;
+/// Chunks of at least this many bytes are compressed on a blocking thread.
+const OFFLOAD_MIN_BYTES: usize = 32 * 1024;
 
-/// A body being packed. Each piece comes out whole, so that a stream stays one.
-pub(crate) struct Gzip(GzEncoder<Vec<u8>>);
+/// Compressor for one body. It flushes after each chunk, so that clients can decode a stream
+/// incrementally.
+pub(crate) struct GzipStream(GzEncoder<Vec<u8>>);
 
-impl Gzip {
-    /// Nothing yet.
+impl GzipStream {
+    /// Creates a compressor at the fastest level.
     pub(crate) fn new() -> Self {
         Self(GzEncoder::new(Vec::new(), Compression::fast()))
     }
 
-    /// What a piece comes to; the last one ends the body.
-    fn piece(mut self, bytes: &[u8], is_last: bool) -> (Option<Self>, Bytes) {
-        // Writing to memory does not fail.
+    /// Compresses and flushes one chunk. The last chunk finishes the gzip stream.
+    fn compress_chunk(mut self, bytes: &[u8], is_last: bool) -> (Option<Self>, Bytes) {
+        // Writing to memory cannot fail.
         let _ = self.0.write_all(bytes);
         if is_last {
             return (None, self.0.finish().unwrap_or_default().into());
         }
         let _ = self.0.flush();
-        let packed = std::mem::take(self.0.get_mut());
-        (Some(self), packed.into())
+        let compressed = std::mem::take(self.0.get_mut());
+        (Some(self), compressed.into())
     }
 }
 
-/// Packs a piece, if the body is packed; with what packs the next one.
-pub(crate) async fn pack(gzip: Option<Gzip>, bytes: Bytes, is_last: bool) -> (Option<Gzip>, Bytes) {
+/// Compresses a chunk if `gzip` is set. Returns the compressor for the next chunk and the output.
+pub(crate) async fn compress(
+    gzip: Option<GzipStream>,
+    bytes: Bytes,
+    is_last: bool,
+) -> (Option<GzipStream>, Bytes) {
     let Some(gzip) = gzip else {
         return (None, bytes);
     };
-    if bytes.len() < LARGE_BYTES {
-        return gzip.piece(&bytes, is_last);
+    if bytes.len() < OFFLOAD_MIN_BYTES {
+        return gzip.compress_chunk(&bytes, is_last);
     }
-    let packing = holdfast_common::env::blocking::run(move || gzip.piece(&bytes, is_last));
-    // Packing does not panic; if it did, the cut stream is plainly one.
-    packing.await.unwrap_or_default()
+    let task = holdfast_common::env::blocking::run(move || gzip.compress_chunk(&bytes, is_last));
+    // Compression does not panic. If it did, the client would detect the truncated gzip stream.
+    task.await.unwrap_or_default()
 }
 
-/// Whether the client takes gzip: named, and not with weight 0.
-pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
+/// Returns true if `Accept-Encoding` lists gzip explicitly with a non-zero weight.
+pub(crate) fn is_accepted(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(ACCEPT_ENCODING).into_iter();
     accepted
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .any(|coding| {
             let mut parts = coding.split(';').map(str::trim);
-            let named = parts
-                .next()
-                .is_some_and(|name| name.eq_ignore_ascii_case("gzip") || name.eq_ignore_ascii_case("x-gzip"));
-            named && !parts.any(is_nothing)
+            let is_gzip = parts.next().is_some_and(|name| {
+                name.eq_ignore_ascii_case("gzip") || name.eq_ignore_ascii_case("x-gzip")
+            });
+            is_gzip && !parts.any(is_zero_weight)
         })
 }
 
-/// Whether it is a weight of zero.
-fn is_nothing(parameter: &str) -> bool {
+/// Returns true if `parameter` is `q=0`.
+fn is_zero_weight(parameter: &str) -> bool {
     let weight = parameter
         .strip_prefix("q=")
         .or_else(|| parameter.strip_prefix("Q="));
@@ -79,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_for_those_who_ask() {
-        for (header, wanted) in [
+    fn gzip_is_used_only_when_accepted() {
+        for (header, expected) in [
             ("gzip", true),
             ("br, GZIP;q=0.5", true),
             ("gzip;q=0", false),
@@ -89,35 +95,37 @@ mod tests {
             ("identity", false),
             ("*", false),
         ] {
-            let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(header))]);
-            assert_eq!(is_wanted(&headers), wanted, "{header}");
+            let headers =
+                HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(header))]);
+            assert_eq!(is_accepted(&headers), expected, "{header}");
         }
-        assert!(!is_wanted(&HeaderMap::new()));
+        assert!(!is_accepted(&HeaderMap::new()));
     }
 
     #[tokio::test]
-    async fn every_piece_can_be_read_when_it_has_come() {
-        let pieces = [
+    async fn each_chunk_is_decodable_on_arrival() {
+        let chunks = [
             Bytes::from("one\n"),
             Bytes::from(vec![b'2'; 100_000]),
             Bytes::from("last\n"),
         ];
-        let (mut gzip, mut packed, mut plain) = (Some(Gzip::new()), Vec::new(), Vec::new());
-        for (index, piece) in pieces.iter().enumerate() {
-            let (next, bytes) = pack(gzip, piece.clone(), index == 2).await;
+        let (mut gzip, mut compressed, mut plain) =
+            (Some(GzipStream::new()), Vec::new(), Vec::new());
+        for (index, chunk) in chunks.iter().enumerate() {
+            let (next, bytes) = compress(gzip, chunk.clone(), index == 2).await;
             gzip = next;
-            packed.extend_from_slice(&bytes);
-            plain.extend_from_slice(piece);
-            let mut read = vec![0; plain.len()];
-            GzDecoder::new(&packed[..])
-                .read_exact(&mut read)
-                .expect("whole pieces");
-            assert_eq!(read, plain);
+            compressed.extend_from_slice(&bytes);
+            plain.extend_from_slice(chunk);
+            let mut decompressed = vec![0; plain.len()];
+            GzDecoder::new(&compressed[..])
+                .read_exact(&mut decompressed)
+                .expect("all chunks so far decode");
+            assert_eq!(decompressed, plain);
         }
-        assert!(gzip.is_none() && packed.len() < 1_000);
+        assert!(gzip.is_none() && compressed.len() < 1_000);
         let mut all = Vec::new();
-        GzDecoder::new(&packed[..])
+        GzDecoder::new(&compressed[..])
             .read_to_end(&mut all)
-            .expect("a whole body");
+            .expect("complete gzip body");
     }
 }

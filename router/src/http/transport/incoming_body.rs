@@ -1,4 +1,4 @@
-//! A request's body as it arrives, by either version of HTTP.
+//! Incoming request body, abstracted over HTTP/1 and HTTP/2.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -10,56 +10,58 @@ use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use hyper::body::{Body, Incoming};
 
-/// The next bytes of a body; none at its end; or why it has broken off.
-pub(crate) type Arrived = Result<Option<Bytes>, Box<dyn Error + Send + Sync>>;
+/// The next chunk of a body, `None` at its end, or the error that interrupted it.
+pub(crate) type ChunkResult = Result<Option<Bytes>, Box<dyn Error + Send + Sync>>;
 
-/// See the module.
-pub(crate) struct Upload {
-    /// Its length by the request's headers, bytes.
-    pub announced: Option<u64>,
-    source: Source,
+/// A request body that is still arriving.
+pub(crate) struct IncomingBody {
+    /// Length in bytes according to the request headers.
+    pub declared_len: Option<u64>,
+    source: BodySource,
 }
 
-enum Source {
+enum BodySource {
     Http1(Incoming),
     Http2(RecvStream),
 }
 
-impl Upload {
-    /// The body of a request of HTTP/1, if it has one.
-    pub(crate) fn of_http1(body: Incoming) -> Option<Self> {
+impl IncomingBody {
+    /// Wraps the body of an HTTP/1 request. Returns `None` if it is empty.
+    pub(crate) fn from_http1(body: Incoming) -> Option<Self> {
         (!body.is_end_stream()).then(|| Self {
-            announced: body.size_hint().exact(),
-            source: Source::Http1(body),
+            declared_len: body.size_hint().exact(),
+            source: BodySource::Http1(body),
         })
     }
 
-    /// The same of HTTP/2. `h2` has refused a length that is no number, and holds the stream to one that is.
-    pub(crate) fn of_http2(stream: RecvStream, headers: &HeaderMap) -> Option<Self> {
-        let announced = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+    /// Wraps the body of an HTTP/2 request. Returns `None` if it is empty. `h2` has already
+    /// rejected a non-numeric `Content-Length` and enforces a numeric one.
+    pub(crate) fn from_http2(stream: RecvStream, headers: &HeaderMap) -> Option<Self> {
+        let declared_len = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         (!stream.is_end_stream()).then(|| Self {
-            announced: announced(),
-            source: Source::Http2(stream),
+            declared_len: declared_len(),
+            source: BodySource::Http2(stream),
         })
     }
 
-    /// Whether all of it is known to have been taken.
-    pub(crate) fn is_over(&self) -> bool {
+    /// Returns true if the body is known to be fully consumed.
+    pub(crate) fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Http1(body) => body.is_end_stream(),
-            Source::Http2(stream) => stream.is_end_stream(),
+            BodySource::Http1(body) => body.is_end_stream(),
+            BodySource::Http2(stream) => stream.is_end_stream(),
         }
     }
 
-    /// What has arrived. Trailers mean nothing here, but that it has ended.
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Arrived> {
+    /// Polls for the next chunk. Trailers only mark the end of the body.
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<ChunkResult> {
         let data = match &mut self.source {
-            Source::Http1(body) => {
+            BodySource::Http1(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(context)).transpose()?;
                 frame.and_then(|frame| frame.into_data().ok())
             }
-            // A reset is an error here though it names none, which is how some proxies let go of an upload whose client has gone.
-            Source::Http2(stream) => {
+            // A stream reset is an error even with `NO_ERROR`, which some proxies send to cancel an
+            // upload after their client has disconnected.
+            BodySource::Http2(stream) => {
                 let data = ready!(stream.poll_data(context)).transpose()?;
                 if let Some(data) = &data {
                     stream.flow_control().release_capacity(data.len())?;

@@ -1,5 +1,6 @@
-//! Accepting clients, within bounds, until shutdown: a task a connection, which parses, serves and answers, on the worker that
-//! has the fewest. A client speaks HTTP/1.1, or HTTP/2 from its first byte on ("prior knowledge").
+//! HTTP listener: accepts connections up to a limit until shutdown. Each connection runs as one
+//! task on the worker with the fewest connections. Clients use HTTP/1.1, or HTTP/2 from the first
+//! byte (prior knowledge).
 
 use std::convert::Infallible;
 use std::io;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use holdfast_common::env::clock;
-use holdfast_common::security::tls::listener::{Accepted, Arrival, Listener};
+use holdfast_common::security::tls::listener::{AcceptedConn, IncomingConn, Listener};
 use holdfast_common::security::tls::socket::Socket;
 use http::Request;
 use hyper::body::Incoming;
@@ -20,173 +21,197 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::http2;
-use super::incoming_body::Upload;
-use super::timeout_io::{Activity, Caller, Guarded, Patience};
-use crate::http::{Ended, Front, MAX_HEAD_BYTES};
-use crate::metrics::Rejection;
+use super::incoming_body::IncomingBody;
+use super::timeout_io::{ClientInfo, ConnState, ConnTimeouts, TimeoutSocket};
+use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
+use crate::metrics::RejectionReason;
 
-/// Most bytes that a connection of HTTP/1 buffers in either direction.
+/// Maximum bytes that an HTTP/1 connection buffers in each direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
 
-/// What a client is told that finds every place taken.
-const NO_PLACE: &[u8] =
+/// Response sent when the connection limit is reached.
+const TOO_MANY_CONNECTIONS: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
 
-/// How clients are treated.
+/// Options for client connections.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Manners {
-    /// Most connections at a time; further ones are told to come back.
+pub(crate) struct ConnConfig {
+    /// Maximum number of concurrent connections. Further ones get a 503 with `Retry-After`.
     pub max_connections: usize,
-    /// How long a client is waited for.
-    pub patience: Patience,
-    /// How long requests in flight have to finish after shutdown began.
+    /// Slow-client timeouts.
+    pub timeouts: ConnTimeouts,
+    /// Time that in-flight requests have to finish after shutdown begins.
     pub grace: Duration,
 }
 
-/// Serves clients until `shutdown`, then finishes the requests in flight and returns. Each front is that of a worker, which
-/// serves in the runtime beside it.
+/// Serves clients until `shutdown` is cancelled, then drains the in-flight requests and returns.
+/// `services` has one entry per worker: its runtime and its service.
 pub(crate) async fn serve(
     listener: Listener,
-    fronts: impl IntoIterator<Item = (Handle, Front)>,
-    manners: Manners,
+    services: impl IntoIterator<Item = (Handle, HttpService)>,
+    config: ConnConfig,
     shutdown: CancellationToken,
 ) {
-    let cut = CancellationToken::new();
-    let worker = |(runtime, front)| Worker {
+    let abort = CancellationToken::new();
+    let worker = |(runtime, service)| HttpWorker {
         runtime,
         connections: TaskTracker::new(),
-        shared: Shared {
-            front: Arc::new(front),
-            patience: manners.patience,
+        shared: ListenerShared {
+            service: Arc::new(service),
+            timeouts: config.timeouts,
             shutdown: shutdown.clone(),
-            cut: cut.clone(),
+            abort: abort.clone(),
         },
     };
-    let workers: Vec<Worker> = fronts.into_iter().map(worker).collect();
+    let workers: Vec<HttpWorker> = services.into_iter().map(worker).collect();
     loop {
-        let arrival = tokio::select! {
+        let incoming = tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            arrival = listener.accept() => arrival,
+            incoming = listener.accept() => incoming,
         };
-        match arrival {
-            Ok(arrival) => take(arrival, &workers, manners.max_connections),
-            Err(error) => pause_after(&error).await,
+        match incoming {
+            Ok(incoming) => dispatch_connection(incoming, &workers, config.max_connections),
+            Err(error) => back_off_after_accept_error(&error).await,
         }
     }
     drop(listener);
-    let ended = async || {
+    let drained = async || {
         for worker in &workers {
             worker.connections.close();
             worker.connections.wait().await;
         }
     };
-    if clock::timeout(manners.grace, ended()).await.is_err() {
+    if clock::timeout(config.grace, drained()).await.is_err() {
         tracing::warn!(
-            connections = open(&workers),
-            "cutting connections that did not finish in time"
+            connections = open_connections(&workers),
+            "shutdown grace period expired: closing the remaining connections"
         );
-        cut.cancel();
-        ended().await;
+        abort.cancel();
+        drained().await;
     }
 }
 
-/// Who serves some of the clients.
-struct Worker {
+/// A runtime and the connections it serves.
+struct HttpWorker {
     runtime: Handle,
     connections: TaskTracker,
-    shared: Shared,
+    shared: ListenerShared,
 }
 
-/// Connections at this moment, over all workers.
-fn open(workers: &[Worker]) -> usize {
+/// Returns the number of open connections across all workers.
+fn open_connections(workers: &[HttpWorker]) -> usize {
     workers.iter().map(|worker| worker.connections.len()).sum()
 }
 
-/// Gives a client to the worker with the fewest, or tells it to come back when there are `most` already.
-fn take(arrival: Arrival, workers: &[Worker], most: usize) {
-    let Some(idlest) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
+/// Assigns a connection to the least loaded worker, or rejects it if `max_connections` are already
+/// open.
+fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_connections: usize) {
+    let Some(least_loaded) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
         return;
     };
-    let mut shared = idlest.shared.clone();
-    if open(workers) >= most {
-        shared.front.metrics.rejected(Rejection::Connections);
-        return arrival.dismiss(NO_PLACE);
+    let mut shared = least_loaded.shared.clone();
+    if open_connections(workers) >= max_connections {
+        shared
+            .service
+            .metrics
+            .record_rejection(RejectionReason::Connections);
+        return incoming.reject(TOO_MANY_CONNECTIONS);
     }
-    // A connection looks at these whenever it is woken, which takes their locks. It has its own, so that workers don't wait for each other.
+    // A connection polls these tokens on every wake-up, which takes their locks. Per-connection
+    // child tokens avoid contention between workers.
     shared.shutdown = shared.shutdown.child_token();
-    let cut = shared.cut.child_token();
-    let served = cut.run_until_cancelled_owned(async move {
-        let _open = shared.front.metrics.connected();
-        welcome(arrival, &shared).await;
+    let abort = shared.abort.child_token();
+    let serving = abort.run_until_cancelled_owned(async move {
+        let _connection_gauge = shared.service.metrics.track_connection();
+        accept_connection(incoming, &shared).await;
     });
-    idlest.connections.spawn_on(served, &idlest.runtime);
+    least_loaded
+        .connections
+        .spawn_on(serving, &least_loaded.runtime);
 }
 
-/// What the connections of a listener share.
+/// State shared by the connections of one worker.
 #[derive(Clone)]
-struct Shared {
-    front: Arc<Front>,
-    patience: Patience,
-    /// Has clients leave once they are answered.
+struct ListenerShared {
+    service: Arc<HttpService>,
+    timeouts: ConnTimeouts,
+    /// Closes connections gracefully after their in-flight responses.
     shutdown: CancellationToken,
-    /// Ends connections at once.
-    cut: CancellationToken,
+    /// Closes connections immediately.
+    abort: CancellationToken,
 }
 
-async fn welcome(arrival: Arrival, shared: &Shared) {
-    let arrival = match arrival.adopt() {
-        Ok(arrival) => arrival,
-        Err(error) => return tracing::warn!(%error, "a connection could not be taken over"),
+async fn accept_connection(incoming: IncomingConn, shared: &ListenerShared) {
+    let incoming = match incoming.adopt() {
+        Ok(incoming) => incoming,
+        Err(error) => return tracing::warn!(%error, "cannot move connection to its worker"),
     };
-    let welcomed = shared.shutdown.run_until_cancelled(arrival.welcome()).await;
-    if let Some(Some(Accepted {
+    let accepted = shared
+        .shutdown
+        .run_until_cancelled(incoming.handshake())
+        .await;
+    if let Some(Some(AcceptedConn {
         socket,
         addr,
         identity,
-    })) = welcomed
+    })) = accepted
     {
-        connection(socket, Caller { addr, identity }, shared).await;
+        serve_connection(socket, ClientInfo { addr, identity }, shared).await;
     }
 }
 
-async fn connection(socket: Socket, caller: Caller, shared: &Shared) {
+async fn serve_connection(socket: Socket, client: ClientInfo, shared: &ListenerShared) {
     if let Err(error) = socket.set_nodelay() {
-        return tracing::debug!(%error, "a client left before it was served");
+        return tracing::debug!(%error, "client disconnected before it was served");
     }
-    let activity = Arc::new(Activity::of(caller, shared.shutdown.child_token()));
-    let mut socket = Guarded::new(socket, activity.clone(), shared.patience);
-    // Whoever has sent nothing is waiting for nothing.
-    let Some(begun) = shared.shutdown.run_until_cancelled(socket.speaks_http2()).await else {
+    let conn_state = Arc::new(ConnState::new(client, shared.shutdown.child_token()));
+    let mut socket = TimeoutSocket::new(socket, conn_state.clone(), shared.timeouts);
+    // A client that has sent nothing awaits no response, so shutdown does not wait for it.
+    let Some(is_http2) = shared
+        .shutdown
+        .run_until_cancelled(socket.detect_http2())
+        .await
+    else {
         return;
     };
-    let ended = match begun {
+    let result = match is_http2 {
         Ok(true) => {
-            let connection = http2::Connection {
-                front: &shared.front,
-                activity: &activity,
-                patience: shared.patience.idle,
+            let connection = http2::Http2Connection {
+                service: &shared.service,
+                conn_state: &conn_state,
+                write_timeout: shared.timeouts.idle,
             };
-            // A place of its own, so that connections of HTTP/1 need not carry it.
+            // Boxed to keep the future of HTTP/1 connections small.
             Box::pin(connection.serve(socket)).await
         }
-        Ok(false) => http1(socket, &activity, shared).await.map_err(Ended::from),
-        Err(error) => return tracing::debug!(%error, "a client sent no request"),
+        Ok(false) => serve_http1(socket, &conn_state, shared)
+            .await
+            .map_err(ConnError::from),
+        Err(error) => return tracing::debug!(%error, "client sent no request"),
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a client's connection ended early");
+    if let Err(error) = result {
+        tracing::debug!(%error, "client connection ended early");
     }
 }
 
-async fn http1(socket: Guarded, activity: &Arc<Activity>, shared: &Shared) -> hyper::Result<()> {
+async fn serve_http1(
+    socket: TimeoutSocket,
+    conn_state: &Arc<ConnState>,
+    shared: &ListenerShared,
+) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| {
         let (head, body) = request.into_parts();
-        let served = shared
-            .front
-            .serve(head, Upload::of_http1(body), activity, clock::now());
-        served.map(Ok::<_, Infallible>)
+        let serving = shared.service.serve(
+            head,
+            IncomingBody::from_http1(body),
+            conn_state,
+            clock::now(),
+        );
+        serving.map(Ok::<_, Infallible>)
     });
-    // No `pipeline_flush`: with it hyper never writes an answer to headers that it refuses (hyper 1.12).
+    // Do not enable `pipeline_flush`: with it, hyper 1.12 never writes the response to headers that
+    // it rejects.
     let connection = http1::Builder::new()
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)
@@ -195,7 +220,7 @@ async fn http1(socket: Guarded, activity: &Arc<Activity>, shared: &Shared) -> hy
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         biased;
-        ended = connection.as_mut() => ended,
+        result = connection.as_mut() => result,
         () = shared.shutdown.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
@@ -203,10 +228,10 @@ async fn http1(socket: Guarded, activity: &Arc<Activity>, shared: &Shared) -> hy
     }
 }
 
-/// Most errors of `accept` concern the one connection that failed. Running out of descriptors does not pass by itself, and
-/// accepting again at once would spin.
-async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "a connection could not be accepted");
+/// Logs an `accept` error and backs off unless it concerns only the one connection. Running out of
+/// file descriptors persists, so retrying immediately would spin.
+async fn back_off_after_accept_error(error: &io::Error) {
+    tracing::warn!(%error, "cannot accept connection");
     if !matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset

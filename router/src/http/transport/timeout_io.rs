@@ -1,7 +1,11 @@
-//! A client's socket, watched: a client that is silent, drips its request or does not read its answer is disconnected, and
-//! one whose request was refused half-sent still gets to read why.
+//! Client socket with slow-client (slowloris) timeouts and lingering close.
 //!
-//! One timer a connection, re-armed only when it fires: a request costs two looks at the clock and no timer work.
+//! A client that is idle, sends its headers too slowly or does not read its response is
+//! disconnected. A client whose request is rejected before it is fully sent can still read the
+//! error.
+//!
+//! Each connection has one timer, re-armed only when it fires, so a request costs two clock reads
+//! and no timer operations.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,225 +18,244 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::security::tls::Identity;
+use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::security::tls::socket::Socket;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::conn_quota::Seat;
+use crate::auth::conn_quota::ConnOwner;
 
-/// How long a client is waited for.
+/// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// Longest time without a byte in either direction. Longer than any request may take.
+pub(crate) struct ConnTimeouts {
+    /// Maximum time without a byte in either direction. Longer than the maximum request deadline.
     pub idle: Duration,
-    /// Longest time from the first byte of a request to the end of its headers; noticed within twice that.
+    /// Maximum time from the first byte of a request to the end of its headers. A violation is
+    /// detected within twice this time.
     pub headers: Duration,
-    /// Longest time that what a refused client still sends is read and thrown away.
+    /// Maximum time spent reading and discarding data from a rejected client.
     pub linger: Duration,
 }
 
-/// How the preface of HTTP/2 begins, and no request of HTTP/1: no method begins so.
+/// Start of the HTTP/2 connection preface. No HTTP/1 method starts with these bytes.
 const PREFACE_START: &[u8; 4] = b"PRI ";
 
-/// A ping of HTTP/2, and its answer.
+/// Size of an HTTP/2 PING frame or its acknowledgement.
 const PING_BYTES: usize = 17;
 
-/// Most bytes of a refused request that are thrown away before the connection is cut.
+/// Maximum bytes of a rejected request that are discarded before the connection is closed.
 const LINGER_BYTES: usize = 64 << 20;
 
-/// Who is at the other end of a connection.
+/// The client at the other end of a connection.
 #[derive(Debug)]
-pub(crate) struct Caller {
-    /// Where.
+pub(crate) struct ClientInfo {
+    /// Remote address.
     pub addr: SocketAddr,
-    /// Who, if a certificate was shown.
-    pub identity: Option<Identity>,
+    /// Identity from the client certificate, if one was presented.
+    pub identity: Option<CertIdentity>,
 }
 
-/// What the watch needs to know of the requests on its connection, and they of it.
+/// State shared between a connection's socket and its requests.
 #[derive(Debug)]
-pub(crate) struct Activity {
-    caller: Caller,
-    seat: Seat,
-    /// Requests whose headers have come.
-    begun: AtomicU64,
-    /// Requests that were answered: a short answer counts when it is there, a long one when it is written.
-    answered: AtomicU64,
-    /// Some request was answered before all of it was read.
-    cut_short: AtomicBool,
-    /// The client is to leave. The connection's own: to wait for a token takes its lock, which workers should not share.
-    leave: CancellationToken,
+pub(crate) struct ConnState {
+    client: ClientInfo,
+    owner: ConnOwner,
+    /// Number of requests whose headers have arrived.
+    started: AtomicU64,
+    /// Number of completed requests. A short response counts when it is built, a long one when it
+    /// has been written.
+    completed: AtomicU64,
+    /// True if a response was sent before its request had been read completely.
+    has_unread_body: AtomicBool,
+    /// Cancelled to close the connection gracefully. Each connection has its own token, because
+    /// waiting on a token takes its lock, which workers should not share.
+    close_token: CancellationToken,
 }
 
-impl Activity {
-    /// A connection without requests yet, whose client is to leave once `leave` is cancelled.
-    pub(crate) fn of(caller: Caller, leave: CancellationToken) -> Self {
+impl ConnState {
+    /// Creates the state of a new connection, which closes gracefully once `close_token` is
+    /// cancelled.
+    pub(crate) fn new(client: ClientInfo, close_token: CancellationToken) -> Self {
         Self {
-            caller,
-            seat: Seat::default(),
-            begun: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
-            cut_short: AtomicBool::new(false),
-            leave,
+            client,
+            owner: ConnOwner::default(),
+            started: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
+            has_unread_body: AtomicBool::new(false),
+            close_token,
         }
     }
 
-    /// Who is at the other end.
-    pub(crate) fn caller(&self) -> &Caller {
-        &self.caller
+    /// Returns the client's address and identity.
+    pub(crate) fn client(&self) -> &ClientInfo {
+        &self.client
     }
 
-    /// Whom the connection counts for.
-    pub(crate) fn seat(&self) -> &Seat {
-        &self.seat
+    /// Returns the credential to which the connection is charged.
+    pub(crate) fn owner(&self) -> &ConnOwner {
+        &self.owner
     }
 
-    /// The headers of a request have come.
-    pub(crate) fn begin(self: &Arc<Self>) -> Answering {
-        self.begun.fetch_add(1, Ordering::Relaxed);
-        Answering(self.clone())
+    /// Records that the headers of a request have arrived.
+    pub(crate) fn begin_request(self: &Arc<Self>) -> ResponseGuard {
+        self.started.fetch_add(1, Ordering::Relaxed);
+        ResponseGuard(self.clone())
     }
 
-    /// A request is answered of which not all was read.
-    pub(crate) fn cut_short(&self) {
-        self.cut_short.store(true, Ordering::Relaxed);
+    /// Records that a response is sent although its request was not read completely.
+    pub(crate) fn mark_unread_body(&self) {
+        self.has_unread_body.store(true, Ordering::Relaxed);
     }
 
-    /// Has the client leave once its requests are answered. Of HTTP/1 the answer tells it to.
-    pub(crate) fn dismiss(&self) {
-        self.leave.cancel();
+    /// Closes the connection once its in-flight requests have completed. In HTTP/1, the response's
+    /// `Connection: close` header does this.
+    pub(crate) fn request_close(&self) {
+        self.close_token.cancel();
     }
 
-    /// Ends when the client is to leave.
-    pub(crate) async fn dismissed(&self) {
-        self.leave.cancelled().await;
+    /// Resolves when the connection should close.
+    pub(crate) async fn close_requested(&self) {
+        self.close_token.cancelled().await;
     }
 }
 
-/// A request that is served, or whose answer is being written; dropped, it was answered or let go of.
-pub(crate) struct Answering(Arc<Activity>);
+/// Held while a request is served and its response written. Dropping it marks the request as
+/// completed or cancelled.
+pub(crate) struct ResponseGuard(Arc<ConnState>);
 
-impl Drop for Answering {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.0.answered.fetch_add(1, Ordering::Relaxed);
+        self.0.completed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// See the module.
-pub(crate) struct Guarded {
+/// A client socket that enforces [`ConnTimeouts`] and lingers on close.
+pub(crate) struct TimeoutSocket {
     socket: Socket,
-    activity: Arc<Activity>,
-    patience: Patience,
-    alarm: Pin<Box<Sleep>>,
+    conn_state: Arc<ConnState>,
+    timeouts: ConnTimeouts,
+    timer: Pin<Box<Sleep>>,
     last_progress: Instant,
-    /// Since when the client has taken nothing of what is to be written.
-    unread_since: Option<Instant>,
-    /// When the first byte of a request came whose headers have not, and how many requests had begun before it.
-    head_since: Option<(Instant, u64)>,
-    /// First bytes that were read to tell the protocol, and are to be read again.
+    /// Time since which writes have been blocked because the client is not reading.
+    write_blocked_since: Option<Instant>,
+    /// For a request with incomplete headers: the arrival time of its first byte, and the number of
+    /// requests started before it.
+    partial_head: Option<(Instant, u64)>,
+    /// Bytes consumed by protocol detection, which the next read returns again.
     replay: Bytes,
-    /// Of a connection with requests side by side: how many had begun when it last made progress.
+    /// HTTP/2 only: the number of requests started when the connection last made progress.
     http2: Option<u64>,
-    lingering: Option<Lingering>,
+    lingering: Option<LingerState>,
 }
 
-struct Lingering {
+struct LingerState {
     until: Pin<Box<Sleep>>,
     bytes_left: usize,
 }
 
-impl Guarded {
-    /// Watches a fresh socket.
-    pub(crate) fn new(socket: Socket, activity: Arc<Activity>, patience: Patience) -> Self {
+impl TimeoutSocket {
+    /// Wraps a newly accepted socket.
+    pub(crate) fn new(socket: Socket, conn_state: Arc<ConnState>, timeouts: ConnTimeouts) -> Self {
         let now = clock::now();
         Self {
             socket,
-            activity,
-            patience,
-            alarm: Box::pin(clock::sleep(patience.headers)),
+            conn_state,
+            timeouts,
+            timer: Box::pin(clock::sleep(timeouts.headers)),
             last_progress: now,
-            unread_since: None,
-            // A fresh connection owes its first request.
-            head_since: Some((now, 0)),
+            write_blocked_since: None,
+            // The header timeout for the first request starts now.
+            partial_head: Some((now, 0)),
             replay: Bytes::new(),
             http2: None,
             lingering: None,
         }
     }
 
-    /// Whether the client of this fresh connection speaks HTTP/2 without having asked: as soon as its first bytes tell.
+    /// Returns true if a new connection starts with the HTTP/2 preface (prior knowledge). Reads
+    /// only as many bytes as needed to decide.
     ///
     /// # Errors
     /// The client sent nothing in time, or the socket failed.
-    pub(crate) async fn speaks_http2(&mut self) -> io::Result<bool> {
-        let mut seen = [0; PREFACE_START.len()];
+    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
+        let mut prefix = [0; PREFACE_START.len()];
         let mut len = 0;
-        while len < seen.len() && seen[..len] == PREFACE_START[..len] {
-            match self.read(&mut seen[len..]).await? {
+        while len < prefix.len() && prefix[..len] == PREFACE_START[..len] {
+            match self.read(&mut prefix[len..]).await? {
                 0 => break,
                 more => len += more,
             }
         }
-        self.replay = Bytes::copy_from_slice(&seen[..len]);
-        let http2 = seen[..len] == *PREFACE_START;
+        self.replay = Bytes::copy_from_slice(&prefix[..len]);
+        let http2 = prefix[..len] == *PREFACE_START;
         self.http2 = http2.then_some(0);
         Ok(http2)
     }
 
-    fn progressed(&mut self, read: bool, bytes: usize) {
-        let begun = self.activity.begun.load(Ordering::Relaxed);
-        let between_requests = begun == self.activity.answered.load(Ordering::Relaxed);
+    fn record_progress(&mut self, is_read: bool, bytes: usize) {
+        let started = self.conn_state.started.load(Ordering::Relaxed);
+        let between_requests = started == self.conn_state.completed.load(Ordering::Relaxed);
         if let Some(before) = self.http2 {
-            // Frames that belong to no request keep nothing alive, nor do pings while an answer waits to be read.
-            if begun != before || (!between_requests && bytes > PING_BYTES) {
-                (self.http2, self.head_since) = (Some(begun), None);
+            // Frames outside any request do not count as progress, nor do pings while a response
+            // waits to be read.
+            if started != before || (!between_requests && bytes > PING_BYTES) {
+                (self.http2, self.partial_head) = (Some(started), None);
                 self.last_progress = clock::now();
             }
             return;
         }
         self.last_progress = clock::now();
-        match self.head_since {
-            Some((_, before)) if before == begun && read => {}
-            // What comes behind a request waits until the last of its answer is written.
-            Some((_, before)) if before == begun => self.head_since = Some((self.last_progress, begun)),
-            _ => self.head_since = (read && between_requests).then_some((self.last_progress, begun)),
+        match self.partial_head {
+            Some((_, before)) if before == started && is_read => {}
+            // A pipelined request waits until the previous response is fully written, so writing
+            // restarts its header timeout.
+            Some((_, before)) if before == started => {
+                self.partial_head = Some((self.last_progress, started))
+            }
+            _ => {
+                self.partial_head =
+                    (is_read && between_requests).then_some((self.last_progress, started))
+            }
         }
     }
 
-    /// Whether part of a request's headers has come and the rest has not.
-    fn is_within_head(&self) -> bool {
-        self.head_since
-            .is_some_and(|(_, before)| before == self.activity.begun.load(Ordering::Relaxed))
+    /// Returns true if only part of a request's headers has arrived.
+    fn has_partial_head(&self) -> bool {
+        self.partial_head
+            .is_some_and(|(_, before)| before == self.conn_state.started.load(Ordering::Relaxed))
     }
 
-    /// Called when the socket makes the connection wait: fails it once that was too long.
-    fn watch(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        while self.alarm.as_mut().poll(context).is_ready() {
+    /// Called when the socket returns `Pending`. Fails with `TimedOut` once a timeout has expired.
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while self.timer.as_mut().poll(context).is_ready() {
             let now = clock::now();
-            let begun = self.activity.begun.load(Ordering::Relaxed);
-            let head = self.head_since.filter(|(_, before)| *before == begun);
-            // Who goes on asking and takes no answer is no better than who is silent.
+            let started = self.conn_state.started.load(Ordering::Relaxed);
+            let head = self.partial_head.filter(|(_, before)| *before == started);
+            // A client that keeps sending requests but reads no responses counts as idle.
             let idle_since = self
-                .unread_since
+                .write_blocked_since
                 .map_or(self.last_progress, |since| since.min(self.last_progress));
-            let idle_end = idle_since + self.patience.idle;
-            let end = head.map_or(idle_end, |(since, _)| idle_end.min(since + self.patience.headers));
-            if end <= now {
+            let idle_deadline = idle_since + self.timeouts.idle;
+            let deadline = head.map_or(idle_deadline, |(since, _)| {
+                idle_deadline.min(since + self.timeouts.headers)
+            });
+            if deadline <= now {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            self.alarm.as_mut().reset(end.min(now + self.patience.headers));
+            self.timer
+                .as_mut()
+                .reset(deadline.min(now + self.timeouts.headers));
         }
         Ok(())
     }
 
-    /// Reads and throws away until the client is done, or it has been long enough. A socket closed with unread bytes is
-    /// reset, and the reset would overtake the answer on its way to the client.
+    /// Reads and discards input until the client closes or a linger limit is reached. Closing a
+    /// socket with unread bytes sends a TCP reset, which could overtake the response.
     fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let patience = self.patience.linger;
-        let lingering = self.lingering.get_or_insert_with(|| Lingering {
-            until: Box::pin(clock::sleep(patience)),
+        let linger_timeout = self.timeouts.linger;
+        let lingering = self.lingering.get_or_insert_with(|| LingerState {
+            until: Box::pin(clock::sleep(linger_timeout)),
             bytes_left: LINGER_BYTES,
         });
         let mut scratch = [0; 16 * 1024];
@@ -240,7 +263,8 @@ impl Guarded {
             let mut buffer = ReadBuf::new(&mut scratch);
             match ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer)) {
                 Ok(()) if !buffer.filled().is_empty() => {
-                    lingering.bytes_left = lingering.bytes_left.saturating_sub(buffer.filled().len());
+                    lingering.bytes_left =
+                        lingering.bytes_left.saturating_sub(buffer.filled().len());
                 }
                 _ => break,
             }
@@ -249,7 +273,7 @@ impl Guarded {
     }
 }
 
-impl AsyncRead for Guarded {
+impl AsyncRead for TimeoutSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -262,13 +286,13 @@ impl AsyncRead for Guarded {
         }
         let before = buffer.filled().len();
         match Pin::new(&mut self.socket).poll_read(context, buffer) {
-            Poll::Ready(done) => {
+            Poll::Ready(result) => {
                 if buffer.filled().len() > before {
-                    self.progressed(true, buffer.filled().len() - before);
+                    self.record_progress(true, buffer.filled().len() - before);
                 }
-                Poll::Ready(done)
+                Poll::Ready(result)
             }
-            Poll::Pending => match self.watch(context) {
+            Poll::Pending => match self.poll_timeouts(context) {
                 Ok(()) => Poll::Pending,
                 Err(error) => Poll::Ready(Err(error)),
             },
@@ -276,21 +300,21 @@ impl AsyncRead for Guarded {
     }
 }
 
-impl Guarded {
-    fn wrote(
+impl TimeoutSocket {
+    fn after_write(
         &mut self,
         context: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         match written {
-            Poll::Ready(done) => {
-                self.unread_since = None;
-                self.progressed(false, *done.as_ref().unwrap_or(&0));
-                Poll::Ready(done)
+            Poll::Ready(result) => {
+                self.write_blocked_since = None;
+                self.record_progress(false, *result.as_ref().unwrap_or(&0));
+                Poll::Ready(result)
             }
             Poll::Pending => {
-                self.unread_since.get_or_insert_with(clock::now);
-                match self.watch(context) {
+                self.write_blocked_since.get_or_insert_with(clock::now);
+                match self.poll_timeouts(context) {
                     Ok(()) => Poll::Pending,
                     Err(error) => Poll::Ready(Err(error)),
                 }
@@ -299,14 +323,14 @@ impl Guarded {
     }
 }
 
-impl AsyncWrite for Guarded {
+impl AsyncWrite for TimeoutSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.wrote(context, written)
+        self.after_write(context, written)
     }
 
     fn poll_write_vectored(
@@ -315,7 +339,7 @@ impl AsyncWrite for Guarded {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, slices);
-        self.wrote(context, written)
+        self.after_write(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -324,8 +348,8 @@ impl AsyncWrite for Guarded {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.socket).poll_flush(context) {
-            Poll::Ready(done) => Poll::Ready(done),
-            Poll::Pending => match self.watch(context) {
+            Poll::Ready(result) => Poll::Ready(result),
+            Poll::Pending => match self.poll_timeouts(context) {
                 Ok(()) => Poll::Pending,
                 Err(error) => Poll::Ready(Err(error)),
             },
@@ -334,7 +358,7 @@ impl AsyncWrite for Guarded {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.socket).poll_shutdown(context))?;
-        if self.activity.cut_short.load(Ordering::Relaxed) || self.is_within_head() {
+        if self.conn_state.has_unread_body.load(Ordering::Relaxed) || self.has_partial_head() {
             ready!(self.poll_linger(context));
         }
         Poll::Ready(Ok(()))

@@ -1,5 +1,6 @@
-//! `POST /v1/batch`: several operations, each with its own outcome. They go out side by side, those of one key in their
-//! order; stores gather what arrives together into few log entries.
+//! `POST /v1/batch`: independent operations, each with its own result. Operations on different keys
+//! run concurrently, and those on the same key run in order. Stores batch writes that arrive
+//! together into few log entries.
 
 use std::collections::HashMap;
 
@@ -7,8 +8,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Consistency, Mutation, Once, Record, WriteOutcome};
-use holdfast_common::security::acl::Action;
+use holdfast_common::proto::kv::{Consistency, IdempotencyKey, Mutation, Record, WriteOutcome};
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
@@ -17,24 +18,24 @@ use http::{Method, Response};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::operations::{self, Checked, Operation};
-use crate::dispatch::sender::Sender;
-use crate::http::Exchange;
+use super::operations::{self, Operation, ValidatedOp};
+use crate::dispatch::sender::RequestSender;
+use crate::http::RequestContext;
 use crate::http::codec::idempotency;
 use crate::http::codec::query::Query;
 use crate::http::memory_budget::Reservation;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
-use crate::kv::point::{Get, Write};
-use crate::metrics::Op;
+use crate::kv::point::{GetOp, WriteOp};
+use crate::metrics::RequestOp;
 
-/// Operations of a batch that are under way at a time.
+/// Maximum number of in-flight operations per batch.
 const CONCURRENCY: usize = 64;
 
-/// Most bytes of values in one answer.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+/// Maximum bytes of values in one response.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// The body.
+/// A batch of independent operations.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchRequest {
@@ -43,247 +44,277 @@ pub(crate) struct BatchRequest {
 }
 
 impl BatchRequest {
+    /// Validates all operations.
+    ///
     /// # Errors
-    /// One of the operations is none.
-    pub(crate) fn check(self) -> Result<Vec<Checked>, Problem> {
-        let checked = self.ops.into_iter().enumerate().map(|(index, op)| {
-            op.check()
-                .map_err(|problem| operations::at("ops", index, problem))
+    /// An operation is invalid.
+    pub(crate) fn validate(self) -> Result<Vec<ValidatedOp>, Problem> {
+        let validated = self.ops.into_iter().enumerate().map(|(index, op)| {
+            op.validate()
+                .map_err(|problem| operations::at_index("ops", index, problem))
         });
-        checked.collect()
+        validated.collect()
     }
 }
 
-/// What became of an operation.
-enum Outcome {
+/// Result of one operation.
+enum BatchOpResult {
     Read(Record),
     Written(u16, Option<Revision>),
     Failed(Problem),
 }
 
-/// Answers a batch.
-pub(crate) async fn answer(exchange: &mut Exchange<'_>) -> Result<Response<Body>, Problem> {
-    if exchange.head.method != Method::POST {
+/// Handles a batch request.
+pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    if ctx.head.method != Method::POST {
         return Err(Problem::method_not_allowed("POST"));
     }
-    let timeout = Query::parse(exchange.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let once = exchange.once()?;
-    let (request, _room): (BatchRequest, _) = operations::body(exchange, Op::Batch).await?;
-    let checked = request.check()?;
-    let mut run = Run {
-        sender: &exchange.front.sender,
-        once,
+    let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
+    let idempotency_key = ctx.idempotency_key()?;
+    let (request, _reservation): (BatchRequest, _) =
+        operations::read_json_body(ctx, RequestOp::Batch).await?;
+    let validated = request.validate()?;
+    let mut executor = BatchExecutor {
+        sender: &ctx.service.sender,
+        idempotency_key,
         deadline: clock::now() + timeout,
-        outcomes: (0..checked.len()).map(|_| None).collect(),
-        room: exchange.front.budget.reserve(0).ok_or_else(Problem::no_room)?,
+        outcomes: (0..validated.len()).map(|_| None).collect(),
+        reservation: ctx
+            .service
+            .budget
+            .reserve(0)
+            .ok_or_else(Problem::memory_exhausted)?,
     };
-    let permitted = run.permitted(exchange, checked);
-    run.all(permitted).await;
-    let Run {
-        outcomes, mut room, ..
-    } = run;
+    let permitted = executor.authorize(ctx, validated);
+    executor.execute_all(permitted).await;
+    let BatchExecutor {
+        outcomes,
+        mut reservation,
+        ..
+    } = executor;
     let mut out = Vec::with_capacity(64 * outcomes.len());
     out.extend_from_slice(b"{\"results\":[");
     for (index, outcome) in outcomes.into_iter().flatten().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        write(&mut out, &outcome, exchange);
+        write_result(&mut out, &outcome, ctx);
     }
     out.extend_from_slice(b"]}\n");
-    // It is there, and its client has to be told what was done, whether there is room or not.
-    let _ = room.grow(out.len().saturating_sub(room.bytes()));
-    let mut response = Response::new(Body::held(out.into(), room));
+    // The response is already built and the client must learn what was applied, so send it even if
+    // it exceeds the memory budget.
+    let _ = reservation.grow(out.len().saturating_sub(reservation.bytes()));
+    let mut response = Response::new(Body::with_reservation(out.into(), reservation));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }
 
-/// A batch under way.
-struct Run<'a> {
-    sender: &'a Sender,
-    once: Option<Once>,
+/// State of a running batch.
+struct BatchExecutor<'a> {
+    sender: &'a RequestSender,
+    idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
-    /// One for each operation.
-    outcomes: Vec<Option<Outcome>>,
-    /// What the values read take.
-    room: Reservation,
+    /// One entry per operation, in request order.
+    outcomes: Vec<Option<BatchOpResult>>,
+    /// Memory reserved for the values read.
+    reservation: Reservation,
 }
 
-impl Run<'_> {
-    /// The operations that the request may make, each with its place; the others have their outcome now.
-    fn permitted(&mut self, exchange: &Exchange<'_>, operations: Vec<Checked>) -> Vec<(usize, Checked)> {
+impl BatchExecutor<'_> {
+    /// Returns the authorized operations with their indexes, and records an error for each of the
+    /// others.
+    fn authorize(
+        &mut self,
+        ctx: &RequestContext<'_>,
+        operations: Vec<ValidatedOp>,
+    ) -> Vec<(usize, ValidatedOp)> {
         let mut permitted = Vec::with_capacity(operations.len());
         for (index, operation) in operations.into_iter().enumerate() {
             let action = match &operation {
-                Checked::Get(_) => Action::Read,
-                Checked::Put { .. } | Checked::Delete { .. } => Action::Write,
+                ValidatedOp::Get(_) => AccessAction::Read,
+                ValidatedOp::Put { .. } | ValidatedOp::Delete { .. } => AccessAction::Write,
             };
-            match exchange.permit_key(action, operation.key().as_bytes()) {
+            match ctx.authorize_key(action, operation.key().as_bytes()) {
                 Ok(()) => permitted.push((index, operation)),
-                Err(problem) => self.outcomes[index] = Some(Outcome::Failed(problem)),
+                Err(problem) => self.outcomes[index] = Some(BatchOpResult::Failed(problem)),
             }
         }
         permitted
     }
 
-    async fn all(&mut self, operations: Vec<(usize, Checked)>) {
-        let mut waiting = by_key(operations).into_iter();
-        let mut under_way = FuturesUnordered::new();
-        let (sender, once, deadline) = (self.sender, self.once.clone(), self.deadline);
-        let next = |mut line: Line| {
-            let once = once.clone();
+    async fn execute_all(&mut self, operations: Vec<(usize, ValidatedOp)>) {
+        let mut waiting = group_by_key(operations).into_iter();
+        let mut in_flight = FuturesUnordered::new();
+        let (sender, idempotency_key, deadline) =
+            (self.sender, self.idempotency_key.clone(), self.deadline);
+        let next = |mut queue: KeyQueue| {
+            let idempotency_key = idempotency_key.clone();
             async move {
-                let Some((index, operation)) = line.left.next() else {
-                    return (line, None);
+                let Some((index, operation)) = queue.remaining.next() else {
+                    return (queue, None);
                 };
-                let writes = !matches!(operation, Checked::Get(_));
-                if writes && line.is_held {
-                    return (line, Some((index, held())));
+                let is_write = !matches!(operation, ValidatedOp::Get(_));
+                if is_write && queue.is_blocked {
+                    return (queue, Some((index, blocked_result())));
                 }
-                let once = once.map(|once| idempotency::of_operation(&once, index));
-                let outcome = carry_out(sender, operation, once, deadline).await;
-                line.is_held |= writes && outcome.may_change();
-                (line, Some((index, outcome)))
+                let idempotency_key = idempotency_key
+                    .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
+                let outcome = execute_op(sender, operation, idempotency_key, deadline).await;
+                queue.is_blocked |= is_write && outcome.may_change_on_retry();
+                (queue, Some((index, outcome)))
             }
         };
-        for line in waiting.by_ref().take(CONCURRENCY) {
-            under_way.push(next(line));
+        for queue in waiting.by_ref().take(CONCURRENCY) {
+            in_flight.push(next(queue));
         }
-        while let Some((line, outcome)) = under_way.next().await {
+        while let Some((queue, outcome)) = in_flight.next().await {
             match outcome {
                 Some((index, outcome)) => {
-                    self.outcomes[index] = Some(self.fit(outcome));
-                    under_way.push(next(line));
+                    self.outcomes[index] = Some(self.reserve_result(outcome));
+                    in_flight.push(next(queue));
                 }
-                None => under_way.extend(waiting.next().map(&next)),
+                None => in_flight.extend(waiting.next().map(&next)),
             }
         }
     }
 
-    /// What is read is told as long as the answer has room for it.
-    fn fit(&mut self, outcome: Outcome) -> Outcome {
-        let Outcome::Read(record) = &outcome else {
+    /// Reserves memory for a read result, or replaces it with an error if it exceeds the response
+    /// size limit or the memory budget.
+    fn reserve_result(&mut self, outcome: BatchOpResult) -> BatchOpResult {
+        let BatchOpResult::Read(record) = &outcome else {
             return outcome;
         };
         let bytes = record.value.len();
-        if self.room.bytes() + bytes > MAX_ANSWER_BYTES {
-            return Outcome::Failed(Problem::new(
-                Code::AnswerTooLarge,
-                "the values of the batch are more than one answer holds: read this one by itself",
+        if self.reservation.bytes() + bytes > MAX_RESPONSE_BYTES {
+            return BatchOpResult::Failed(Problem::new(
+                ProblemCode::ResponseTooLarge,
+                "batch response exceeds the size limit: read this key in a separate request",
             ));
         }
-        if !self.room.grow(bytes) {
-            return Outcome::Failed(Problem::no_room());
+        if !self.reservation.grow(bytes) {
+            return BatchOpResult::Failed(Problem::memory_exhausted());
         }
         outcome
     }
 }
 
-/// The operations of one key, in their order.
-struct Line {
-    /// Each with its place in the batch.
-    left: std::vec::IntoIter<(usize, Checked)>,
-    /// A write was not carried out, and would be if the batch were repeated: those behind it wait for that, or it would come after them.
-    is_held: bool,
+/// The operations on one key, in request order.
+struct KeyQueue {
+    /// Operations not yet executed, each with its index in the batch.
+    remaining: std::vec::IntoIter<(usize, ValidatedOp)>,
+    /// True if a write failed but could be applied by a retry of the batch. Later writes to the key
+    /// must not run, or the retry would apply it after them.
+    is_blocked: bool,
 }
 
-/// The outcome of a write behind such a one.
-fn held() -> Outcome {
-    let detail = "an operation on the same key that comes before it could not be carried out";
-    Outcome::Failed(Problem::new(Code::Unavailable, detail))
+/// Returns the result of a write that is blocked by an earlier failed write to its key.
+fn blocked_result() -> BatchOpResult {
+    let detail = "not attempted because an earlier operation on the same key failed";
+    BatchOpResult::Failed(Problem::new(ProblemCode::Unavailable, detail))
 }
 
-impl Outcome {
-    /// Whether a repetition under the same name may have another one: ranges remember what they decided alone.
-    fn may_change(&self) -> bool {
+impl BatchOpResult {
+    /// Returns true if a retry with the same idempotency key may have a different result. Ranges
+    /// remember only the results that they decided themselves.
+    fn may_change_on_retry(&self) -> bool {
         let Self::Failed(problem) = self else {
             return false;
         };
         !matches!(
             problem.code,
-            Code::PreconditionFailed | Code::IdempotencyKeyReused
+            ProblemCode::PreconditionFailed | ProblemCode::IdempotencyKeyReused
         )
     }
 }
 
-fn by_key(operations: Vec<(usize, Checked)>) -> Vec<Line> {
-    let mut at: HashMap<Key, usize> = HashMap::with_capacity(operations.len());
-    let mut lines: Vec<Vec<(usize, Checked)>> = Vec::with_capacity(operations.len());
+fn group_by_key(operations: Vec<(usize, ValidatedOp)>) -> Vec<KeyQueue> {
+    let mut queue_index_by_key: HashMap<Key, usize> = HashMap::with_capacity(operations.len());
+    let mut queues: Vec<Vec<(usize, ValidatedOp)>> = Vec::with_capacity(operations.len());
     for (index, operation) in operations {
-        let line = *at.entry(operation.key().clone()).or_insert_with(|| {
-            lines.push(Vec::with_capacity(1));
-            lines.len() - 1
-        });
-        lines[line].push((index, operation));
+        let queue = *queue_index_by_key
+            .entry(operation.key().clone())
+            .or_insert_with(|| {
+                queues.push(Vec::with_capacity(1));
+                queues.len() - 1
+            });
+        queues[queue].push((index, operation));
     }
-    let line = |operations: Vec<_>| Line {
-        left: operations.into_iter(),
-        is_held: false,
+    let queue = |operations: Vec<_>| KeyQueue {
+        remaining: operations.into_iter(),
+        is_blocked: false,
     };
-    lines.into_iter().map(line).collect()
+    queues.into_iter().map(queue).collect()
 }
 
-async fn carry_out(sender: &Sender, operation: Checked, once: Option<Once>, deadline: Instant) -> Outcome {
+async fn execute_op(
+    sender: &RequestSender,
+    operation: ValidatedOp,
+    idempotency_key: Option<IdempotencyKey>,
+    deadline: Instant,
+) -> BatchOpResult {
     let (key, condition, mutation) = match operation {
-        Checked::Get(key) => return read(sender, key, deadline).await,
-        Checked::Put {
+        ValidatedOp::Get(key) => return read(sender, key, deadline).await,
+        ValidatedOp::Put {
             key,
             value,
             ttl_ms,
             condition,
         } => (key, condition, Mutation::Put { value, ttl_ms }),
-        Checked::Delete { key, condition } => (key, condition, Mutation::Delete),
+        ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
     };
-    let mut write = Write::new(sender, key, condition, mutation).under(once);
+    let mut write =
+        WriteOp::new(sender, key, condition, mutation).with_idempotency_key(idempotency_key);
     match sender.send(&mut write, deadline).await {
-        Ok(WriteOutcome::Created(revision)) => Outcome::Written(201, Some(revision)),
-        Ok(WriteOutcome::Replaced(revision)) => Outcome::Written(204, Some(revision)),
-        Ok(WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent) => Outcome::Written(204, None),
-        // Only transactions have these; the sender saw to it.
+        Ok(WriteOutcome::Created(revision)) => BatchOpResult::Written(201, Some(revision)),
+        Ok(WriteOutcome::Replaced(revision)) => BatchOpResult::Written(204, Some(revision)),
+        Ok(WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent) => BatchOpResult::Written(204, None),
+        // Only transactions have these outcomes; the sender rejects them for plain writes.
         Ok(WriteOutcome::Committed(_) | WriteOutcome::Locked(_) | WriteOutcome::Decided(_)) => {
-            Outcome::Written(204, None)
+            BatchOpResult::Written(204, None)
         }
-        Ok(WriteOutcome::ConditionFailed(present)) => Outcome::Failed(Problem::precondition_failed(present)),
-        Err(failed) => Outcome::Failed(failed.into()),
+        Ok(WriteOutcome::ConditionFailed(current_revision)) => {
+            BatchOpResult::Failed(Problem::precondition_failed(current_revision))
+        }
+        Err(error) => BatchOpResult::Failed(error.into()),
     }
 }
 
-async fn read(sender: &Sender, key: Key, deadline: Instant) -> Outcome {
-    let mut get = Get::new(sender, key, Consistency::Linearizable);
+async fn read(sender: &RequestSender, key: Key, deadline: Instant) -> BatchOpResult {
+    let mut get = GetOp::new(sender, key, Consistency::Linearizable);
     match sender.send(&mut get, deadline).await {
-        Ok(answer) => match answer.record {
-            Some(record) => Outcome::Read(record),
-            None => Outcome::Failed(Problem::new(Code::NotFound, "the key does not exist")),
+        Ok(response) => match response.record {
+            Some(record) => BatchOpResult::Read(record),
+            None => BatchOpResult::Failed(Problem::new(ProblemCode::NotFound, "key not found")),
         },
-        Err(failed) => Outcome::Failed(failed.into()),
+        Err(error) => BatchOpResult::Failed(error.into()),
     }
 }
 
-fn write(out: &mut Vec<u8>, outcome: &Outcome, exchange: &Exchange<'_>) {
+fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext<'_>) {
     let status = match outcome {
-        Outcome::Read(_) => 200,
-        Outcome::Written(status, _) => *status,
-        Outcome::Failed(problem) => problem.code.status().as_u16(),
+        BatchOpResult::Read(_) => 200,
+        BatchOpResult::Written(status, _) => *status,
+        BatchOpResult::Failed(problem) => problem.code.status().as_u16(),
     };
     out.extend_from_slice(format!("{{\"status\":{status}").as_bytes());
     let revision = match outcome {
-        Outcome::Read(record) => {
+        BatchOpResult::Read(record) => {
             out.push(b',');
             operations::write_record(out, record);
             None
         }
-        Outcome::Written(_, revision) => *revision,
-        Outcome::Failed(problem) => problem.present,
+        BatchOpResult::Written(_, revision) => *revision,
+        BatchOpResult::Failed(problem) => problem.current_revision,
     };
     if let Some(revision) = revision {
         out.push(b',');
         operations::write_revision(out, revision);
     }
-    if let Outcome::Failed(problem) = outcome {
+    if let BatchOpResult::Failed(problem) = outcome {
         out.extend_from_slice(b",\"error\":");
-        out.extend_from_slice(&problem.to_json(&exchange.id));
+        out.extend_from_slice(&problem.to_json(&ctx.id));
     }
     out.push(b'}');
 }
@@ -295,15 +326,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_of_one_key_stand_in_one_line() {
-        let get =
-            |name: &'static str| Checked::Get(Key::new(Bytes::from_static(name.as_bytes())).expect("a key"));
+    fn operations_are_grouped_by_key_in_order() {
+        let get = |name: &'static str| {
+            ValidatedOp::Get(Key::new(Bytes::from_static(name.as_bytes())).expect("valid key"))
+        };
         let operations = ["a", "b", "a", "c", "b"].map(get);
-        let lines = by_key(operations.into_iter().enumerate().collect());
-        let places: Vec<Vec<usize>> = lines
+        let queues = group_by_key(operations.into_iter().enumerate().collect());
+        let indexes: Vec<Vec<usize>> = queues
             .into_iter()
-            .map(|line| line.left.map(|(index, _)| index).collect())
+            .map(|queue| queue.remaining.map(|(index, _)| index).collect())
             .collect();
-        assert_eq!(places, [vec![0, 2], vec![1, 4], vec![3]]);
+        assert_eq!(indexes, [vec![0, 2], vec![1, 4], vec![3]]);
     }
 }

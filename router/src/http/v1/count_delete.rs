@@ -1,9 +1,12 @@
-//! Many keys without their values: counting them (`GET /v1/kv?count=true`) and removing them (`DELETE /v1/kv`).
+//! Count (`GET /v1/kv?count=true`) and range delete (`DELETE /v1/kv`).
 //!
-//! Both walk the keys a page at a time and hold one page in memory. The answer is a number and, when the time was over
-//! first, a cursor to go on from; or a stream that tells how far it is after each page. Removing is not atomic: each key of
-//! a page is removed by itself, and one that is written meanwhile may stay or go. So it may fail in part, and what was removed
-//! is told whatever came after: errors promise that nothing was applied.
+//! Both scan the keys without their values and hold one page in memory at a time. The response is
+//! either a number, with a cursor if the deadline passed first, or a stream with a progress line
+//! after each page.
+//!
+//! A range delete is not atomic: each key is deleted individually, and a key written concurrently
+//! may or may not be deleted. It can therefore fail partway. The response then still reports the
+//! number deleted, because an error status would promise that nothing was applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,7 @@ use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Condition, Mutation, Row, WriteOutcome};
-use holdfast_common::security::acl::Action;
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -21,29 +24,29 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::listing::NDJSON;
 use crate::dispatch::retry;
-use crate::dispatch::sender::Failed;
-use crate::http::authorization::Leave;
+use crate::dispatch::sender::RequestError;
+use crate::http::authorization::AccessGrant;
 use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
-use crate::http::{Exchange, Front};
-use crate::kv::point::Write;
-use crate::kv::scan::{Plan, Walk};
-use crate::metrics::{Op, Rejection};
+use crate::http::{HttpService, RequestContext};
+use crate::kv::point::WriteOp;
+use crate::kv::scan::{ScanOptions, Scanner};
+use crate::metrics::{RejectionReason, RequestOp};
 
-/// Removals of one request that are under way at a time.
+/// Maximum number of in-flight deletes per request.
 const CONCURRENCY: usize = 128;
 
-/// What is done with the keys.
+/// The operation applied to the scanned keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Task {
+pub(crate) enum BulkOpKind {
     Count,
     Delete,
 }
 
-impl Task {
-    /// What the number is called.
-    fn member(self) -> &'static str {
+impl BulkOpKind {
+    /// Returns the name of the JSON field that holds the number of keys.
+    fn json_field(self) -> &'static str {
         match self {
             Self::Count => "count",
             Self::Delete => "deleted",
@@ -51,106 +54,119 @@ impl Task {
     }
 }
 
-/// Keys being counted or removed.
-pub(crate) struct Tally {
-    leave: Leave,
-    front: Arc<Front>,
-    task: Task,
-    walk: Walk,
-    done: u64,
-    /// How many the client has been told of.
-    told: u64,
-    /// For all of an answer, and for each page of a stream.
+/// A running count or range delete.
+pub(crate) struct BulkOp {
+    access: AccessGrant,
+    service: Arc<HttpService>,
+    op_kind: BulkOpKind,
+    scanner: Scanner,
+    processed: u64,
+    /// Number of keys already reported to the client.
+    reported: u64,
+    /// Applies to the whole of a buffered response, or to each page of a stream.
     timeout: Duration,
     id: RequestId,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Tally {
-    /// Begins, if there is a place for it.
+impl BulkOp {
+    /// Authorizes and starts the operation. Fails if the limit on concurrent scans is reached.
     pub(crate) fn begin(
-        exchange: &Exchange<'_>,
-        task: Task,
-        plan: Plan,
+        ctx: &RequestContext<'_>,
+        op_kind: BulkOpKind,
+        options: ScanOptions,
         timeout: Duration,
     ) -> Result<Self, Problem> {
-        let action = match task {
-            Task::Count => Action::Read,
-            Task::Delete => Action::Write,
+        let action = match op_kind {
+            BulkOpKind::Count => AccessAction::Read,
+            BulkOpKind::Delete => AccessAction::Write,
         };
-        exchange.permit_span(action, plan.span.as_ref())?;
-        let front = exchange.front;
-        let permit = front.scans.clone().try_acquire_owned().map_err(|_| {
-            front.metrics.rejected(Rejection::Scans);
-            Problem::new(Code::Overloaded, "too many scans are running")
+        ctx.authorize_span(action, options.span.as_ref())?;
+        let service = ctx.service;
+        let permit = service.scans.clone().try_acquire_owned().map_err(|_| {
+            service.metrics.record_rejection(RejectionReason::Scans);
+            Problem::new(
+                ProblemCode::Overloaded,
+                "too many concurrent scans (limits.max_scans); retry later",
+            )
         })?;
         Ok(Self {
-            leave: Leave::of(exchange),
-            front: front.clone(),
-            task,
-            walk: Walk::new(Plan {
+            access: AccessGrant::for_request(ctx),
+            service: service.clone(),
+            op_kind,
+            scanner: Scanner::new(ScanOptions {
                 keys_only: true,
-                ..plan
+                ..options
             }),
-            done: 0,
-            told: 0,
+            processed: 0,
+            reported: 0,
             timeout,
-            id: exchange.id.clone(),
+            id: ctx.id.clone(),
             _permit: permit,
         })
     }
 
-    /// Answers when all is done or the time is over, whichever comes first.
-    pub(crate) async fn bounded(mut self) -> Result<Response<Body>, Problem> {
+    /// Responds once the operation is complete or the deadline has passed.
+    pub(crate) async fn respond_buffered(mut self) -> Result<Response<Body>, Problem> {
         let deadline = clock::now() + self.timeout;
         loop {
             match self.advance(deadline).await {
-                Ok(()) if self.walk.is_over() || clock::now() >= deadline => break,
+                Ok(()) if self.scanner.is_finished() || clock::now() >= deadline => break,
                 Ok(()) => {}
-                // What was done is told, and where to go on.
+                // Report the partial progress, with a cursor to resume from.
                 Err(problem)
-                    if self.done > 0 && (self.task == Task::Delete || is_late(&problem, deadline)) =>
+                    if self.processed > 0
+                        && (self.op_kind == BulkOpKind::Delete
+                            || is_deadline_exceeded(&problem, deadline)) =>
                 {
                     break;
                 }
                 Err(problem) => return Err(problem),
             }
         }
-        Ok(typed(Body::full(self.count(true)), "application/json"))
+        Ok(response_with_type(
+            Body::full(self.count_line(true)),
+            "application/json",
+        ))
     }
 
-    /// Answers with a line after each page. The first is read before the answer begins, so that what fails at once fails
-    /// with a status.
-    pub(crate) async fn streamed(mut self) -> Result<Response<Body>, Problem> {
+    /// Responds with one line per page. The first page is processed before the response starts, so
+    /// that an early failure gets an error status.
+    pub(crate) async fn respond_streamed(mut self) -> Result<Response<Body>, Problem> {
         let first = match self.advance(clock::now() + self.timeout).await {
-            Err(problem) if self.done == 0 => return Err(problem),
-            advanced => advanced,
+            Err(problem) if self.processed == 0 => return Err(problem),
+            result => result,
         };
-        let lines = stream::unfold((Some(self), Some(first)), |(tally, first)| async move {
-            let mut tally = tally?;
-            let advanced = match first {
-                Some(advanced) => advanced,
-                None => tally.advance(clock::now() + tally.timeout).await,
+        let lines = stream::unfold((Some(self), Some(first)), |(op, first)| async move {
+            let mut op = op?;
+            let result = match first {
+                Some(result) => result,
+                None => op.advance(clock::now() + op.timeout).await,
             };
-            let (lines, is_last) = tally.tell(advanced);
-            tally.front.metrics.response_bytes(Op::Scan, lines.len());
-            Some((lines, ((!is_last).then_some(tally), None)))
+            let (lines, is_last) = op.progress_lines(result);
+            op.service
+                .metrics
+                .record_response_bytes(RequestOp::Scan, lines.len());
+            Some((lines, ((!is_last).then_some(op), None)))
         });
-        Ok(typed(Body::stream(lines), NDJSON))
+        Ok(response_with_type(Body::stream(lines), NDJSON))
     }
 
-    /// What is told after a page, and whether it is the last. Before an error comes what was done until then.
-    fn tell(&mut self, advanced: Result<(), Problem>) -> (Bytes, bool) {
-        let has_news = self.done > self.told;
-        self.told = self.done;
-        let Err(problem) = advanced else {
-            let is_last = self.walk.is_over();
-            return (self.count(is_last).into(), is_last);
+    /// Returns the output for a page and whether it ends the stream. Unreported progress is written
+    /// before an error.
+    fn progress_lines(&mut self, result: Result<(), Problem>) -> (Bytes, bool) {
+        let has_progress = self.processed > self.reported;
+        self.reported = self.processed;
+        let Err(problem) = result else {
+            let is_last = self.scanner.is_finished();
+            return (self.count_line(is_last).into(), is_last);
         };
-        self.front.metrics.broke_off(Op::Scan, problem.code.status());
+        self.service
+            .metrics
+            .record_stream_error(RequestOp::Scan, problem.code.status());
         let mut lines = Vec::new();
-        if has_news {
-            lines.extend_from_slice(self.count(false).as_bytes());
+        if has_progress {
+            lines.extend_from_slice(self.count_line(false).as_bytes());
         }
         lines.extend_from_slice(b"{\"error\":");
         lines.extend_from_slice(&problem.to_json(&self.id));
@@ -158,79 +174,84 @@ impl Tally {
         (lines.into(), true)
     }
 
-    /// One page further, if the request still may.
+    /// Revalidates the credential and processes one page.
     async fn advance(&mut self, deadline: Instant) -> Result<(), Problem> {
-        self.leave.holds()?;
-        Ok(self.step(deadline).await?)
+        self.access.revalidate()?;
+        Ok(self.process_page(deadline).await?)
     }
 
-    /// Reads a page, and removes its keys if that is the task.
-    async fn step(&mut self, deadline: Instant) -> Result<(), Failed> {
-        let front = self.front.clone();
-        let before = self.walk.clone();
+    /// Reads one page and counts or deletes its keys.
+    async fn process_page(&mut self, deadline: Instant) -> Result<(), RequestError> {
+        let service = self.service.clone();
+        let scanner_before = self.scanner.clone();
         let rows = self
-            .walk
-            .next_page(&front.sender, MAX_SCAN_PAGE_BYTES, deadline)
+            .scanner
+            .next_page(&service.sender, MAX_SCAN_PAGE_BYTES, deadline)
             .await?;
-        match self.task {
-            Task::Count => self.done += rows.len() as u64,
-            Task::Delete => {
-                if let Err(failed) = self.remove(rows, deadline).await {
-                    self.walk = before;
-                    return Err(failed);
+        match self.op_kind {
+            BulkOpKind::Count => self.processed += rows.len() as u64,
+            BulkOpKind::Delete => {
+                if let Err(error) = self.delete_rows(rows, deadline).await {
+                    self.scanner = scanner_before;
+                    return Err(error);
                 }
             }
         }
         Ok(())
     }
 
-    async fn remove(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), Failed> {
-        let front = self.front.clone();
-        let removals = rows.into_iter().map(|row| {
-            let sender = &front.sender;
+    async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {
+        let service = self.service.clone();
+        let deletes = rows.into_iter().map(|row| {
+            let sender = &service.sender;
             async move {
-                let mut write = Write::new(sender, row.key, Condition::None, Mutation::Delete);
+                let mut write = WriteOp::new(sender, row.key, Condition::None, Mutation::Delete);
                 sender.send(&mut write, deadline).await
             }
         });
-        let mut removals = stream::iter(removals).buffer_unordered(CONCURRENCY);
-        let mut failure: Option<Failed> = None;
-        while let Some(removed) = removals.next().await {
-            match removed {
-                Ok(outcome) => self.done += u64::from(matches!(outcome, WriteOutcome::Deleted(_))),
-                // Any other failure would say of all that nothing was applied.
-                Err(failed) if failed.code == retry::Code::OutcomeUnknown => failure = Some(failed),
-                Err(failed) => failure = failure.or(Some(failed)),
+        let mut deletes = stream::iter(deletes).buffer_unordered(CONCURRENCY);
+        let mut failure: Option<RequestError> = None;
+        while let Some(result) = deletes.next().await {
+            match result {
+                Ok(outcome) => {
+                    self.processed += u64::from(matches!(outcome, WriteOutcome::Deleted(_)))
+                }
+                // `OutcomeUnknown` takes precedence, because any other error would claim that
+                // nothing was applied.
+                Err(error) if error.code == retry::FailureCode::OutcomeUnknown => {
+                    failure = Some(error)
+                }
+                Err(error) => failure = failure.or(Some(error)),
             }
         }
         failure.map_or(Ok(()), Err)
     }
 
-    /// The number; and at the end, where to go on.
-    fn count(&self, is_last: bool) -> String {
-        let (member, done) = (self.task.member(), self.done);
+    /// Formats the running total. The last line also has the cursor.
+    fn count_line(&self, is_last: bool) -> String {
+        let (json_field, processed) = (self.op_kind.json_field(), self.processed);
         if !is_last {
-            return format!("{{\"{member}\":{done}}}\n");
+            return format!("{{\"{json_field}\":{processed}}}\n");
         }
-        // A cursor's alphabet needs no escapes.
+        // Cursors contain no characters that need escaping.
         let cursor = self
-            .walk
+            .scanner
             .cursor()
             .map(|cursor| format!("\"{}\"", cursor.encode()));
         let cursor = cursor.unwrap_or_else(|| "null".to_owned());
-        format!("{{\"{member}\":{done},\"next_cursor\":{cursor}}}\n")
+        format!("{{\"{json_field}\":{processed},\"next_cursor\":{cursor}}}\n")
     }
 }
 
-/// Whether it failed because the time was over, and nothing else is wrong.
-fn is_late(problem: &Problem, deadline: Instant) -> bool {
-    problem.code == Code::Unavailable && clock::now() >= deadline
+/// Returns true if the only cause of the failure is that the deadline has passed.
+fn is_deadline_exceeded(problem: &Problem, deadline: Instant) -> bool {
+    problem.code == ProblemCode::Unavailable && clock::now() >= deadline
 }
 
-fn typed(body: Body, kind: &'static str) -> Response<Body> {
+fn response_with_type(body: Body, content_type: &'static str) -> Response<Body> {
     let mut response = Response::new(body);
     response
         .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

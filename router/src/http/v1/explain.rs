@@ -1,54 +1,61 @@
-//! How a request was carried out, as JSON: the answer of `/v1/explain/{key}`, and the header `x-explain` of a request that
-//! asks for it with `explain=1`.
+//! JSON description of how a request was routed and where its time went. It is the response of
+//! `/v1/explain/{key}`, and the `x-explain` header of a request with `explain=1`.
 
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::proto::kv::{ExplainedGet, ExplainedWrite, ReadPath};
-use holdfast_common::security::acl::Action;
+use holdfast_common::proto::kv::{ExplainGetResponse, ExplainWriteResponse, ReadPath};
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::range::Role;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{Method, Response};
 use serde_json::{Map, Value, json};
 
-use super::kv::key_of;
-use crate::http::Exchange;
+use super::kv::key_from_path;
+use crate::http::RequestContext;
 use crate::http::codec::query::Query;
 use crate::http::problem::Problem;
 use crate::http::transport::body::Body;
-use crate::kv::explain::{ExplainGet, Trail};
-use crate::kv::point::Get;
+use crate::kv::explain::{AttemptTrace, ExplainGet};
+use crate::kv::point::GetOp;
 use crate::routing::range_cache::Route;
 
-/// The methods of `/v1/explain/{key}`.
+/// Methods allowed on `/v1/explain/{key}`.
 pub(crate) const ALLOW: &str = "GET";
 
-/// The header.
+/// Response header that carries the explanation.
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-explain");
 
-/// Reads the key that begins at `key_at` in the path, and tells how.
-pub(crate) async fn answer(exchange: &Exchange<'_>, key_at: usize) -> Result<Response<Body>, Problem> {
-    let head = &exchange.head;
+/// Reads the key that starts at `key_offset` in the path and responds with the explanation.
+pub(crate) async fn handle(
+    ctx: &RequestContext<'_>,
+    key_offset: usize,
+) -> Result<Response<Body>, Problem> {
+    let head = &ctx.head;
     if head.method != Method::GET {
         return Err(Problem::method_not_allowed(ALLOW));
     }
-    let key = key_of(&head.uri.path()[key_at..])?;
-    exchange.permit_key(Action::Read, key.as_bytes())?;
+    let key = key_from_path(&head.uri.path()[key_offset..])?;
+    ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["consistency", "timeout_ms"])?;
-    let (freshness, timeout) = (query.freshness()?, query.timeout()?);
-    let sender = &exchange.front.sender;
-    let mut get = ExplainGet::new(Get::new(sender, key.clone(), freshness.consistency));
-    let explained = sender.send(&mut get, exchange.started + timeout).await?;
+    let (read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+    let sender = &ctx.service.sender;
+    let mut get = ExplainGet::new(GetOp::new(
+        sender,
+        key.clone(),
+        read_consistency.consistency,
+    ));
+    let explained = sender.send(&mut get, ctx.started + timeout).await?;
     let mut json = Map::new();
-    put_bytes(&mut json, "key", key.as_bytes());
-    let record = explained.answer.record.as_ref();
+    insert_bytes(&mut json, "key", key.as_bytes());
+    let record = explained.response.record.as_ref();
     json.insert("found".to_owned(), record.is_some().into());
     if let Some(record) = record {
         json.insert("revision".to_owned(), record.revision.to_string().into());
         json.insert("value_bytes".to_owned(), record.value.len().into());
     }
-    json.extend(read(exchange, &get.trail, &explained));
+    json.extend(describe_read(ctx, &get.trace, &explained));
     let mut response = Response::new(Body::full(Value::Object(json).to_string() + "\n"));
     response
         .headers_mut()
@@ -56,10 +63,14 @@ pub(crate) async fn answer(exchange: &Exchange<'_>, key_at: usize) -> Result<Res
     Ok(response)
 }
 
-/// How a read was carried out.
-pub(crate) fn read(exchange: &Exchange<'_>, trail: &Trail, explained: &ExplainedGet) -> Map<String, Value> {
+/// Describes how a read was executed.
+pub(crate) fn describe_read(
+    ctx: &RequestContext<'_>,
+    trace: &AttemptTrace,
+    explained: &ExplainGetResponse,
+) -> Map<String, Value> {
     let store_us = explained.wait_us + explained.read_us;
-    let mut json = way(exchange, trail, store_us);
+    let mut json = describe_route(ctx, trace, store_us);
     let path = match explained.path {
         ReadPath::Lease => "lease",
         ReadPath::ReadIndex => "read_index",
@@ -69,7 +80,7 @@ pub(crate) fn read(exchange: &Exchange<'_>, trail: &Trail, explained: &Explained
         "replica_id": explained.replica,
         "path": path,
         "applied_index": explained.applied,
-        "staleness_ms": explained.answer.staleness_ms,
+        "staleness_ms": explained.response.staleness_ms,
         "wait_us": explained.wait_us,
         "read_us": explained.read_us,
     });
@@ -77,14 +88,14 @@ pub(crate) fn read(exchange: &Exchange<'_>, trail: &Trail, explained: &Explained
     json
 }
 
-/// How a write was carried out.
-pub(crate) fn write(
-    exchange: &Exchange<'_>,
-    trail: &Trail,
-    explained: &ExplainedWrite,
+/// Describes how a write was executed.
+pub(crate) fn describe_write(
+    ctx: &RequestContext<'_>,
+    trace: &AttemptTrace,
+    explained: &ExplainWriteResponse,
 ) -> Map<String, Value> {
     let store_us = explained.queue_us + explained.commit_us;
-    let mut json = way(exchange, trail, store_us);
+    let mut json = describe_route(ctx, trace, store_us);
     let store = json!({
         "replica_id": explained.replica,
         "writes_in_entry": explained.writes_in_entry,
@@ -95,9 +106,9 @@ pub(crate) fn write(
     json
 }
 
-/// Adds the header.
-pub(crate) fn tell(response: &mut Response<Body>, json: Map<String, Value>) {
-    // Keys that are not ASCII are escaped by hand: a header is.
+/// Adds the `x-explain` header.
+pub(crate) fn add_header(response: &mut Response<Body>, json: Map<String, Value>) {
+    // Header values must be ASCII, so escape other characters in keys.
     let text: String = Value::Object(json)
         .to_string()
         .chars()
@@ -109,35 +120,44 @@ pub(crate) fn tell(response: &mut Response<Body>, json: Map<String, Value>) {
             }
         })
         .collect();
-    response
-        .headers_mut()
-        .extend(HeaderValue::from_str(&text).ok().map(|text| (X_EXPLAIN, text)));
+    response.headers_mut().extend(
+        HeaderValue::from_str(&text)
+            .ok()
+            .map(|text| (X_EXPLAIN, text)),
+    );
 }
 
-/// Where it went, and the time that it took there and here.
-fn way(exchange: &Exchange<'_>, trail: &Trail, store_us: u64) -> Map<String, Value> {
-    let attempts = trail.attempts.iter().map(|attempt| {
+/// Describes the route and attempts, and breaks the latency down into router, network and store.
+fn describe_route(
+    ctx: &RequestContext<'_>,
+    trace: &AttemptTrace,
+    store_us: u64,
+) -> Map<String, Value> {
+    let attempts = trace.attempts.iter().map(|attempt| {
         json!({
             "store_id": attempt.store,
-            "us": micros(attempt.took),
+            "us": micros(attempt.elapsed),
             "failed": attempt.failure.map(|failure| failure.to_string()),
         })
     });
-    let total_us = micros(exchange.started.elapsed());
-    let last_us = trail.attempts.last().map_or(0, |attempt| micros(attempt.took));
+    let total_us = micros(ctx.started.elapsed());
+    let last_us = trace
+        .attempts
+        .last()
+        .map_or(0, |attempt| micros(attempt.elapsed));
     let mut json = Map::new();
     json.insert(
         "range".to_owned(),
-        trail
+        trace
             .route
             .as_ref()
-            .map_or(Value::Null, |route| range(exchange, route)),
+            .map_or(Value::Null, |route| describe_range(ctx, route)),
     );
     json.insert(
         "cache".to_owned(),
-        if trail.was_hit() { "hit" } else { "miss" }.into(),
+        if trace.was_cache_hit() { "hit" } else { "miss" }.into(),
     );
-    json.insert("retries".to_owned(), trail.count.saturating_sub(1).into());
+    json.insert("retries".to_owned(), trace.count.saturating_sub(1).into());
     json.insert("attempts".to_owned(), attempts.collect());
     json.insert(
         "us".to_owned(),
@@ -151,8 +171,8 @@ fn way(exchange: &Exchange<'_>, trail: &Trail, store_us: u64) -> Map<String, Val
     json
 }
 
-/// A range. Its bounds are keys, and told to who may read those.
-fn range(exchange: &Exchange<'_>, route: &Route) -> Value {
+/// Describes a range. Its bounds are keys, so each is included only if the principal may read it.
+fn describe_range(ctx: &RequestContext<'_>, route: &Route) -> Value {
     let descriptor = &route.descriptor;
     let replicas = descriptor.replicas.iter().map(|replica| {
         let role = match replica.role {
@@ -164,9 +184,12 @@ fn range(exchange: &Exchange<'_>, route: &Route) -> Value {
     });
     let mut json = Map::new();
     json.insert("id".to_owned(), json!(descriptor.id));
-    for (name, bound) in [("start", descriptor.span.start()), ("end", descriptor.span.end())] {
-        if bound.is_empty() || exchange.may_read(bound) {
-            put_bytes(&mut json, name, bound);
+    for (name, bound) in [
+        ("start", descriptor.span.start()),
+        ("end", descriptor.span.end()),
+    ] {
+        if bound.is_empty() || ctx.may_read(bound) {
+            insert_bytes(&mut json, name, bound);
         }
     }
     json.insert(
@@ -178,8 +201,8 @@ fn range(exchange: &Exchange<'_>, route: &Route) -> Value {
     Value::Object(json)
 }
 
-/// Text, or base64 under another name.
-fn put_bytes(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+/// Inserts `bytes` as text under `name`, or as `{name}_base64` if they are not UTF-8.
+fn insert_bytes(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match str::from_utf8(bytes) {
         Ok(text) => json.insert(name.to_owned(), text.into()),
         Err(_) => json.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),

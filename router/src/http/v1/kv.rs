@@ -1,12 +1,15 @@
-//! `/v1/kv/{key}`: one key. The key is the raw rest of the path, so that it can be any bytes.
+//! `/v1/kv/{key}`: single-key get, put and delete. The key is the percent-decoded rest of the raw
+//! path, so it can contain any bytes.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Condition, Consistency, GetAnswer, Mutation, Once, Record, WriteOutcome};
-use holdfast_common::security::acl::Action;
+use holdfast_common::proto::kv::{
+    Condition, Consistency, GetResponse, IdempotencyKey, Mutation, Record, WriteOutcome,
+};
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key;
 use holdfast_common::types::key::Key;
 use http::header::{
@@ -17,191 +20,220 @@ use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use serde_json::{Map, Value};
 
 use super::explain;
-use crate::http::Exchange;
+use crate::http::RequestContext;
 use crate::http::codec::idempotency::IDEMPOTENCY_KEY;
-use crate::http::codec::percent::Plus;
+use crate::http::codec::percent::PlusSign;
 use crate::http::codec::query::Query;
 use crate::http::codec::{etag, percent, query};
-use crate::http::problem::{Code, Problem};
-use crate::http::transport::body::{Body, Received, SMALL_BYTES};
+use crate::http::problem::{Problem, ProblemCode};
+use crate::http::transport::body::{Body, ReceivedBody, SMALL_BYTES};
 use crate::kv::explain::{ExplainGet, ExplainWrite};
-use crate::kv::point::{Freshness, Get, Write};
-use crate::metrics::Op;
+use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
+use crate::metrics::RequestOp;
 
 pub(crate) const ALLOW: &str = "GET, HEAD, PUT, DELETE";
 
-/// When a record ceases to exist, milliseconds since the Unix epoch; missing if it does not.
+/// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
+/// has no TTL.
 const EXPIRES: HeaderName = HeaderName::from_static("holdfast-expires-ms");
 
-/// What a `PUT` may say in its query.
+/// Query parameters accepted by `PUT`.
 pub(crate) const PUT_PARAMETERS: [&str; 4] = ["key", "ttl", "timeout_ms", "explain"];
 
-/// How far a stale answer may lag behind, milliseconds; under its two names.
+/// The two names of the header that gives the maximum staleness of a stale read, in milliseconds.
 const STALENESS: [HeaderName; 2] = [
     HeaderName::from_static("x-staleness-ms"),
     HeaderName::from_static("holdfast-staleness-ms"),
 ];
 
-/// Longest time to live: a hundred years.
+/// Maximum TTL: 100 years.
 pub(crate) const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
 
-/// Answers a request for the key that begins at `key_at` in the path.
-pub(crate) async fn answer(exchange: &mut Exchange<'_>, key_at: usize) -> Result<Response<Body>, Problem> {
-    match exchange.head.method {
-        Method::GET | Method::HEAD => get(exchange, key_at).await,
-        Method::PUT => put(exchange, key_at).await,
-        Method::DELETE => delete(exchange, key_at).await,
+/// Handles a request for the key that starts at `key_offset` in the path.
+pub(crate) async fn handle(
+    ctx: &mut RequestContext<'_>,
+    key_offset: usize,
+) -> Result<Response<Body>, Problem> {
+    match ctx.head.method {
+        Method::GET | Method::HEAD => get(ctx, key_offset).await,
+        Method::PUT => put(ctx, key_offset).await,
+        Method::DELETE => delete(ctx, key_offset).await,
         _ => Err(Problem::method_not_allowed(ALLOW)),
     }
 }
 
-async fn get(exchange: &Exchange<'_>, key_at: usize) -> Result<Response<Body>, Problem> {
-    let head = &exchange.head;
-    let key = key_asked(&head.uri, key_at)?;
-    exchange.permit_key(Action::Read, key.as_bytes())?;
+async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
+    let head = &ctx.head;
+    let key = requested_key(&head.uri, key_offset)?;
+    ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(
         head.uri.query(),
-        &["key", "consistency", "max_staleness", "timeout_ms", "explain"],
+        &[
+            "key",
+            "consistency",
+            "max_staleness",
+            "timeout_ms",
+            "explain",
+        ],
     )?;
-    let (freshness, timeout) = (query.freshness()?, query.timeout()?);
-    refuse_headers(&head.headers, &[IF_MATCH])?;
-    etag::check_read(&head.headers)?;
-    let is_explained = query.flag("explain")?;
-    let (record, staleness_ms, story) = if is_explained {
-        Box::pin(read_explained(exchange, key, freshness, timeout)).await?
+    let (read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+    reject_headers(&head.headers, &[IF_MATCH])?;
+    etag::validate_read_headers(&head.headers)?;
+    let explain_requested = query.flag("explain")?;
+    let (record, staleness_ms, explanation) = if explain_requested {
+        Box::pin(read_explained(ctx, key, read_consistency, timeout)).await?
     } else {
-        let (record, staleness_ms) = read(exchange, key, freshness, timeout).await?;
+        let (record, staleness_ms) = read(ctx, key, read_consistency, timeout).await?;
         (record, staleness_ms, Map::new())
     };
-    let known = etag::is_known(&head.headers, record.revision)?;
-    let mut response = if known {
-        empty(StatusCode::NOT_MODIFIED)
+    let not_modified = etag::is_not_modified(&head.headers, record.revision)?;
+    let mut response = if not_modified {
+        empty_response(StatusCode::NOT_MODIFIED)
     } else {
-        value_answer(exchange, record.value, "application/octet-stream")?
+        value_response(ctx, record.value, "application/octet-stream")?
     };
-    response.headers_mut().insert(ETAG, etag::header(record.revision));
+    response
+        .headers_mut()
+        .insert(ETAG, etag::header(record.revision));
     if record.expires_ms != 0 {
         response
             .headers_mut()
             .insert(EXPIRES, HeaderValue::from(record.expires_ms));
     }
-    if freshness.consistency == Consistency::Stale {
-        tell_staleness(&mut response, staleness_ms);
+    if read_consistency.consistency == Consistency::Stale {
+        add_staleness_headers(&mut response, staleness_ms);
     }
-    if is_explained {
-        explain::tell(&mut response, story);
+    if explain_requested {
+        explain::add_header(&mut response, explanation);
     }
     Ok(response)
 }
 
-async fn put(exchange: &mut Exchange<'_>, key_at: usize) -> Result<Response<Body>, Problem> {
-    let head = &exchange.head;
-    let key = key_asked(&head.uri, key_at)?;
-    exchange.permit_key(Action::Write, key.as_bytes())?;
+async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
+    let head = &ctx.head;
+    let key = requested_key(&head.uri, key_offset)?;
+    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
-    let (once, is_explained) = (exchange.once()?, query.flag("explain")?);
+    let (idempotency_key, explain_requested) = (ctx.idempotency_key()?, query.flag("explain")?);
     let condition = etag::put_condition(&head.headers)?;
-    // A part of a value, as of an upload that is taken up again, would replace all of it.
-    if is_part(&head.headers) {
-        refuse_headers(&head.headers, &[CONTENT_RANGE])?;
+    // Reject a partial body, such as a resumed upload, because it would replace the whole value.
+    if is_partial_upload(&head.headers) {
+        reject_headers(&head.headers, &[CONTENT_RANGE])?;
     }
-    let Received { bytes: value, room } = exchange.read_body(Op::Put).await?;
+    let ReceivedBody {
+        bytes: value,
+        reservation,
+    } = ctx.read_body(RequestOp::Put).await?;
     let mutation = Mutation::Put { value, ttl_ms };
-    let write = Write::new(&exchange.front.sender, key, condition, mutation).under(once);
-    let answer = answer_write(exchange, write, is_explained, timeout).await;
-    drop(room);
-    answer
+    let write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
+        .with_idempotency_key(idempotency_key);
+    let response = handle_write(ctx, write, explain_requested, timeout).await;
+    drop(reservation);
+    response
 }
 
-async fn delete(exchange: &Exchange<'_>, key_at: usize) -> Result<Response<Body>, Problem> {
-    let head = &exchange.head;
-    let key = key_asked(&head.uri, key_at)?;
-    exchange.permit_key(Action::Write, key.as_bytes())?;
+async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
+    let head = &ctx.head;
+    let key = requested_key(&head.uri, key_offset)?;
+    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["key", "timeout_ms", "explain"])?;
-    let (timeout, is_explained) = (query.timeout()?, query.flag("explain")?);
-    let once = exchange.once()?;
+    let (timeout, explain_requested) = (query.timeout()?, query.flag("explain")?);
+    let idempotency_key = ctx.idempotency_key()?;
     let condition = etag::delete_condition(&head.headers)?;
-    let write = Write::new(&exchange.front.sender, key, condition, Mutation::Delete).under(once);
-    answer_write(exchange, write, is_explained, timeout).await
+    let write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
+        .with_idempotency_key(idempotency_key);
+    handle_write(ctx, write, explain_requested, timeout).await
 }
 
-/// Makes a write and answers with its outcome. Its time begins now that all of it has arrived.
-fn answer_write(
-    exchange: &Exchange<'_>,
-    mut write: Write<'_>,
-    is_explained: bool,
+/// Executes a write and responds with its outcome. The timeout starts now, after the whole body has
+/// arrived.
+fn handle_write(
+    ctx: &RequestContext<'_>,
+    mut write: WriteOp<'_>,
+    explain_requested: bool,
     timeout: Duration,
 ) -> impl Future<Output = Result<Response<Body>, Problem>> {
     let deadline = clock::now() + timeout;
     async move {
-        match is_explained {
-            true => Box::pin(write_explained(exchange, write, deadline)).await,
-            false => written(exchange.front.sender.send(&mut write, deadline).await?),
+        match explain_requested {
+            true => Box::pin(write_explained(ctx, write, deadline)).await,
+            false => write_response(ctx.service.sender.send(&mut write, deadline).await?),
         }
     }
 }
 
-/// The same, with how it was done.
+/// Executes a write and adds the `x-explain` header to its response.
 async fn write_explained(
-    exchange: &Exchange<'_>,
-    write: Write<'_>,
+    ctx: &RequestContext<'_>,
+    write: WriteOp<'_>,
     deadline: Instant,
 ) -> Result<Response<Body>, Problem> {
     let mut write = ExplainWrite::new(write);
-    let explained = exchange.front.sender.send(&mut write, deadline).await?;
-    let story = explain::write(exchange, &write.trail, &explained);
-    let mut response = written(explained.outcome)?;
-    explain::tell(&mut response, story);
+    let explained = ctx.service.sender.send(&mut write, deadline).await?;
+    let explanation = explain::describe_write(ctx, &write.trace, &explained);
+    let mut response = write_response(explained.outcome)?;
+    explain::add_header(&mut response, explanation);
     Ok(response)
 }
 
-/// As [`read`], with how it was done.
+/// Like [`read`], but also returns the explanation.
 async fn read_explained(
-    exchange: &Exchange<'_>,
+    ctx: &RequestContext<'_>,
     key: Key,
-    freshness: Freshness,
+    read_consistency: ReadConsistency,
     timeout: Duration,
 ) -> Result<(Record, u64, Map<String, Value>), Problem> {
-    let sender = &exchange.front.sender;
-    let deadline = exchange.started + timeout;
-    let mut get = ExplainGet::new(Get::new(sender, key.clone(), freshness.consistency));
+    let sender = &ctx.service.sender;
+    let deadline = ctx.started + timeout;
+    let mut get = ExplainGet::new(GetOp::new(
+        sender,
+        key.clone(),
+        read_consistency.consistency,
+    ));
     let mut explained = sender.send(&mut get, deadline).await?;
-    if freshness.is_exceeded_by(explained.answer.staleness_ms) {
-        // The story is that of the answer that the client gets.
-        get = ExplainGet::new(Get::new(sender, key, Consistency::Linearizable));
+    if read_consistency.is_exceeded_by(explained.response.staleness_ms) {
+        // The explanation must describe the read whose result the client gets.
+        get = ExplainGet::new(GetOp::new(sender, key, Consistency::Linearizable));
         explained = sender.send(&mut get, deadline).await?;
     }
-    let story = explain::read(exchange, &get.trail, &explained);
-    let GetAnswer { record, staleness_ms } = explained.answer;
-    let record = record.ok_or_else(|| Problem::new(Code::NotFound, "the key does not exist"))?;
-    Ok((record, staleness_ms, story))
+    let explanation = explain::describe_read(ctx, &get.trace, &explained);
+    let GetResponse {
+        record,
+        staleness_ms,
+    } = explained.response;
+    let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
+    Ok((record, staleness_ms, explanation))
 }
 
-/// Reads a key that has to exist; with how stale the answer may be, milliseconds.
+/// Reads a key and returns its record and maximum staleness in milliseconds. A missing key is
+/// a 404.
 pub(crate) async fn read(
-    exchange: &Exchange<'_>,
+    ctx: &RequestContext<'_>,
     key: Key,
-    freshness: Freshness,
+    read_consistency: ReadConsistency,
     timeout: Duration,
 ) -> Result<(Record, u64), Problem> {
-    exchange.permit_key(Action::Read, key.as_bytes())?;
-    let sender = &exchange.front.sender;
-    let deadline = exchange.started + timeout;
-    let mut read = Get::new(sender, key, freshness.consistency);
-    let mut answer = sender.send(&mut read, deadline).await?;
-    if freshness.is_exceeded_by(answer.staleness_ms) {
+    ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
+    let sender = &ctx.service.sender;
+    let deadline = ctx.started + timeout;
+    let mut read = GetOp::new(sender, key, read_consistency.consistency);
+    let mut response = sender.send(&mut read, deadline).await?;
+    if read_consistency.is_exceeded_by(response.staleness_ms) {
         read.make_linearizable();
-        answer = sender.send(&mut read, deadline).await?;
+        response = sender.send(&mut read, deadline).await?;
     }
-    let GetAnswer { record, staleness_ms } = answer;
-    let record = record.ok_or_else(|| Problem::new(Code::NotFound, "the key does not exist"))?;
+    let GetResponse {
+        record,
+        staleness_ms,
+    } = response;
+    let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
     Ok((record, staleness_ms))
 }
 
-/// Tells how far an answer may lag behind.
-pub(crate) fn tell_staleness(response: &mut Response<Body>, staleness_ms: u64) {
+/// Adds the headers that give the maximum staleness of a read.
+pub(crate) fn add_staleness_headers(response: &mut Response<Body>, staleness_ms: u64) {
     for name in STALENESS {
         response
             .headers_mut()
@@ -209,141 +241,158 @@ pub(crate) fn tell_staleness(response: &mut Response<Body>, staleness_ms: u64) {
     }
 }
 
-/// Makes a write. Its time begins now that all of it has arrived.
+/// Executes a write. The timeout starts now, after the whole body has arrived.
 pub(crate) async fn write(
-    exchange: &Exchange<'_>,
+    ctx: &RequestContext<'_>,
     key: Key,
     condition: Condition,
     mutation: Mutation,
-    once: Option<Once>,
+    idempotency_key: Option<IdempotencyKey>,
     timeout: Duration,
 ) -> Result<WriteOutcome, Problem> {
-    exchange.permit_key(Action::Write, key.as_bytes())?;
-    let sender = &exchange.front.sender;
-    let mut write = Write::new(sender, key, condition, mutation).under(once);
+    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
+    let sender = &ctx.service.sender;
+    let mut write =
+        WriteOp::new(sender, key, condition, mutation).with_idempotency_key(idempotency_key);
     Ok(sender.send(&mut write, clock::now() + timeout).await?)
 }
 
-fn written(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
+fn write_response(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
     let (status, revision) = match outcome {
         WriteOutcome::Created(revision) => (StatusCode::CREATED, Some(revision)),
         WriteOutcome::Replaced(revision) => (StatusCode::NO_CONTENT, Some(revision)),
         WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent => (StatusCode::NO_CONTENT, None),
-        WriteOutcome::ConditionFailed(present) => return Err(Problem::precondition_failed(present)),
-        // Only transactions have these; the sender saw to it.
+        WriteOutcome::ConditionFailed(current_revision) => {
+            return Err(Problem::precondition_failed(current_revision));
+        }
+        // Only transactions have these outcomes; the sender rejects them for plain writes.
         WriteOutcome::Committed(_) | WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => {
             (StatusCode::NO_CONTENT, None)
         }
     };
-    let mut response = empty(status);
+    let mut response = empty_response(status);
     if let Some(revision) = revision {
         response.headers_mut().insert(ETAG, etag::header(revision));
     }
     Ok(response)
 }
 
-fn empty(status: StatusCode) -> Response<Body> {
+fn empty_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = status;
     response
 }
 
-/// A value, marked as no script: else a page of any site could have a browser run it, and see what it does.
-pub(crate) fn value_answer(
-    exchange: &Exchange<'_>,
+/// Returns a response with a value, marked `nosniff`. Otherwise any web page could make a browser
+/// run the value as a script and observe its effects.
+pub(crate) fn value_response(
+    ctx: &RequestContext<'_>,
     value: Bytes,
-    kind: &'static str,
+    content_type: &'static str,
 ) -> Result<Response<Body>, Problem> {
-    let mut response = Response::new(value_body(exchange, value)?);
+    let mut response = Response::new(value_body(ctx, value)?);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     Ok(response)
 }
 
-/// The body of a value, which takes room until the client has read it.
-pub(crate) fn value_body(exchange: &Exchange<'_>, value: Bytes) -> Result<Body, Problem> {
+/// Returns a body for a value. A large one is charged to the memory budget until the client has
+/// read it.
+pub(crate) fn value_body(ctx: &RequestContext<'_>, value: Bytes) -> Result<Body, Problem> {
     if value.len() <= SMALL_BYTES {
         return Ok(Body::full(value));
     }
-    let room = exchange.front.budget.reserve(value.len());
-    room.map(|room| Body::held(value, room))
-        .ok_or_else(Problem::no_room)
+    let reservation = ctx.service.budget.reserve(value.len());
+    reservation
+        .map(|reservation| Body::with_reservation(value, reservation))
+        .ok_or_else(Problem::memory_exhausted)
 }
 
-/// The body of an answer to what was done: however little room there is, its client has to be told.
-pub(crate) fn told_body(exchange: &Exchange<'_>, answer: Bytes) -> Body {
-    match exchange.front.budget.reserve(answer.len()) {
-        Some(room) => Body::held(answer, room),
-        None => Body::full(answer),
+/// Returns a body for the result of a write. It is sent even if the memory budget is exhausted,
+/// because the client must learn what was applied.
+pub(crate) fn write_result_body(ctx: &RequestContext<'_>, bytes: Bytes) -> Body {
+    match ctx.service.budget.reserve(bytes.len()) {
+        Some(reservation) => Body::with_reservation(bytes, reservation),
+        None => Body::full(bytes),
     }
 }
 
-/// The key that a request is about: the raw rest of its path, from `key_at` on. Where there is none, a parameter may say it, since many
-/// libraries take `.` and `..` in a path for the way to another one.
-fn key_asked(uri: &Uri, key_at: usize) -> Result<Key, Problem> {
-    match (&uri.path()[key_at..], query::raw_value(uri.query(), "key")) {
-        ("", Some(raw)) => decoded(raw, Plus::Space),
-        (_, Some(_)) => Err(query::invalid("key is for what does not stand in the path")),
-        (raw, None) => key_of(raw),
+/// Returns the key of a request: the raw path from `key_offset` on or, if that is empty, the `key`
+/// parameter. The parameter exists because many HTTP libraries normalize `.` and `..` out of paths.
+fn requested_key(uri: &Uri, key_offset: usize) -> Result<Key, Problem> {
+    match (
+        &uri.path()[key_offset..],
+        query::raw_value(uri.query(), "key"),
+    ) {
+        ("", Some(raw)) => decode_key(raw, PlusSign::Space),
+        (_, Some(_)) => Err(query::invalid(
+            "the key parameter cannot be combined with a key in the path",
+        )),
+        (raw, None) => key_from_path(raw),
     }
 }
 
-/// The key that the raw rest of a path stands for.
-pub(crate) fn key_of(raw: &str) -> Result<Key, Problem> {
-    decoded(raw, Plus::Itself)
+/// Percent-decodes and validates a key from the raw path.
+pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
+    decode_key(raw, PlusSign::Literal)
 }
 
-fn decoded(raw: &str, plus: Plus) -> Result<Key, Problem> {
+fn decode_key(raw: &str, plus: PlusSign) -> Result<Key, Problem> {
     let decoded = percent::decode(raw.as_bytes(), plus)
-        .map_err(|error| Problem::new(Code::InvalidKey, error.to_string()))?;
-    key_from(Bytes::copy_from_slice(&decoded))
+        .map_err(|error| Problem::new(ProblemCode::InvalidKey, error.to_string()))?;
+    key_from_bytes(Bytes::copy_from_slice(&decoded))
 }
 
-/// A key of these bytes.
-pub(crate) fn key_from(bytes: Bytes) -> Result<Key, Problem> {
+/// Validates `bytes` as a key.
+pub(crate) fn key_from_bytes(bytes: Bytes) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| {
         let code = if matches!(error, key::Error::TooLong(_)) {
-            Code::KeyTooLong
+            ProblemCode::KeyTooLong
         } else {
-            Code::InvalidKey
+            ProblemCode::InvalidKey
         };
         Problem::new(code, error.to_string())
     })
 }
 
-/// A client that sends an `Idempotency-Key` relies on it: better refused than ignored where it can't be honoured.
-pub(crate) fn refuse_idempotency_key(headers: &HeaderMap) -> Result<(), Problem> {
+/// Rejects an `Idempotency-Key` where it cannot be honoured. The client relies on the key, so
+/// ignoring it would be unsafe.
+pub(crate) fn reject_idempotency_key(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(IDEMPOTENCY_KEY) {
         return Err(Problem::new(
-            Code::NotImplemented,
+            ProblemCode::NotImplemented,
             "Idempotency-Key is not supported here; nothing was applied",
         ));
     }
     Ok(())
 }
 
-/// The same of headers that change what a request asks for.
-pub(crate) fn refuse_headers(headers: &HeaderMap, names: &[HeaderName]) -> Result<(), Problem> {
+/// Rejects unsupported headers that would change the meaning of the request.
+pub(crate) fn reject_headers(headers: &HeaderMap, names: &[HeaderName]) -> Result<(), Problem> {
     match names.iter().find(|name| headers.contains_key(*name)) {
         Some(name) => {
-            let detail = format!("{name}: it is not taken here; nothing was applied");
-            Err(Problem::new(Code::InvalidHeader, detail))
+            let detail =
+                format!("{name}: header is not supported for this request; nothing was applied");
+            Err(Problem::new(ProblemCode::InvalidHeader, detail))
         }
         None => Ok(()),
     }
 }
 
-/// Whether a body is a part of a value, and not all of it: `curl -C - -T FILE` sends a whole file as a part, too; an empty one is `0--1/0`.
-fn is_part(headers: &HeaderMap) -> bool {
-    let Some(part) = headers.get(CONTENT_RANGE) else {
+/// Returns true if `Content-Range` covers less than a whole value. `curl -C - -T FILE` also sends
+/// the header for a whole file, as `0--1/0` for an empty one.
+fn is_partial_upload(headers: &HeaderMap) -> bool {
+    let Some(content_range) = headers.get(CONTENT_RANGE) else {
         return false;
     };
     let length = headers
         .get(CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok());
     let length = length.and_then(|length| length.parse::<i64>().ok());
-    length.is_none_or(|length| *part != format!("bytes 0-{}/{length}", length.saturating_sub(1)))
+    length.is_none_or(|length| {
+        *content_range != format!("bytes 0-{}/{length}", length.saturating_sub(1))
+    })
 }
 
 #[cfg(test)]
@@ -351,8 +400,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_any_bytes_of_the_raw_path() {
-        let table: [(&str, &[u8]); 8] = [
+    fn path_decodes_to_arbitrary_key_bytes() {
+        let cases: [(&str, &[u8]); 8] = [
             ("a", b"a"),
             ("a/b//c/", b"a/b//c/"),
             ("%2F", b"/"),
@@ -362,22 +411,26 @@ mod tests {
             ("%25", b"%"),
             ("%E2%82%AC", "€".as_bytes()),
         ];
-        for (raw, key) in table {
-            assert_eq!(key_of(raw).expect("a key").as_bytes(), key, "{raw}");
+        for (raw, key) in cases {
+            assert_eq!(
+                key_from_path(raw).expect("valid key").as_bytes(),
+                key,
+                "{raw}"
+            );
         }
     }
 
     #[test]
-    fn keys_that_are_none_are_refused() {
-        let code = |raw: &str| key_of(raw).expect_err("a problem").code;
-        assert_eq!(code(""), Code::InvalidKey);
-        assert_eq!(code("%"), Code::InvalidKey);
-        assert_eq!(code("a%zz"), Code::InvalidKey);
-        assert_eq!(code(&"a".repeat(4097)), Code::KeyTooLong);
-        assert_eq!(code(&"%00".repeat(4097)), Code::KeyTooLong);
+    fn invalid_keys_are_rejected() {
+        let code = |raw: &str| key_from_path(raw).expect_err("expected an error").code;
+        assert_eq!(code(""), ProblemCode::InvalidKey);
+        assert_eq!(code("%"), ProblemCode::InvalidKey);
+        assert_eq!(code("a%zz"), ProblemCode::InvalidKey);
+        assert_eq!(code(&"a".repeat(4097)), ProblemCode::KeyTooLong);
+        assert_eq!(code(&"%00".repeat(4097)), ProblemCode::KeyTooLong);
         assert!(
-            key_of(&"%00".repeat(4096)).is_ok(),
-            "the bound is on the decoded key"
+            key_from_path(&"%00".repeat(4096)).is_ok(),
+            "the limit applies to the decoded key"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Rows on their way to a client, in the shape that it asked for: written piece by piece, and ended in a way that can't be
-//! mistaken for the middle. Pure.
+//! Incremental JSON and NDJSON encoding of scan results. A listing always ends with a trailer, so
+//! that a truncated one cannot pass for complete. Performs no I/O.
 
 use holdfast_common::proto::kv::Row;
 use http::Response;
@@ -8,47 +8,47 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use crate::http::codec::json;
 use crate::http::transport::body::Body;
 
-/// The media type of [`Shape::Lines`].
+/// Media type of [`ListingFormat::Ndjson`].
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 
-/// What a listing looks like.
+/// Output format of a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
-    /// `{"items":[…],"next_cursor":…}`, or with `"error"` in the place of the cursor.
-    Object,
-    /// One row a line, and a last line of `{"next_cursor":…}` or `{"error":…}`.
-    Lines,
+pub(crate) enum ListingFormat {
+    /// `{"items":[…],"next_cursor":…}`, or with `"error"` instead of the cursor.
+    Json,
+    /// One row per line, followed by a line with `{"next_cursor":…}` or `{"error":…}`.
+    Ndjson,
 }
 
-/// A listing being written.
+/// Encoder state of one listing.
 #[derive(Debug)]
-pub(crate) struct Listing {
-    shape: Shape,
+pub(crate) struct ListingWriter {
+    format: ListingFormat,
     keys_only: bool,
-    rows: u64,
-    begun: bool,
+    row_count: u64,
+    is_started: bool,
 }
 
-impl Listing {
-    /// A listing of which nothing is written.
-    pub(crate) fn new(shape: Shape, keys_only: bool) -> Self {
+impl ListingWriter {
+    /// Creates an encoder that has written nothing yet.
+    pub(crate) fn new(format: ListingFormat, keys_only: bool) -> Self {
         Self {
-            shape,
+            format,
             keys_only,
-            rows: 0,
-            begun: false,
+            row_count: 0,
+            is_started: false,
         }
     }
 
-    /// What it is to be called.
+    /// Returns the media type of the format.
     fn media_type(&self) -> &'static str {
-        match self.shape {
-            Shape::Object => "application/json",
-            Shape::Lines => NDJSON,
+        match self.format {
+            ListingFormat::Json => "application/json",
+            ListingFormat::Ndjson => NDJSON,
         }
     }
 
-    /// An answer of this type.
+    /// Returns a response with `body` and the listing's content type.
     pub(crate) fn response(&self, body: Body) -> Response<Body> {
         let mut response = Response::new(body);
         response
@@ -58,42 +58,43 @@ impl Listing {
     }
 
     /// Appends rows.
-    pub(crate) fn rows(&mut self, out: &mut Vec<u8>, rows: &[Row]) {
-        self.begin(out);
+    pub(crate) fn write_rows(&mut self, out: &mut Vec<u8>, rows: &[Row]) {
+        self.write_start(out);
         for row in rows {
-            if self.shape == Shape::Object && self.rows > 0 {
+            if self.format == ListingFormat::Json && self.row_count > 0 {
                 out.push(b',');
             }
             json::write_row(out, row, self.keys_only);
-            if self.shape == Shape::Lines {
+            if self.format == ListingFormat::Ndjson {
                 out.push(b'\n');
             }
-            self.rows += 1;
+            self.row_count += 1;
         }
     }
 
-    /// Appends the end of a listing that went well, and where another may go on.
-    pub(crate) fn end(&mut self, out: &mut Vec<u8>, next_cursor: Option<&str>) {
-        // A cursor's alphabet needs no escapes.
-        let cursor = next_cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
-        self.close(out, "next_cursor", cursor.as_bytes());
+    /// Appends the trailer of a successful listing, with the cursor for the next page.
+    pub(crate) fn write_end(&mut self, out: &mut Vec<u8>, next_cursor: Option<&str>) {
+        // Cursors contain no characters that need escaping.
+        let cursor =
+            next_cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
+        self.write_trailer(out, "next_cursor", cursor.as_bytes());
     }
 
-    /// Appends the end of a listing that went wrong.
-    pub(crate) fn fail(&mut self, out: &mut Vec<u8>, error: &[u8]) {
-        self.close(out, "error", error);
+    /// Appends the trailer of a failed listing.
+    pub(crate) fn write_error(&mut self, out: &mut Vec<u8>, error: &[u8]) {
+        self.write_trailer(out, "error", error);
     }
 
-    fn begin(&mut self, out: &mut Vec<u8>) {
-        if self.shape == Shape::Object && !self.begun {
+    fn write_start(&mut self, out: &mut Vec<u8>) {
+        if self.format == ListingFormat::Json && !self.is_started {
             out.extend_from_slice(b"{\"items\":[");
         }
-        self.begun = true;
+        self.is_started = true;
     }
 
-    fn close(&mut self, out: &mut Vec<u8>, member: &str, json: &[u8]) {
-        self.begin(out);
-        out.extend_from_slice(if self.shape == Shape::Object {
+    fn write_trailer(&mut self, out: &mut Vec<u8>, member: &str, json: &[u8]) {
+        self.write_start(out);
+        out.extend_from_slice(if self.format == ListingFormat::Json {
             b"],\""
         } else {
             b"{\""
@@ -121,50 +122,58 @@ mod tests {
             value: Bytes::from_static(b"v"),
         };
         Row {
-            key: Key::new(key).expect("a key"),
+            key: Key::new(key).expect("valid key"),
             record,
         }
     }
 
-    fn written(shape: Shape, write: impl FnOnce(&mut Listing, &mut Vec<u8>)) -> String {
+    fn render(
+        format: ListingFormat,
+        write: impl FnOnce(&mut ListingWriter, &mut Vec<u8>),
+    ) -> String {
         let mut out = Vec::new();
-        write(&mut Listing::new(shape, true), &mut out);
-        String::from_utf8(out).expect("text")
+        write(&mut ListingWriter::new(format, true), &mut out);
+        String::from_utf8(out).expect("valid UTF-8")
     }
 
     #[test]
-    fn an_object_is_whole_however_it_is_cut() {
-        let pieces = written(Shape::Object, |listing, out| {
-            listing.rows(out, &[]);
-            listing.rows(out, &[row("a"), row("b")]);
-            listing.rows(out, &[row("c")]);
-            listing.end(out, Some("abc-_"));
+    fn json_is_valid_however_rows_are_chunked() {
+        let output = render(ListingFormat::Json, |listing, out| {
+            listing.write_rows(out, &[]);
+            listing.write_rows(out, &[row("a"), row("b")]);
+            listing.write_rows(out, &[row("c")]);
+            listing.write_end(out, Some("abc-_"));
         });
-        let items = r#"{"key":"a","revision":"1"},{"key":"b","revision":"1"},{"key":"c","revision":"1"}"#;
+        let items =
+            r#"{"key":"a","revision":"1"},{"key":"b","revision":"1"},{"key":"c","revision":"1"}"#;
         assert_eq!(
-            pieces,
+            output,
             format!("{{\"items\":[{items}],\"next_cursor\":\"abc-_\"}}\n")
         );
         assert_eq!(
-            written(Shape::Object, |listing, out| listing.end(out, None)),
+            render(ListingFormat::Json, |listing, out| listing
+                .write_end(out, None)),
             "{\"items\":[],\"next_cursor\":null}\n"
         );
-        let failed = written(Shape::Object, |listing, out| listing.fail(out, b"{}"));
+        let failed = render(ListingFormat::Json, |listing, out| {
+            listing.write_error(out, b"{}")
+        });
         assert_eq!(failed, "{\"items\":[],\"error\":{}}\n");
     }
 
     #[test]
-    fn lines_end_with_a_line_of_their_own() {
-        let lines = written(Shape::Lines, |listing, out| {
-            listing.rows(out, &[row("a"), row("b")]);
-            listing.end(out, None);
+    fn ndjson_ends_with_a_trailer_line() {
+        let lines = render(ListingFormat::Ndjson, |listing, out| {
+            listing.write_rows(out, &[row("a"), row("b")]);
+            listing.write_end(out, None);
         });
         assert_eq!(
             lines,
             "{\"key\":\"a\",\"revision\":\"1\"}\n{\"key\":\"b\",\"revision\":\"1\"}\n{\"next_cursor\":null}\n"
         );
         assert_eq!(
-            written(Shape::Lines, |listing, out| listing.fail(out, b"{}")),
+            render(ListingFormat::Ndjson, |listing, out| listing
+                .write_error(out, b"{}")),
             "{\"error\":{}}\n"
         );
     }

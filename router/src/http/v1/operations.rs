@@ -1,6 +1,6 @@
-//! Operations as the bodies of `/v1/batch` and `/v1/txn` state them: `{"get": {"key": …}}`, `{"put": {"key": …, "value": …}}`,
-//! `{"delete": {"key": …}}`, and conditions on them. Text is text; what is not UTF-8 comes as standard base64 under the
-//! same name with `_base64` behind it.
+//! JSON operations and conditions in the bodies of `/v1/batch` and `/v1/txn`:
+//! `{"get": {"key": …}}`, `{"put": {"key": …, "value": …}}` and `{"delete": {"key": …}}`. Bytes
+//! that are not UTF-8 are sent as standard base64 in a field with the suffix `_base64`.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,17 +15,17 @@ use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
-use super::kv::{MAX_TTL_SECONDS, key_from};
+use super::kv::{MAX_TTL_SECONDS, key_from_bytes};
 use crate::http::codec::json;
 use crate::http::memory_budget::Reservation;
-use crate::http::problem::{Code, Problem};
-use crate::http::{Exchange, ReadLimits};
-use crate::metrics::Op;
+use crate::http::problem::{Problem, ProblemCode};
+use crate::http::{BodyReadLimits, RequestContext};
+use crate::metrics::RequestOp;
 
-/// Most bytes of such a body: room for the largest value in base64 and what stands around it.
+/// Maximum body size in bytes: enough for the largest value in base64 plus the surrounding JSON.
 const MAX_BODY_BYTES: usize = 12 << 20;
 
-/// One operation.
+/// A get, put or delete operation.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Operation {
@@ -50,37 +50,37 @@ pub(crate) struct Put {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
-    /// Seconds after which the record ceases to exist.
+    /// Time to live (TTL), in seconds.
     #[schema(minimum = 1, maximum = 3_153_600_000_i64)]
     ttl: Option<u64>,
     #[serde(rename = "if")]
-    condition: Option<Demand>,
+    condition: Option<OperationCondition>,
 }
 
-/// Removes a key.
+/// Deletes a key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Delete {
     key: Option<String>,
     key_base64: Option<String>,
     #[serde(rename = "if")]
-    condition: Option<Demand>,
+    condition: Option<OperationCondition>,
 }
 
-/// What must hold of the record under an operation's key: exactly one of these.
+/// Precondition on the record that the operation writes. Exactly one field must be set.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Demand {
+pub(crate) struct OperationCondition {
     exists: Option<bool>,
     revision_equals: Option<String>,
     value_equals: Option<String>,
     value_equals_base64: Option<String>,
 }
 
-/// What must hold of the record under a key.
+/// Condition on the record under a key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct KeyDemand {
+pub(crate) struct TxnCondition {
     key: Option<String>,
     key_base64: Option<String>,
     exists: Option<bool>,
@@ -89,8 +89,8 @@ pub(crate) struct KeyDemand {
     value_equals_base64: Option<String>,
 }
 
-/// An operation, checked.
-pub(crate) enum Checked {
+/// A decoded and validated operation.
+pub(crate) enum ValidatedOp {
     Get(Key),
     Put {
         key: Key,
@@ -104,7 +104,7 @@ pub(crate) enum Checked {
     },
 }
 
-impl Checked {
+impl ValidatedOp {
     pub(crate) fn key(&self) -> &Key {
         match self {
             Self::Get(key) | Self::Put { key, .. } | Self::Delete { key, .. } => key,
@@ -113,78 +113,90 @@ impl Checked {
 }
 
 impl Operation {
+    /// Decodes and validates the operation.
+    ///
     /// # Errors
-    /// Its key, value or condition is not one.
-    pub(crate) fn check(self) -> Result<Checked, Problem> {
+    /// The key, value, TTL or condition is invalid.
+    pub(crate) fn validate(self) -> Result<ValidatedOp, Problem> {
         Ok(match self {
-            Self::Get(Read { key, key_base64 }) => Checked::Get(key_of(key, key_base64)?),
+            Self::Get(Read { key, key_base64 }) => ValidatedOp::Get(decode_key(key, key_base64)?),
             Self::Put(put) => {
                 let ttl = put.ttl.unwrap_or(0);
                 if put.ttl.is_some() && !(1..=MAX_TTL_SECONDS).contains(&ttl) {
-                    return Err(invalid(format!("ttl is 1 to {MAX_TTL_SECONDS} seconds")));
+                    return Err(invalid(format!(
+                        "ttl must be between 1 and {MAX_TTL_SECONDS} seconds"
+                    )));
                 }
-                let value = bytes_of("value", put.value, put.value_base64)?
-                    .ok_or_else(|| invalid("a put has a value or a value_base64"))?;
-                Checked::Put {
-                    key: key_of(put.key, put.key_base64)?,
-                    value: within_bounds(value)?,
+                let value = decode_bytes("value", put.value, put.value_base64)?
+                    .ok_or_else(|| invalid("put requires value or value_base64"))?;
+                ValidatedOp::Put {
+                    key: decode_key(put.key, put.key_base64)?,
+                    value: check_value_size(value)?,
                     ttl_ms: ttl * 1_000,
-                    condition: demanded(put.condition)?,
+                    condition: validate_condition(put.condition)?,
                 }
             }
-            Self::Delete(delete) => Checked::Delete {
-                key: key_of(delete.key, delete.key_base64)?,
-                condition: demanded(delete.condition)?,
+            Self::Delete(delete) => ValidatedOp::Delete {
+                key: decode_key(delete.key, delete.key_base64)?,
+                condition: validate_condition(delete.condition)?,
             },
         })
     }
 }
 
-impl KeyDemand {
+impl TxnCondition {
+    /// Decodes and validates the condition.
+    ///
     /// # Errors
-    /// Its key or what it demands is not one.
-    pub(crate) fn check(self) -> Result<(Key, Condition), Problem> {
-        let key = key_of(self.key, self.key_base64)?;
-        let demand = Demand {
+    /// The key or the comparison is invalid.
+    pub(crate) fn validate(self) -> Result<(Key, Condition), Problem> {
+        let key = decode_key(self.key, self.key_base64)?;
+        let condition = OperationCondition {
             exists: self.exists,
             revision_equals: self.revision_equals,
             value_equals: self.value_equals,
             value_equals_base64: self.value_equals_base64,
         };
-        Ok((key, demand.check()?))
+        Ok((key, condition.validate()?))
     }
 }
 
-impl Demand {
-    fn check(self) -> Result<Condition, Problem> {
-        let value = bytes_of("value_equals", self.value_equals, self.value_equals_base64)?;
+impl OperationCondition {
+    fn validate(self) -> Result<Condition, Problem> {
+        let value = decode_bytes("value_equals", self.value_equals, self.value_equals_base64)?;
         match (self.exists, self.revision_equals, value) {
             (Some(true), None, None) => Ok(Condition::Exists),
             (Some(false), None, None) => Ok(Condition::Absent),
             (None, Some(revision), None) => match revision.parse() {
                 Ok(revision) => Ok(Condition::Revision(revision)),
                 Err(_) => Err(invalid(
-                    "revision_equals is a revision: a decimal number, as text",
+                    "revision_equals must be a decimal number in a string",
                 )),
             },
-            (None, None, Some(value)) => within_bounds(value).map(Condition::Value),
+            (None, None, Some(value)) => check_value_size(value).map(Condition::Value),
             _ => Err(invalid(
-                "a condition is one of exists, revision_equals, value_equals, value_equals_base64",
+                "a condition requires exactly one of exists, revision_equals, value_equals and \
+                 value_equals_base64",
             )),
         }
     }
 }
 
-fn demanded(demand: Option<Demand>) -> Result<Condition, Problem> {
-    demand.map_or(Ok(Condition::None), Demand::check)
+fn validate_condition(condition: Option<OperationCondition>) -> Result<Condition, Problem> {
+    condition.map_or(Ok(Condition::None), OperationCondition::validate)
 }
 
-fn key_of(text: Option<String>, base64: Option<String>) -> Result<Key, Problem> {
-    let bytes = bytes_of("key", text, base64)?.ok_or_else(|| invalid("key or key_base64 is missing"))?;
-    key_from(bytes)
+fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Key, Problem> {
+    let bytes = decode_bytes("key", text, base64)?
+        .ok_or_else(|| invalid("key or key_base64 is missing"))?;
+    key_from_bytes(bytes)
 }
 
-fn bytes_of(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, Problem> {
+fn decode_bytes(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, Problem> {
     match (text, base64) {
         (None, None) => Ok(None),
         (Some(text), None) => Ok(Some(text.into())),
@@ -192,40 +204,46 @@ fn bytes_of(name: &str, text: Option<String>, base64: Option<String>) -> Result<
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(error) => Err(invalid(format!("{name}_base64: {error}"))),
         },
-        (Some(_), Some(_)) => Err(invalid(format!("{name} and {name}_base64 exclude each other"))),
+        (Some(_), Some(_)) => Err(invalid(format!(
+            "{name} and {name}_base64 are mutually exclusive"
+        ))),
     }
 }
 
-/// A value that a record may have.
-fn within_bounds(value: Bytes) -> Result<Bytes, Problem> {
+/// Rejects a value that exceeds the maximum size.
+fn check_value_size(value: Bytes) -> Result<Bytes, Problem> {
     if value.len() > MAX_VALUE_BYTES {
-        let detail = format!("a value has at most {MAX_VALUE_BYTES} bytes");
-        return Err(Problem::new(Code::ValueTooLarge, detail));
+        let detail = format!("value exceeds the limit of {MAX_VALUE_BYTES} bytes");
+        return Err(Problem::new(ProblemCode::ValueTooLarge, detail));
     }
     Ok(value)
 }
 
-/// Reads a list of at most `MOST` items. What is more is refused by the item that is too many: what a body of the largest size
-/// can list takes a hundred times the memory that the body does.
-pub(crate) fn at_most<'de, const MOST: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
+/// Deserializes a list of at most `MAX_ITEMS` items and fails at the first excess item. Without
+/// this, a maximum-size body could expand to a hundred times its size in memory.
+pub(crate) fn at_most<'de, const MAX_ITEMS: usize, T, D>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    struct Items<const MOST: usize, T>(PhantomData<T>);
+    struct BoundedListVisitor<const MAX_ITEMS: usize, T>(PhantomData<T>);
 
-    impl<'de, const MOST: usize, T: Deserialize<'de>> Visitor<'de> for Items<MOST, T> {
+    impl<'de, const MAX_ITEMS: usize, T: Deserialize<'de>> Visitor<'de>
+        for BoundedListVisitor<MAX_ITEMS, T>
+    {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "a list of at most {MOST} items")
+            write!(f, "a list of at most {MAX_ITEMS} items")
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
             let mut items = Vec::new();
             while let Some(item) = list.next_element()? {
-                if items.len() == MOST {
-                    return Err(A::Error::invalid_length(MOST + 1, &self));
+                if items.len() == MAX_ITEMS {
+                    return Err(A::Error::invalid_length(MAX_ITEMS + 1, &self));
                 }
                 items.push(item);
             }
@@ -233,45 +251,46 @@ where
         }
     }
 
-    deserializer.deserialize_seq(Items::<MOST, T>(PhantomData))
+    deserializer.deserialize_seq(BoundedListVisitor::<MAX_ITEMS, T>(PhantomData))
 }
 
-/// A problem with the body.
+/// Returns an `invalid_body` problem.
 pub(crate) fn invalid(detail: impl Into<std::borrow::Cow<'static, str>>) -> Problem {
-    Problem::new(Code::InvalidBody, detail)
+    Problem::new(ProblemCode::InvalidBody, detail)
 }
 
-/// Says which of several operations has a problem.
-pub(crate) fn at(place: &str, index: usize, problem: Problem) -> Problem {
-    let detail = format!("{place}[{index}]: {}", problem.detail);
+/// Prefixes a problem's detail with the position of the offending item, as in `ops[3]`.
+pub(crate) fn at_index(field: &str, index: usize, problem: Problem) -> Problem {
+    let detail = format!("{field}[{index}]: {}", problem.detail);
     Problem {
         detail: detail.into(),
         ..problem
     }
 }
 
-/// Reads a body of operations, and with it the room that they take until they are done.
+/// Reads and parses a JSON body. Also returns its memory reservation, to be held until the
+/// operations complete.
 ///
 /// # Errors
-/// It is too large, too slow, or not such JSON.
-pub(crate) async fn body<T: DeserializeOwned>(
-    exchange: &mut Exchange<'_>,
-    op: Op,
+/// The body is too large, arrives too slowly, or does not match `T`.
+pub(crate) async fn read_json_body<T: DeserializeOwned>(
+    ctx: &mut RequestContext<'_>,
+    op: RequestOp,
 ) -> Result<(T, Option<Reservation>), Problem> {
-    let limits = ReadLimits {
+    let limits = BodyReadLimits {
         bytes: MAX_BODY_BYTES,
-        ..exchange.front.read_limits
+        ..ctx.service.read_limits
     };
-    let received = exchange.read_body_within(op, limits).await?;
-    Ok((parse(&received.bytes)?, received.room))
+    let received = ctx.read_body_with_limits(op, limits).await?;
+    Ok((parse(&received.bytes)?, received.reservation))
 }
 
-/// Reads such JSON.
+/// Parses a JSON body.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))
 }
 
-/// Appends the members of a record: its value and its revision.
+/// Appends a record's value and revision as JSON members.
 pub(crate) fn write_record(out: &mut Vec<u8>, record: &Record) {
     json::write_member(out, "value", &record.value);
     out.push(b',');
@@ -279,7 +298,10 @@ pub(crate) fn write_record(out: &mut Vec<u8>, record: &Record) {
 }
 
 /// Appends `"revision":"…"`.
-pub(crate) fn write_revision(out: &mut Vec<u8>, revision: holdfast_common::types::revision::Revision) {
+pub(crate) fn write_revision(
+    out: &mut Vec<u8>,
+    revision: holdfast_common::types::revision::Revision,
+) {
     out.extend_from_slice(format!("\"revision\":\"{revision}\"").as_bytes());
 }
 
@@ -289,34 +311,42 @@ mod tests {
 
     use super::*;
 
-    fn checked(json: &str) -> Result<Checked, Code> {
-        let operation: Operation = serde_json::from_str(json).map_err(|_| Code::InvalidBody)?;
-        operation.check().map_err(|problem| problem.code)
+    fn parse_op(json: &str) -> Result<ValidatedOp, ProblemCode> {
+        let operation: Operation =
+            serde_json::from_str(json).map_err(|_| ProblemCode::InvalidBody)?;
+        operation.validate().map_err(|problem| problem.code)
     }
 
     #[test]
     fn keys_and_values_are_text_or_base64() {
-        let Ok(Checked::Put {
+        let Ok(ValidatedOp::Put {
             key,
             value,
             ttl_ms,
             condition,
-        }) = checked(r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}}"#)
+        }) = parse_op(r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}}"#)
         else {
-            panic!("a put")
+            panic!("expected a put")
         };
-        assert_eq!((&key.as_bytes()[..], &value[..]), (&b"\xff"[..], "é".as_bytes()));
+        assert_eq!(
+            (&key.as_bytes()[..], &value[..]),
+            (&b"\xff"[..], "é".as_bytes())
+        );
         assert_eq!((ttl_ms, condition), (2_000, Condition::Absent));
-        assert!(matches!(checked(r#"{"get":{"key":"a"}}"#), Ok(Checked::Get(_))));
+        assert!(matches!(
+            parse_op(r#"{"get":{"key":"a"}}"#),
+            Ok(ValidatedOp::Get(_))
+        ));
     }
 
     #[test]
-    fn conditions_are_one_of_their_kinds() {
-        let condition = |json: &str| match checked(&format!(r#"{{"delete":{{"key":"a","if":{json}}}}}"#)) {
-            Ok(Checked::Delete { condition, .. }) => Ok(condition),
-            Ok(_) => panic!("not a delete"),
-            Err(code) => Err(code),
-        };
+    fn condition_has_exactly_one_comparison() {
+        let condition =
+            |json: &str| match parse_op(&format!(r#"{{"delete":{{"key":"a","if":{json}}}}}"#)) {
+                Ok(ValidatedOp::Delete { condition, .. }) => Ok(condition),
+                Ok(_) => panic!("expected a delete"),
+                Err(code) => Err(code),
+            };
         assert_eq!(condition(r#"{"exists":true}"#), Ok(Condition::Exists));
         assert_eq!(
             condition(r#"{"revision_equals":"7"}"#),
@@ -339,34 +369,49 @@ mod tests {
             r#"{"value_equals_base64":"*"}"#,
             r#"{"other":1}"#,
         ] {
-            assert_eq!(condition(bad), Err(Code::InvalidBody), "{bad}");
+            assert_eq!(condition(bad), Err(ProblemCode::InvalidBody), "{bad}");
         }
-        let long = format!(r#"{{"value_equals":"{}"}}"#, "v".repeat(MAX_VALUE_BYTES + 1));
-        assert_eq!(condition(&long).err(), Some(Code::ValueTooLarge));
+        let long = format!(
+            r#"{{"value_equals":"{}"}}"#,
+            "v".repeat(MAX_VALUE_BYTES + 1)
+        );
+        assert_eq!(condition(&long).err(), Some(ProblemCode::ValueTooLarge));
     }
 
     #[test]
-    fn what_is_not_an_operation_is_refused() {
+    fn invalid_operations_are_rejected() {
         let long = format!(r#"{{"get":{{"key":"{}"}}}}"#, "k".repeat(4_097));
         for (bad, code) in [
-            ("{}", Code::InvalidBody),
-            (r#"{"get":{}}"#, Code::InvalidBody),
+            ("{}", ProblemCode::InvalidBody),
+            (r#"{"get":{}}"#, ProblemCode::InvalidBody),
             (
                 r#"{"get":{"key":"a"},"put":{"key":"a","value":""}}"#,
-                Code::InvalidBody,
+                ProblemCode::InvalidBody,
             ),
-            (r#"{"get":{"key":""}}"#, Code::InvalidKey),
-            (&long, Code::KeyTooLong),
-            (r#"{"get":{"key":"a","key_base64":"YQ=="}}"#, Code::InvalidBody),
-            (r#"{"get":{"key_base64":"YQ"}}"#, Code::InvalidBody),
-            (r#"{"put":{"key":"a"}}"#, Code::InvalidBody),
-            (r#"{"put":{"key":"a","value":1}}"#, Code::InvalidBody),
-            (r#"{"put":{"key":"a","value":"","ttl":0}}"#, Code::InvalidBody),
-            (r#"{"put":{"key":"a","value":"","ttl":-1}}"#, Code::InvalidBody),
-            (r#"{"put":{"key":"a","value":"","tll":1}}"#, Code::InvalidBody),
-            (r#"{"incr":{"key":"a"}}"#, Code::InvalidBody),
+            (r#"{"get":{"key":""}}"#, ProblemCode::InvalidKey),
+            (&long, ProblemCode::KeyTooLong),
+            (
+                r#"{"get":{"key":"a","key_base64":"YQ=="}}"#,
+                ProblemCode::InvalidBody,
+            ),
+            (r#"{"get":{"key_base64":"YQ"}}"#, ProblemCode::InvalidBody),
+            (r#"{"put":{"key":"a"}}"#, ProblemCode::InvalidBody),
+            (r#"{"put":{"key":"a","value":1}}"#, ProblemCode::InvalidBody),
+            (
+                r#"{"put":{"key":"a","value":"","ttl":0}}"#,
+                ProblemCode::InvalidBody,
+            ),
+            (
+                r#"{"put":{"key":"a","value":"","ttl":-1}}"#,
+                ProblemCode::InvalidBody,
+            ),
+            (
+                r#"{"put":{"key":"a","value":"","tll":1}}"#,
+                ProblemCode::InvalidBody,
+            ),
+            (r#"{"incr":{"key":"a"}}"#, ProblemCode::InvalidBody),
         ] {
-            assert_eq!(checked(bad).map(|_| ()), Err(code), "{bad}");
+            assert_eq!(parse_op(bad).map(|_| ()), Err(code), "{bad}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! How much a streamed scan asks a store for at once. Pure but for one atomic.
+//! Adaptive page size for streamed scans. Performs no I/O.
 //!
-//! A page is read, sent, unpacked and written in one go, and whoever wants one of those threads, or their processors, waits meanwhile. So a stream takes
-//! small pages while the router has clients that wait for single keys, and large ones, which are twice as fast, while it has none.
+//! Each page is read, sent, decoded and written without yielding, which delays other requests that
+//! need the same threads or CPUs. A stream therefore uses small pages while the router serves point
+//! requests, and otherwise large pages, which are twice as fast.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,68 +10,72 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
-/// Bytes of rows on a large page.
-pub(crate) const LARGE_BYTES: usize = 256 * 1024;
-const SMALL_BYTES: usize = 64 * 1024;
+/// Bytes of rows in a large page.
+pub(crate) const LARGE_PAGE_BYTES: usize = 256 * 1024;
+const SMALL_PAGE_BYTES: usize = 64 * 1024;
 
-/// For how long after a request its client counts as there, milliseconds.
-const STAYS_MS: u64 = 10;
+/// Time, in milliseconds, for which foreground load counts as active after a point request.
+const ACTIVE_WINDOW_MS: u64 = 10;
 
-/// A stream of which no page has come sooner mostly waits, for the network or a disk, and leaves room as it is.
-const FAR: Duration = Duration::from_millis(10);
+/// A stream whose pages all took at least this long mostly waits for the network or a disk. It
+/// already leaves CPU for other requests and keeps its large pages.
+const SLOW_PAGE_LATENCY: Duration = Duration::from_millis(10);
 
-/// Whether a router has clients that read or write keys by name.
+/// Tracks whether the router has recently received point requests (single-key, batch or
+/// transaction).
 #[derive(Debug)]
-pub(crate) struct Company {
+pub(crate) struct ForegroundLoad {
     origin: Instant,
-    until_ms: AtomicU64,
+    active_until_ms: AtomicU64,
 }
 
-impl Company {
-    /// There is none yet.
+impl ForegroundLoad {
+    /// Creates an idle tracker.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             origin: now,
-            until_ms: AtomicU64::new(0),
+            active_until_ms: AtomicU64::new(0),
         }
     }
 
-    /// Such a request has come.
-    pub(crate) fn note(&self, now: Instant) {
-        // All workers share it, so it is written once a millisecond and not for each request.
-        let until_ms = self.ms(now) + STAYS_MS;
-        if self.until_ms.load(Relaxed) < until_ms {
-            self.until_ms.store(until_ms, Relaxed);
+    /// Records a point request.
+    pub(crate) fn record_request(&self, now: Instant) {
+        // All workers share the atomic, so write it at most once per millisecond rather than for
+        // every request.
+        let active_until_ms = self.elapsed_ms(now) + ACTIVE_WINDOW_MS;
+        if self.active_until_ms.load(Relaxed) < active_until_ms {
+            self.active_until_ms.store(active_until_ms, Relaxed);
         }
     }
 
-    fn is_there(&self, now: Instant) -> bool {
-        self.ms(now) < self.until_ms.load(Relaxed)
+    fn is_active(&self, now: Instant) -> bool {
+        self.elapsed_ms(now) < self.active_until_ms.load(Relaxed)
     }
 
-    fn ms(&self, now: Instant) -> u64 {
+    fn elapsed_ms(&self, now: Instant) -> u64 {
         now.saturating_duration_since(self.origin).as_millis() as u64
     }
 }
 
-/// The pages of one stream. The first is large, which is all of a short one.
+/// Chooses the page sizes of one stream. The first page is large, so that a short scan needs only
+/// one.
 #[derive(Debug, Default)]
-pub(crate) struct Paging {
-    is_near: bool,
+pub(crate) struct PageSizer {
+    has_fast_page: bool,
 }
 
-impl Paging {
-    /// Bytes of rows to ask for now.
-    pub(crate) fn bytes(&self, company: &Company, now: Instant) -> usize {
-        match self.is_near && company.is_there(now) {
-            true => SMALL_BYTES,
-            false => LARGE_BYTES,
+impl PageSizer {
+    /// Returns the number of bytes to request for the next page.
+    pub(crate) fn next_page_bytes(&self, load: &ForegroundLoad, now: Instant) -> usize {
+        match self.has_fast_page && load.is_active(now) {
+            true => SMALL_PAGE_BYTES,
+            false => LARGE_PAGE_BYTES,
         }
     }
 
-    /// A page has come, so long after it was asked for.
-    pub(crate) fn came(&mut self, after: Duration) {
-        self.is_near |= after < FAR;
+    /// Records the latency of a page.
+    pub(crate) fn record_latency(&mut self, latency: Duration) {
+        self.has_fast_page |= latency < SLOW_PAGE_LATENCY;
     }
 }
 
@@ -83,25 +88,39 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn pages_are_small_for_as_long_as_others_ask() {
+    fn pages_are_small_while_point_requests_arrive() {
         let now = clock::now();
-        let (company, mut paging) = (Company::new(now), Paging::default());
-        paging.came(MS);
-        assert_eq!(paging.bytes(&company, now), LARGE_BYTES);
-        company.note(now + 100 * MS);
-        assert_eq!(paging.bytes(&company, now + 109 * MS), SMALL_BYTES);
-        assert_eq!(paging.bytes(&company, now + 110 * MS), LARGE_BYTES);
+        let (load, mut sizer) = (ForegroundLoad::new(now), PageSizer::default());
+        sizer.record_latency(MS);
+        assert_eq!(sizer.next_page_bytes(&load, now), LARGE_PAGE_BYTES);
+        load.record_request(now + 100 * MS);
+        assert_eq!(
+            sizer.next_page_bytes(&load, now + 109 * MS),
+            SMALL_PAGE_BYTES
+        );
+        assert_eq!(
+            sizer.next_page_bytes(&load, now + 110 * MS),
+            LARGE_PAGE_BYTES
+        );
     }
 
     #[test]
-    fn pages_stay_large_until_one_has_come_soon() {
+    fn pages_stay_large_until_one_arrives_quickly() {
         let now = clock::now();
-        let (company, mut paging) = (Company::new(now), Paging::default());
-        company.note(now);
-        assert_eq!(paging.bytes(&company, now), LARGE_BYTES);
-        for (after, bytes) in [(30, LARGE_BYTES), (1, SMALL_BYTES), (30, SMALL_BYTES)] {
-            paging.came(after * MS);
-            assert_eq!(paging.bytes(&company, now), bytes, "after {after} ms");
+        let (load, mut sizer) = (ForegroundLoad::new(now), PageSizer::default());
+        load.record_request(now);
+        assert_eq!(sizer.next_page_bytes(&load, now), LARGE_PAGE_BYTES);
+        for (latency, bytes) in [
+            (30, LARGE_PAGE_BYTES),
+            (1, SMALL_PAGE_BYTES),
+            (30, SMALL_PAGE_BYTES),
+        ] {
+            sizer.record_latency(latency * MS);
+            assert_eq!(
+                sizer.next_page_bytes(&load, now),
+                bytes,
+                "after {latency} ms"
+            );
         }
     }
 }

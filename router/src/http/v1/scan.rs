@@ -1,5 +1,8 @@
-//! `/v1/kv`: many keys, in order. As one JSON object, bounded in rows and bytes; or as a stream of lines (NDJSON), made no
-//! faster than the client reads it, whose last line tells that it is whole or why it is not.
+//! `/v1/kv`: range scans in key order.
+//!
+//! The response is either one JSON object, limited in rows and bytes, or an NDJSON stream produced
+//! no faster than the client reads it. The last line of a stream marks it as complete or gives the
+//! error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,35 +13,35 @@ use futures::stream;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::Row;
-use holdfast_common::security::acl::Action;
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
 use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_KEY_BYTES, MAX_SCAN_LIMIT};
 use http::header::{ACCEPT, CONTENT_ENCODING, HeaderValue, VARY};
 use http::{HeaderMap, Method, Response};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::count_delete::{Tally, Task};
+use super::count_delete::{BulkOp, BulkOpKind};
 use super::kv;
-use super::listing::{Listing, NDJSON, Shape};
-use super::page_size::Paging;
-use crate::http::authorization::Leave;
+use super::listing::{ListingFormat, ListingWriter, NDJSON};
+use super::page_size::PageSizer;
+use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
 use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::http::transport::gzip;
-use crate::http::transport::gzip::Gzip;
-use crate::http::{Exchange, Front};
-use crate::kv::scan::{Plan, Walk};
-use crate::kv::scan_cursor::Cursor;
-use crate::metrics::{Op, Rejection};
+use crate::http::transport::gzip::GzipStream;
+use crate::http::{HttpService, RequestContext};
+use crate::kv::scan::{ScanOptions, Scanner};
+use crate::kv::scan_cursor::ScanCursor;
+use crate::metrics::{RejectionReason, RequestOp};
 
-/// Bytes of rows after which a JSON answer is cut, with a cursor to go on from.
-const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// Rows that are written before other requests have their turn.
-pub(crate) const PORTION: usize = 512;
+/// Size in bytes after which a JSON response ends with a cursor for the next page.
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
+/// Number of rows encoded before yielding to other requests.
+pub(crate) const ROWS_PER_CHUNK: usize = 512;
 
-/// The methods of `/v1/kv`.
+/// Methods allowed on `/v1/kv`.
 pub(crate) const ALLOW: &str = "GET, HEAD, DELETE";
 
 const PARAMETERS: [&str; 11] = [
@@ -55,294 +58,341 @@ const PARAMETERS: [&str; 11] = [
     "timeout_ms",
 ];
 
-/// Answers a scan.
-pub(crate) async fn answer(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let head = &exchange.head;
+/// Handles a scan, count or range delete.
+pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let head = &ctx.head;
     match head.method {
         Method::GET | Method::HEAD => {}
-        Method::DELETE => return delete(exchange).await,
+        Method::DELETE => return delete(ctx).await,
         _ => return Err(Problem::method_not_allowed(ALLOW)),
     }
-    let lines = wants_lines(&head.headers);
+    let ndjson = accepts_ndjson(&head.headers);
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let default_limit = if lines { MAX_SCAN_LIMIT } else { DEFAULT_SCAN_LIMIT };
+    let default_limit = if ndjson {
+        MAX_SCAN_LIMIT
+    } else {
+        DEFAULT_SCAN_LIMIT
+    };
     let count = query.flag("count")?;
     let default_limit = if count { usize::MAX } else { default_limit };
-    let (plan, timeout) = (plan(&query, default_limit)?, query.timeout()?);
-    exchange.permit_span(Action::Read, plan.span.as_ref())?;
+    let (options, timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
+    ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
     if head.method == Method::HEAD {
-        // Without a body there is nothing to read for.
-        return Ok(Listing::new(shape(lines), false).response(Body::Empty));
+        // A `HEAD` response has no body, so there is nothing to read.
+        return Ok(ListingWriter::new(listing_format(ndjson), false).response(Body::Empty));
     }
     if count {
-        return tally(exchange, Task::Count, plan, timeout, lines).await;
+        return run_bulk_op(ctx, BulkOpKind::Count, options, timeout, ndjson).await;
     }
-    if lines {
-        Scan::begin(exchange, plan, Shape::Lines, timeout)?
-            .streamed()
+    if ndjson {
+        ScanResponder::begin(ctx, options, ListingFormat::Ndjson, timeout)?
+            .respond_streamed()
             .await
     } else {
-        Scan::begin(exchange, plan, Shape::Object, timeout)?
-            .bounded()
+        ScanResponder::begin(ctx, options, ListingFormat::Json, timeout)?
+            .respond_buffered()
             .await
     }
 }
 
-/// Removes the keys of a span. It takes an explicit one: a mistyped request must not remove everything.
-async fn delete(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
+/// Deletes the keys in a span. The span must be explicit, so that a mistyped request cannot delete
+/// everything.
+async fn delete(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "cursor", "timeout_ms"];
-    kv::refuse_idempotency_key(&exchange.head.headers)?;
-    let query = Query::parse(exchange.head.uri.query(), &PARAMETERS)?;
+    kv::reject_idempotency_key(&ctx.head.headers)?;
+    let query = Query::parse(ctx.head.uri.query(), &PARAMETERS)?;
     if !["prefix", "start", "end", "cursor"]
         .iter()
         .any(|name| query.bytes(name).is_some())
     {
         return Err(invalid(
-            "say which keys: prefix, or start and end (an empty prefix is all of them)",
+            "range delete requires prefix, start or end (an empty prefix deletes all keys)",
         ));
     }
-    let (plan, timeout) = (plan(&query, usize::MAX)?, query.timeout()?);
-    let lines = wants_lines(&exchange.head.headers);
-    tally(exchange, Task::Delete, plan, timeout, lines).await
+    let (options, timeout) = (parse_options(&query, usize::MAX)?, query.timeout()?);
+    let ndjson = accepts_ndjson(&ctx.head.headers);
+    run_bulk_op(ctx, BulkOpKind::Delete, options, timeout, ndjson).await
 }
 
-async fn tally(
-    exchange: &Exchange<'_>,
-    task: Task,
-    plan: Plan,
+async fn run_bulk_op(
+    ctx: &RequestContext<'_>,
+    op_kind: BulkOpKind,
+    options: ScanOptions,
     timeout: Duration,
-    lines: bool,
+    ndjson: bool,
 ) -> Result<Response<Body>, Problem> {
-    let tally = Tally::begin(exchange, task, plan, timeout)?;
-    if lines {
-        tally.streamed().await
+    let bulk_op = BulkOp::begin(ctx, op_kind, options, timeout)?;
+    if ndjson {
+        bulk_op.respond_streamed().await
     } else {
-        tally.bounded().await
+        bulk_op.respond_buffered().await
     }
 }
 
-fn shape(lines: bool) -> Shape {
-    if lines { Shape::Lines } else { Shape::Object }
+fn listing_format(ndjson: bool) -> ListingFormat {
+    if ndjson {
+        ListingFormat::Ndjson
+    } else {
+        ListingFormat::Json
+    }
 }
 
-/// Whether the client asks for NDJSON.
-fn wants_lines(headers: &HeaderMap) -> bool {
+/// Returns true if the `Accept` header lists NDJSON.
+fn accepts_ndjson(headers: &HeaderMap) -> bool {
     let accepted = headers
         .get_all(ACCEPT)
         .into_iter()
         .filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|range| {
-        let kind = range.split(';').next().unwrap_or_default();
-        kind.trim().eq_ignore_ascii_case(NDJSON)
+        let media_type = range.split(';').next().unwrap_or_default();
+        media_type.trim().eq_ignore_ascii_case(NDJSON)
     })
 }
 
-/// The keys that a query asks for.
-pub(crate) fn read(raw: &str) -> Result<Option<Span>, Problem> {
+/// Validates a raw scan query and returns its span.
+pub(crate) fn parse_query(raw: &str) -> Result<Option<Span>, Problem> {
     let query = Query::parse(Some(raw), &PARAMETERS)?;
     query.flag("count")?;
     query.timeout()?;
-    Ok(plan(&query, DEFAULT_SCAN_LIMIT)?.span)
+    Ok(parse_options(&query, DEFAULT_SCAN_LIMIT)?.span)
 }
 
-/// What the query asks for.
-fn plan(query: &Query<'_>, default_limit: usize) -> Result<Plan, Problem> {
-    let span = span(query)?;
+/// Builds the scan options from a query, resuming from its cursor if it has one.
+fn parse_options(query: &Query<'_>, default_limit: usize) -> Result<ScanOptions, Problem> {
+    let span = parse_span(query)?;
     let (reverse, keys_only) = (query.flag("reverse")?, query.flag("keys_only")?);
     let limit = query
         .number("limit", 1..=MAX_SCAN_LIMIT)?
         .unwrap_or(default_limit);
-    let freshness = query.freshness()?;
-    let asked = Plan {
+    let read_consistency = query.read_consistency()?;
+    let requested = ScanOptions {
         span,
         reverse,
         keys_only,
-        freshness,
+        read_consistency,
         limit,
     };
     let Some(cursor) = query.bytes("cursor") else {
-        return Ok(asked);
+        return Ok(requested);
     };
-    let cursor = Cursor::decode(&cursor).map_err(|error| invalid(format!("cursor: {error}")))?;
-    let same_way = query.bytes("reverse").is_none() || cursor.reverse == reverse;
-    if !same_way || !asked.span.is_some_and(|span| span.covers(&cursor.rest)) {
+    let cursor =
+        ScanCursor::decode(&cursor).map_err(|error| invalid(format!("cursor: {error}")))?;
+    let same_direction = query.bytes("reverse").is_none() || cursor.reverse == reverse;
+    if !same_direction
+        || !requested
+            .span
+            .is_some_and(|span| span.covers(&cursor.remaining))
+    {
         return Err(invalid(
-            "the cursor comes from a scan of other keys, or in the other direction",
+            "cursor belongs to a scan with a different key range or direction",
         ));
     }
-    Ok(Plan {
-        span: Some(cursor.rest),
+    Ok(ScanOptions {
+        span: Some(cursor.remaining),
         reverse: cursor.reverse,
         keys_only,
-        freshness,
+        read_consistency,
         limit,
     })
 }
 
-/// The keys that the query names: everything, if it names none.
-pub(crate) fn span(query: &Query<'_>) -> Result<Option<Span>, Problem> {
-    let bound = |name: &'static str, most: usize| match query.bytes(name) {
-        Some(bytes) if bytes.len() > most => Err(invalid(format!(
-            "{name} has {} bytes, more than any key",
+/// Returns the span given by `prefix`, `start` and `end`: all keys if none is set, and `None` if
+/// the span is empty.
+pub(crate) fn parse_span(query: &Query<'_>) -> Result<Option<Span>, Problem> {
+    let bound = |name: &'static str, max: usize| match query.bytes(name) {
+        Some(bytes) if bytes.len() > max => Err(invalid(format!(
+            "{name} is {} bytes long, which exceeds the maximum key length",
             bytes.len()
         ))),
         bytes => Ok(bytes),
     };
     let (prefix, start, end) = (
         bound("prefix", MAX_KEY_BYTES)?,
-        // The place right behind the longest key is where a scan goes on that ended there.
+        // Bounds may be longer than keys: a scan that stopped at a maximum-length key resumes at
+        // its immediate successor.
         bound("start", MAX_BOUND_BYTES)?,
         bound("end", MAX_BOUND_BYTES)?,
     );
     match (prefix, start, end) {
         (Some(prefix), None, None) => Ok(Some(Span::prefix(prefix))),
-        (Some(_), _, _) => Err(invalid("prefix can't be combined with start or end")),
+        (Some(_), _, _) => Err(invalid("prefix cannot be combined with start or end")),
         (None, start, end) => {
             let (start, end) = (start.unwrap_or_default(), end.unwrap_or_default());
             if !end.is_empty() && start > end {
-                return Err(invalid("start lies behind end"));
+                return Err(invalid("start must not be greater than end"));
             }
             Ok(Span::new(start, end).ok())
         }
     }
 }
 
-/// A scan being answered.
-pub(crate) struct Scan {
-    leave: Leave,
-    front: Arc<Front>,
-    walk: Walk,
-    listing: Listing,
-    paging: Paging,
-    /// Rows of a stream that came and are not written yet.
-    on_hand: vec::IntoIter<Row>,
-    /// For all of an answer, and for each page of a stream.
+/// A running scan that produces an HTTP response.
+pub(crate) struct ScanResponder {
+    access: AccessGrant,
+    service: Arc<HttpService>,
+    scanner: Scanner,
+    listing: ListingWriter,
+    page_sizer: PageSizer,
+    /// Rows of a stream that were received but not yet written.
+    buffered_rows: vec::IntoIter<Row>,
+    /// Applies to the whole of a buffered response, or to each page of a stream.
     timeout: Duration,
     id: RequestId,
-    gzip: Option<Gzip>,
+    gzip: Option<GzipStream>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Scan {
-    /// Begins a scan, if there is a place for it.
+impl ScanResponder {
+    /// Authorizes and starts a scan. Fails if the limit on concurrent scans is reached.
     pub(crate) fn begin(
-        exchange: &Exchange<'_>,
-        plan: Plan,
-        shape: Shape,
+        ctx: &RequestContext<'_>,
+        options: ScanOptions,
+        format: ListingFormat,
         timeout: Duration,
     ) -> Result<Self, Problem> {
-        exchange.permit_span(Action::Read, plan.span.as_ref())?;
-        let front = exchange.front;
-        let permit = front.scans.clone().try_acquire_owned().map_err(|_| {
-            front.metrics.rejected(Rejection::Scans);
-            Problem::new(Code::Overloaded, "too many scans are running")
+        ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
+        let service = ctx.service;
+        let permit = service.scans.clone().try_acquire_owned().map_err(|_| {
+            service.metrics.record_rejection(RejectionReason::Scans);
+            Problem::new(
+                ProblemCode::Overloaded,
+                "too many concurrent scans (limits.max_scans); retry later",
+            )
         })?;
-        let listing = Listing::new(shape, plan.keys_only);
-        let id = exchange.id.clone();
+        let listing = ListingWriter::new(format, options.keys_only);
+        let id = ctx.id.clone();
         Ok(Self {
-            leave: Leave::of(exchange),
-            front: front.clone(),
-            walk: Walk::new(plan),
+            access: AccessGrant::for_request(ctx),
+            service: service.clone(),
+            scanner: Scanner::new(options),
             listing,
-            paging: Paging::default(),
-            on_hand: Vec::new().into_iter(),
+            page_sizer: PageSizer::default(),
+            buffered_rows: Vec::new().into_iter(),
             timeout,
             id,
-            gzip: gzip::is_wanted(&exchange.head.headers).then(Gzip::new),
+            gzip: gzip::is_accepted(&ctx.head.headers).then(GzipStream::new),
             _permit: permit,
         })
     }
 
-    /// Answers with what fits one answer of bounded size, and has come in time: its client hears nothing until then, and a connection that is
-    /// silent for long is cut.
-    async fn bounded(mut self) -> Result<Response<Body>, Problem> {
+    /// Responds with the rows that fit the size limit and arrive before the deadline. The time must
+    /// be bounded because the client receives nothing until then, and idle connections are closed.
+    async fn respond_buffered(mut self) -> Result<Response<Body>, Problem> {
         let deadline = clock::now() + self.timeout;
         let mut out = Vec::new();
-        let mut room = self.front.budget.reserve(0).ok_or_else(Problem::no_room)?;
-        while !self.walk.is_over() && out.len() < MAX_ANSWER_BYTES {
-            let rows = match self.next_page(MAX_ANSWER_BYTES - out.len(), deadline).await {
-                // What came before is told, and where to go on.
-                Err(problem) if !out.is_empty() && problem.code == Code::Unavailable => break,
+        let mut reservation = self
+            .service
+            .budget
+            .reserve(0)
+            .ok_or_else(Problem::memory_exhausted)?;
+        while !self.scanner.is_finished() && out.len() < MAX_RESPONSE_BYTES {
+            let rows = match self
+                .next_page(MAX_RESPONSE_BYTES - out.len(), deadline)
+                .await
+            {
+                // Return the rows read so far, with a cursor to resume from.
+                Err(problem) if !out.is_empty() && problem.code == ProblemCode::Unavailable => {
+                    break;
+                }
                 page => page?,
             };
             if rows.is_empty() {
-                break; // It is over, or a range behind empty ones fails: then the client goes on by the cursor.
+                // Finished, or a range after empty ones failed; the client then resumes from the
+                // cursor.
+                break;
             }
-            for portion in rows.chunks(PORTION) {
-                self.listing.rows(&mut out, portion);
+            for chunk in rows.chunks(ROWS_PER_CHUNK) {
+                self.listing.write_rows(&mut out, chunk);
                 tokio::task::yield_now().await;
             }
-            if !room.grow(out.len() - room.bytes()) {
-                let problem = Problem::no_room();
-                self.front.note_rejection(&problem);
+            if !reservation.grow(out.len() - reservation.bytes()) {
+                let problem = Problem::memory_exhausted();
+                self.service.record_memory_rejection(&problem);
                 return Err(problem);
             }
         }
-        self.listing.end(
+        self.listing.write_end(
             &mut out,
-            self.walk.cursor().map(|cursor| cursor.encode()).as_deref(),
+            self.scanner
+                .cursor()
+                .map(|cursor| cursor.encode())
+                .as_deref(),
         );
-        let is_packed = self.gzip.is_some();
-        let (_, out) = gzip::pack(self.gzip.take(), out.into(), true).await;
-        Ok(self.response(Body::held(out, room), is_packed))
+        let is_compressed = self.gzip.is_some();
+        let (_, out) = gzip::compress(self.gzip.take(), out.into(), true).await;
+        Ok(self.response(Body::with_reservation(out, reservation), is_compressed))
     }
 
-    /// Answers with a stream. The first page is read before the answer begins, so that a scan that fails at once fails with
-    /// a status.
-    pub(crate) async fn streamed(mut self) -> Result<Response<Body>, Problem> {
-        self.restock().await?;
-        let ready = self.portion();
+    /// Responds with a stream. The first page is read before the response starts, so that an early
+    /// failure gets an error status.
+    pub(crate) async fn respond_streamed(mut self) -> Result<Response<Body>, Problem> {
+        self.refill().await?;
+        let ready = self.encode_chunk();
         let response = self.response(Body::Empty, self.gzip.is_some());
-        let pieces = stream::unfold(
+        let chunks = stream::unfold(
             (self, Some(ready), false),
-            |(mut scan, ready, is_over)| async move {
-                // It has its place until its client has taken the last piece.
-                if is_over {
+            |(mut scan, ready, is_finished)| async move {
+                // The scan keeps its permit until the client has taken the last chunk.
+                if is_finished {
                     return None;
                 }
-                let Piece { bytes, is_last } = match ready {
-                    Some(piece) => piece,
-                    None => scan.next_piece().await,
+                let ScanResponseChunk { bytes, is_last } = match ready {
+                    Some(chunk) => chunk,
+                    None => scan.next_chunk().await,
                 };
-                let (gzip, bytes) = gzip::pack(scan.gzip.take(), bytes, is_last).await;
+                let (gzip, bytes) = gzip::compress(scan.gzip.take(), bytes, is_last).await;
                 scan.gzip = gzip;
-                scan.front.metrics.response_bytes(Op::Scan, bytes.len());
+                scan.service
+                    .metrics
+                    .record_response_bytes(RequestOp::Scan, bytes.len());
                 Some((bytes, (scan, None, is_last)))
             },
         );
-        Ok(response.map(|_| Body::stream(pieces)))
+        Ok(response.map(|_| Body::stream(chunks)))
     }
 
-    async fn next_page(&mut self, max_bytes: usize, deadline: Instant) -> Result<Vec<Row>, Problem> {
-        self.leave.holds()?;
+    async fn next_page(
+        &mut self,
+        max_bytes: usize,
+        deadline: Instant,
+    ) -> Result<Vec<Row>, Problem> {
+        self.access.revalidate()?;
         Ok(self
-            .walk
-            .next_page(&self.front.sender, max_bytes, deadline)
+            .scanner
+            .next_page(&self.service.sender, max_bytes, deadline)
             .await?)
     }
 
-    /// Gets a stream's next page.
-    async fn restock(&mut self) -> Result<(), Problem> {
-        let asked = clock::now();
-        let bytes = self.paging.bytes(&self.front.company, asked);
-        self.on_hand = self.next_page(bytes, asked + self.timeout).await?.into_iter();
-        self.paging.came(asked.elapsed());
+    /// Fetches the next page of a stream into the buffer.
+    async fn refill(&mut self) -> Result<(), Problem> {
+        let started = clock::now();
+        let bytes = self
+            .page_sizer
+            .next_page_bytes(&self.service.foreground_load, started);
+        self.buffered_rows = self
+            .next_page(bytes, started + self.timeout)
+            .await?
+            .into_iter();
+        self.page_sizer.record_latency(started.elapsed());
         Ok(())
     }
 
-    /// What is next in the stream: of the page that came last, or of another one.
-    async fn next_piece(&mut self) -> Piece {
-        if self.on_hand.len() > 0 {
+    /// Returns the next chunk of the stream, fetching another page if the buffer is empty.
+    async fn next_chunk(&mut self) -> ScanResponseChunk {
+        if self.buffered_rows.len() > 0 {
             tokio::task::yield_now().await;
-            return self.portion();
+            return self.encode_chunk();
         }
-        match self.restock().await {
-            Ok(()) => self.portion(),
+        match self.refill().await {
+            Ok(()) => self.encode_chunk(),
             Err(problem) => {
-                self.front.metrics.broke_off(Op::Scan, problem.code.status());
+                self.service
+                    .metrics
+                    .record_stream_error(RequestOp::Scan, problem.code.status());
                 let mut out = Vec::new();
-                self.listing.fail(&mut out, &problem.to_json(&self.id));
-                Piece {
+                self.listing
+                    .write_error(&mut out, &problem.to_json(&self.id));
+                ScanResponseChunk {
                     bytes: out.into(),
                     is_last: true,
                 }
@@ -350,38 +400,38 @@ impl Scan {
         }
     }
 
-    /// What a portion of the rows on hand adds to the stream.
-    fn portion(&mut self) -> Piece {
+    /// Encodes up to `ROWS_PER_CHUNK` buffered rows, and the trailer if the scan is finished.
+    fn encode_chunk(&mut self) -> ScanResponseChunk {
         let mut out = Vec::new();
-        let rows: Vec<Row> = self.on_hand.by_ref().take(PORTION).collect();
-        self.listing.rows(&mut out, &rows);
-        let is_last = self.on_hand.len() == 0 && self.walk.is_over();
+        let rows: Vec<Row> = self.buffered_rows.by_ref().take(ROWS_PER_CHUNK).collect();
+        self.listing.write_rows(&mut out, &rows);
+        let is_last = self.buffered_rows.len() == 0 && self.scanner.is_finished();
         if is_last {
-            let cursor = self.walk.cursor().map(|cursor| cursor.encode());
-            self.listing.end(&mut out, cursor.as_deref());
+            let cursor = self.scanner.cursor().map(|cursor| cursor.encode());
+            self.listing.write_end(&mut out, cursor.as_deref());
         }
-        Piece {
+        ScanResponseChunk {
             bytes: out.into(),
             is_last,
         }
     }
 
-    fn response(&self, body: Body, is_packed: bool) -> Response<Body> {
+    fn response(&self, body: Body, is_compressed: bool) -> Response<Body> {
         let mut response = self.listing.response(body);
         let headers = response.headers_mut();
         headers.insert(VARY, HeaderValue::from_static("accept, accept-encoding"));
-        if is_packed {
+        if is_compressed {
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
-        if let Some(staleness_ms) = self.walk.staleness_ms() {
-            kv::tell_staleness(&mut response, staleness_ms);
+        if let Some(staleness_ms) = self.scanner.staleness_ms() {
+            kv::add_staleness_headers(&mut response, staleness_ms);
         }
         response
     }
 }
 
-/// A part of a stream.
-struct Piece {
+/// A chunk of a streamed response.
+struct ScanResponseChunk {
     bytes: Bytes,
     is_last: bool,
 }
@@ -390,9 +440,9 @@ struct Piece {
 mod tests {
     use super::*;
 
-    fn planned(raw: &str) -> Result<Plan, Code> {
-        let query = Query::parse(Some(raw), &PARAMETERS).expect("a query");
-        plan(&query, DEFAULT_SCAN_LIMIT).map_err(|problem| problem.code)
+    fn parse(raw: &str) -> Result<ScanOptions, ProblemCode> {
+        let query = Query::parse(Some(raw), &PARAMETERS).expect("valid query");
+        parse_options(&query, DEFAULT_SCAN_LIMIT).map_err(|problem| problem.code)
     }
 
     fn span(start: &str, end: &str) -> Option<Span> {
@@ -400,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_named_by_prefix_or_bounds() {
+    fn span_is_given_by_prefix_or_bounds() {
         let spans = [
             ("", span("", "")),
             ("prefix=", span("", "")),
@@ -412,22 +462,22 @@ mod tests {
             ("start=a&end=a", None),
         ];
         for (raw, span) in spans {
-            assert_eq!(planned(raw).map(|plan| plan.span), Ok(span), "{raw}");
+            assert_eq!(parse(raw).map(|options| options.span), Ok(span), "{raw}");
         }
     }
 
     #[test]
-    fn a_scan_goes_on_behind_the_longest_key() {
+    fn scan_can_resume_after_the_longest_key() {
         let longest = "k".repeat(MAX_KEY_BYTES);
         for bound in ["start", "end"] {
-            assert!(planned(&format!("{bound}={longest}%00")).is_ok());
-            let beyond = planned(&format!("{bound}={longest}%00%00"));
-            assert_eq!(beyond, Err(Code::InvalidParameter));
+            assert!(parse(&format!("{bound}={longest}%00")).is_ok());
+            let beyond = parse(&format!("{bound}={longest}%00%00"));
+            assert_eq!(beyond, Err(ProblemCode::InvalidParameter));
         }
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn invalid_parameters_are_rejected() {
         let long = format!("prefix={}", "a".repeat(MAX_KEY_BYTES + 1));
         for raw in [
             "prefix=a&start=b",
@@ -439,38 +489,38 @@ mod tests {
             "cursor=",
             &long,
         ] {
-            assert_eq!(planned(raw), Err(Code::InvalidParameter), "{raw}");
+            assert_eq!(parse(raw), Err(ProblemCode::InvalidParameter), "{raw}");
         }
     }
 
     #[test]
-    fn a_cursor_goes_on_with_its_own_scan_only() {
-        let cursor = Cursor {
-            rest: span("c", "x").expect("a span"),
+    fn cursor_resumes_only_its_own_scan() {
+        let cursor = ScanCursor {
+            remaining: span("c", "x").expect("valid span"),
             reverse: true,
         }
         .encode();
-        let with = |rest: &str| planned(&format!("cursor={cursor}{rest}"));
-        let plan = with("").expect("a plan");
-        assert_eq!((plan.span, plan.reverse), (span("c", "x"), true));
+        let with = |extra: &str| parse(&format!("cursor={cursor}{extra}"));
+        let options = with("").expect("valid options");
+        assert_eq!((options.span, options.reverse), (span("c", "x"), true));
         assert!(with("&start=a&end=x&reverse=true").is_ok());
-        assert_eq!(with("&reverse=false"), Err(Code::InvalidParameter));
-        assert_eq!(with("&start=d"), Err(Code::InvalidParameter));
-        assert_eq!(with("&prefix=c"), Err(Code::InvalidParameter));
-        assert_eq!(with("&start=c&end=c"), Err(Code::InvalidParameter));
+        assert_eq!(with("&reverse=false"), Err(ProblemCode::InvalidParameter));
+        assert_eq!(with("&start=d"), Err(ProblemCode::InvalidParameter));
+        assert_eq!(with("&prefix=c"), Err(ProblemCode::InvalidParameter));
+        assert_eq!(with("&start=c&end=c"), Err(ProblemCode::InvalidParameter));
     }
 
     #[test]
-    fn lines_are_for_those_who_ask() {
-        let wants = |accept: &'static str| {
-            wants_lines(&HeaderMap::from_iter([(
+    fn ndjson_is_used_only_when_accepted() {
+        let accepts = |accept: &'static str| {
+            accepts_ndjson(&HeaderMap::from_iter([(
                 ACCEPT,
                 HeaderValue::from_static(accept),
             )]))
         };
-        assert!(wants("application/x-ndjson"));
-        assert!(wants("text/html, Application/X-NDJSON;q=0.9"));
-        assert!(!wants("application/json"));
-        assert!(!wants("*/*"));
+        assert!(accepts("application/x-ndjson"));
+        assert!(accepts("text/html, Application/X-NDJSON;q=0.9"));
+        assert!(!accepts("application/json"));
+        assert!(!accepts("*/*"));
     }
 }

@@ -1,28 +1,30 @@
-//! `POST /v1/txn`: conditions on some keys, and what is read and written at one moment if they hold, or if they do not.
+//! `POST /v1/txn`: evaluates conditions on keys and atomically executes the `then` or the `else`
+//! branch.
 //!
-//! How it is carried out, over however many ranges hold the keys, is for [`crate::txn`].
+//! This module parses requests and encodes responses. [`crate::txn`] executes the transaction,
+//! using 2PC if its keys span several ranges.
 
 use std::collections::HashSet;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Act, Action, Condition, Txn};
-use holdfast_common::security::acl::Action::{Read, Write};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
+use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::kv::{told_body, value_body};
-use super::operations::{self, Checked, KeyDemand, Operation, invalid};
-use crate::http::Exchange;
+use super::kv::{value_body, write_result_body};
+use super::operations::{self, Operation, TxnCondition, ValidatedOp, invalid};
+use crate::http::RequestContext;
 use crate::http::codec::query::Query;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::{Body, SMALL_BYTES};
-use crate::metrics::Op;
-use crate::txn::{Done, Told, carry_out};
+use crate::metrics::RequestOp;
+use crate::txn::{ActionResult, TxnResult, execute};
 
-/// The body.
+/// An atomic transaction: `then` is executed if all conditions in `if` hold, otherwise `else`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnRequest {
@@ -31,8 +33,11 @@ pub(crate) struct TxnRequest {
         default,
         deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>"
     )]
-    conditions: Vec<KeyDemand>,
-    #[serde(default, deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>")]
+    conditions: Vec<TxnCondition>,
+    #[serde(
+        default,
+        deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>"
+    )]
     then: Vec<Operation>,
     #[serde(
         rename = "else",
@@ -42,102 +47,121 @@ pub(crate) struct TxnRequest {
     otherwise: Vec<Operation>,
 }
 
-/// Answers a transaction.
-pub(crate) async fn answer(exchange: &mut Exchange<'_>) -> Result<Response<Body>, Problem> {
-    if exchange.head.method != Method::POST {
+/// Handles a transaction request.
+pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    if ctx.head.method != Method::POST {
         return Err(Problem::method_not_allowed("POST"));
     }
-    let timeout = Query::parse(exchange.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let once = exchange.once()?;
-    let (request, room): (TxnRequest, _) = operations::body(exchange, Op::Txn).await?;
-    let txn = check(request)?;
+    let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
+    let idempotency_key = ctx.idempotency_key()?;
+    let (request, reservation): (TxnRequest, _) =
+        operations::read_json_body(ctx, RequestOp::Txn).await?;
+    let txn = validate(request)?;
     for (key, _) in &txn.conditions {
-        exchange.permit_key(Read, key.as_bytes())?;
+        ctx.authorize_key(Read, key.as_bytes())?;
     }
     for action in txn.actions() {
-        let needed = if action.act == Act::Get { Read } else { Write };
-        exchange.permit_key(needed, action.key.as_bytes())?;
+        let access = if action.kind == ActionKind::Get {
+            Read
+        } else {
+            Write
+        };
+        ctx.authorize_key(access, action.key.as_bytes())?;
     }
     if txn.keys().next().is_none() {
-        return Err(invalid("a transaction names at least one key"));
+        return Err(invalid("a transaction must contain at least one key"));
     }
-    let front = exchange.front;
-    let mut held = front.budget.reserve(0).ok_or_else(Problem::no_room)?;
-    // Little is not counted, as of bodies.
-    let has_room = move |bytes: usize| {
-        let counted = SMALL_BYTES.max(held.bytes());
-        bytes <= counted || held.grow(bytes - held.bytes())
+    let service = ctx.service;
+    let mut read_reservation = service
+        .budget
+        .reserve(0)
+        .ok_or_else(Problem::memory_exhausted)?;
+    // As with bodies, small results are not charged to the memory budget.
+    let reserve_reads = move |bytes: usize| {
+        let reserved = SMALL_BYTES.max(read_reservation.bytes());
+        bytes <= reserved || read_reservation.grow(bytes - read_reservation.bytes())
     };
     let deadline = clock::now() + timeout;
-    let done = carry_out(&front.sender, txn, once, deadline, room, has_room).await?;
-    told(exchange, done)
+    let txn_result = execute(
+        &service.sender,
+        txn,
+        idempotency_key,
+        deadline,
+        reservation,
+        reserve_reads,
+    )
+    .await?;
+    txn_response(ctx, txn_result)
 }
 
-pub(crate) fn check(request: TxnRequest) -> Result<Txn, Problem> {
+pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
     let items = request.conditions.len() + request.then.len() + request.otherwise.len();
     if items > MAX_TXN_ITEMS {
         return Err(invalid(format!(
-            "a transaction has at most {MAX_TXN_ITEMS} conditions and operations"
+            "transaction exceeds the limit of {MAX_TXN_ITEMS} conditions and operations"
         )));
     }
     let conditions = request.conditions.into_iter().enumerate();
     let conditions = conditions
-        .map(|(index, demand)| {
-            demand
-                .check()
-                .map_err(|problem| operations::at("if", index, problem))
+        .map(|(index, condition)| {
+            condition
+                .validate()
+                .map_err(|problem| operations::at_index("if", index, problem))
         })
         .collect::<Result<Vec<_>, _>>()?;
     let txn = Txn {
         conditions,
-        then: branch("then", request.then)?,
-        otherwise: branch("else", request.otherwise)?,
+        then: validate_branch("then", request.then)?,
+        otherwise: validate_branch("else", request.otherwise)?,
     };
-    if bytes_of(&txn) > MAX_TXN_BYTES {
+    if payload_bytes(&txn) > MAX_TXN_BYTES {
         return Err(Problem::new(
-            Code::ValueTooLarge,
-            format!("the keys and values of a transaction have at most {MAX_TXN_BYTES} bytes"),
+            ProblemCode::ValueTooLarge,
+            format!("transaction exceeds the limit of {MAX_TXN_BYTES} bytes of keys and values"),
         ));
     }
     Ok(txn)
 }
 
-fn branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>, Problem> {
+fn validate_branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>, Problem> {
     let mut keys = HashSet::with_capacity(operations.len());
     let mut branch = Vec::with_capacity(operations.len());
     for (index, operation) in operations.into_iter().enumerate() {
-        let action = action(operation).map_err(|problem| operations::at(name, index, problem))?;
+        let action = validate_action(operation)
+            .map_err(|problem| operations::at_index(name, index, problem))?;
         if !keys.insert(action.key.clone()) {
-            let twice = invalid("its key stands in this branch before");
-            return Err(operations::at(name, index, twice));
+            let duplicate = invalid("duplicate key in this branch");
+            return Err(operations::at_index(name, index, duplicate));
         }
         branch.push(action);
     }
     Ok(branch)
 }
 
-fn action(operation: Operation) -> Result<Action, Problem> {
-    let (key, act, condition) = match operation.check()? {
-        Checked::Get(key) => (key, Act::Get, Condition::None),
-        Checked::Put {
+fn validate_action(operation: Operation) -> Result<Action, Problem> {
+    let (key, kind, condition) = match operation.validate()? {
+        ValidatedOp::Get(key) => (key, ActionKind::Get, Condition::None),
+        ValidatedOp::Put {
             key,
             value,
             ttl_ms,
             condition,
-        } => (key, Act::Put { value, ttl_ms }, condition),
-        Checked::Delete { key, condition } => (key, Act::Delete, condition),
+        } => (key, ActionKind::Put { value, ttl_ms }, condition),
+        ValidatedOp::Delete { key, condition } => (key, ActionKind::Delete, condition),
     };
     if condition != Condition::None {
-        return Err(invalid("the conditions of a transaction stand in its own \"if\""));
+        return Err(invalid(
+            "operations in a transaction cannot have conditions: use the top-level \"if\"",
+        ));
     }
-    Ok(Action { key, act })
+    Ok(Action { key, kind })
 }
 
-fn bytes_of(txn: &Txn) -> usize {
+fn payload_bytes(txn: &Txn) -> usize {
     let keys = txn.keys().map(|key| key.as_bytes().len());
-    let values = txn.actions().map(|action| match &action.act {
-        Act::Put { value, .. } => value.len(),
-        Act::Delete | Act::Get => 0,
+    let values = txn.actions().map(|action| match &action.kind {
+        ActionKind::Put { value, .. } => value.len(),
+        ActionKind::Delete | ActionKind::Get => 0,
     });
     let conditions = txn.conditions.iter().map(|(_, condition)| match condition {
         Condition::Value(value) => value.len(),
@@ -146,24 +170,30 @@ fn bytes_of(txn: &Txn) -> usize {
     keys.sum::<usize>() + values.sum::<usize>() + conditions.sum::<usize>()
 }
 
-fn told(exchange: &Exchange<'_>, done: Done) -> Result<Response<Body>, Problem> {
-    let mut out = format!("{{\"succeeded\":{}", done.held).into_bytes();
-    if let Some(revision) = done.revision {
+fn txn_response(
+    ctx: &RequestContext<'_>,
+    txn_result: TxnResult,
+) -> Result<Response<Body>, Problem> {
+    let mut out = format!("{{\"succeeded\":{}", txn_result.succeeded).into_bytes();
+    if let Some(revision) = txn_result.revision {
         out.push(b',');
         operations::write_revision(&mut out, revision);
     }
     out.extend_from_slice(b",\"results\":[");
-    for (index, result) in done.results.iter().enumerate() {
+    for (index, result) in txn_result.results.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        write(&mut out, result);
+        write_result(&mut out, result);
     }
     out.extend_from_slice(b"]}\n");
-    let has_only_read = done.results.iter().all(|result| matches!(result, Told::Found(_)));
-    let body = match has_only_read {
-        true => value_body(exchange, out.into())?,
-        false => told_body(exchange, out.into()),
+    let is_read_only = txn_result
+        .results
+        .iter()
+        .all(|result| matches!(result, ActionResult::Read(_)));
+    let body = match is_read_only {
+        true => value_body(ctx, out.into())?,
+        false => write_result_body(ctx, out.into()),
     };
     let mut response = Response::new(body);
     response
@@ -172,19 +202,19 @@ fn told(exchange: &Exchange<'_>, done: Done) -> Result<Response<Body>, Problem> 
     Ok(response)
 }
 
-fn write(out: &mut Vec<u8>, result: &Told) {
+fn write_result(out: &mut Vec<u8>, result: &ActionResult) {
     match result {
-        Told::Written(Some(revision)) => {
+        ActionResult::Written(Some(revision)) => {
             out.extend_from_slice(b"{\"status\":200,");
             operations::write_revision(out, *revision);
         }
-        Told::Written(None) => out.extend_from_slice(b"{\"status\":200"),
-        Told::Removed => out.extend_from_slice(b"{\"status\":204"),
-        Told::Found(Some(record)) => {
+        ActionResult::Written(None) => out.extend_from_slice(b"{\"status\":200"),
+        ActionResult::Deleted => out.extend_from_slice(b"{\"status\":204"),
+        ActionResult::Read(Some(record)) => {
             out.extend_from_slice(b"{\"status\":200,");
             operations::write_record(out, record);
         }
-        Told::Found(None) => out.extend_from_slice(b"{\"status\":404"),
+        ActionResult::Read(None) => out.extend_from_slice(b"{\"status\":404"),
     }
     out.push(b'}');
 }

@@ -1,7 +1,8 @@
-//! `GET /v1/watch`: what changes, as server-sent events, for as long as the client stays.
+//! `GET /v1/watch`: streams changes as server-sent events (SSE).
 //!
-//! The answer begins when every range tells: a client who has its head misses nothing that is written afterwards. It ends when the client
-//! leaves, the router stops, or something was forgotten before it could be told.
+//! The response starts only after every range's subscription is established, so a client that has
+//! received the headers misses no later write. It ends when the client disconnects, the router
+//! shuts down, or events are evicted before they could be delivered.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::security::acl::Action;
+use holdfast_common::security::acl::AccessAction;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Response};
 use tokio::sync::OwnedSemaphorePermit;
@@ -19,115 +20,131 @@ use tokio_util::sync::CancellationToken;
 
 use super::sse::EVENT_STREAM;
 use super::{scan, sse};
-use crate::http::authorization::Leave;
+use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
 use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
-use crate::http::{Exchange, Front};
-use crate::metrics::{Op, Rejection, Watching};
-use crate::watch::{Cursor, Error, Plan, Watch};
+use crate::http::{HttpService, RequestContext};
+use crate::metrics::{RejectionReason, RequestOp, WatchGaugeGuard};
+use crate::watch::{Error, Watch, WatchCursor, WatchOptions};
 
-/// The methods of `/v1/watch`.
+/// Methods allowed on `/v1/watch`.
 pub(crate) const ALLOW: &str = "GET";
 
 const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "keys_only", "after", "timeout_ms"];
 
-/// With which browsers come back.
+/// Header that browsers send when they reconnect.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// Has nginx pass on what comes as it comes.
+/// Header that disables response buffering in nginx.
 const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// Bytes of events after which other requests have their turn.
-const PORTION_BYTES: usize = 64 * 1024;
+/// Bytes of events encoded before yielding to other requests.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-/// How often an id comes by itself: those of many ranges are long, and take a while to make.
-const ID_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between standalone resume IDs. An ID that covers many ranges is long and
+/// expensive to encode.
+const RESUME_ID_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers a watch.
-pub(crate) async fn answer(exchange: &Exchange<'_>) -> Result<Response<Body>, Problem> {
-    let (head, front) = (&exchange.head, exchange.front);
+/// Handles a watch request.
+pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let (head, service) = (&ctx.head, ctx.service);
     if head.method != Method::GET {
         return Err(Problem::method_not_allowed(ALLOW));
     }
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let span = scan::span(&query)?.ok_or_else(|| invalid("there is no key between start and end"))?;
+    let span = scan::parse_span(&query)?
+        .ok_or_else(|| invalid("the key range between start and end is empty"))?;
     let (keys_only, timeout) = (query.flag("keys_only")?, query.timeout()?);
-    let token = token(&head.headers, &query);
-    let from = token.map(|token| Cursor::decode(&token, &span)).transpose();
-    let from = from.map_err(|error| invalid(format!("the id to go on from: {error}")))?;
-    exchange.permit_span(Action::Read, Some(&span))?;
-    let place = front.watches.clone().try_acquire_owned().map_err(|_| {
-        front.metrics.rejected(Rejection::Watches);
-        Problem::new(Code::Overloaded, "too many watches go on at this router")
+    let resume_id = resume_id(&head.headers, &query);
+    let cursor = resume_id
+        .map(|resume_id| WatchCursor::decode(&resume_id, &span))
+        .transpose();
+    let cursor = cursor.map_err(|error| invalid(format!("invalid resume ID: {error}")))?;
+    ctx.authorize_span(AccessAction::Read, Some(&span))?;
+    let permit = service.watches.clone().try_acquire_owned().map_err(|_| {
+        service.metrics.record_rejection(RejectionReason::Watches);
+        Problem::new(
+            ProblemCode::Overloaded,
+            "too many concurrent watches on this router (limits.max_watches); retry later",
+        )
     })?;
-    let plan = Plan {
+    let options = WatchOptions {
         span,
         keys_only,
-        from,
-        silence: 3 * front.pulse,
-        budget: front.budget.clone(),
-        feeds: front.feeds.clone(),
+        resume_from: cursor,
+        stream_timeout: 3 * service.keepalive_interval,
+        budget: service.budget.clone(),
+        stream_permits: service.feeds.clone(),
     };
-    let begun = Watch::begin(front.sender.another(), plan, exchange.started + timeout).await;
-    if begun.as_ref().err() == Some(&Error::NoPlace) {
-        front.metrics.rejected(Rejection::Watches);
+    let started = Watch::start(
+        service.sender.clone_handle(),
+        options,
+        ctx.started + timeout,
+    )
+    .await;
+    if started.as_ref().err() == Some(&Error::TooManyStreams) {
+        service.metrics.record_rejection(RejectionReason::Watches);
     }
-    let audience = Audience {
-        watch: begun?,
+    let responder = WatchResponder {
+        watch: started?,
         keys_only,
-        leave: Leave::of(exchange),
-        front: front.clone(),
-        shutdown: front.shutdown.child_token(),
-        id: exchange.id.clone(),
-        pulse_at: clock::now(),
-        id_at: clock::now(),
-        _place: place,
-        _present: front.metrics.watching(),
+        access: AccessGrant::for_request(ctx),
+        service: service.clone(),
+        shutdown: service.shutdown.child_token(),
+        id: ctx.id.clone(),
+        next_keepalive_at: clock::now(),
+        next_id_at: clock::now(),
+        _permit: permit,
+        _watch_gauge: service.metrics.track_watch(),
     };
-    Ok(audience.response())
+    Ok(responder.into_response())
 }
 
-/// The id that the client goes on from. The header counts: a browser that comes back sends a newer one with it, and the address that it began with.
-fn token(headers: &HeaderMap, query: &Query<'_>) -> Option<Bytes> {
+/// Returns the ID to resume from. The header takes precedence, because a reconnecting browser sends
+/// its latest ID there but keeps the original URL.
+fn resume_id(headers: &HeaderMap, query: &Query<'_>) -> Option<Bytes> {
     let header = headers.get(LAST_EVENT_ID).map(HeaderValue::as_bytes);
-    let header = header.filter(|id| !id.is_empty()).map(Bytes::copy_from_slice);
+    let header = header
+        .filter(|id| !id.is_empty())
+        .map(Bytes::copy_from_slice);
     header.or_else(|| query.bytes("after"))
 }
 
-/// A client being told.
-struct Audience {
+/// A running watch that produces an SSE response.
+struct WatchResponder {
     watch: Watch,
     keys_only: bool,
-    leave: Leave,
-    front: Arc<Front>,
+    access: AccessGrant,
+    service: Arc<HttpService>,
     shutdown: CancellationToken,
     id: RequestId,
-    /// When it gets a sign of life, if nothing comes before.
-    pulse_at: Instant,
-    /// From when on it gets an id by itself, beside changes.
-    id_at: Instant,
-    _place: OwnedSemaphorePermit,
-    _present: Watching,
+    /// Time at which a keepalive is sent if nothing else has been.
+    next_keepalive_at: Instant,
+    /// Earliest time for the next standalone resume ID.
+    next_id_at: Instant,
+    _permit: OwnedSemaphorePermit,
+    _watch_gauge: WatchGaugeGuard,
 }
 
-/// A part of the answer.
-struct Piece {
+/// A chunk of the response.
+struct WatchChunk {
     bytes: Bytes,
     is_last: bool,
 }
 
-impl Audience {
-    fn response(mut self) -> Response<Body> {
-        // Whoever loses the connection at once can come back, too.
-        let first = self.portion();
-        let pieces = stream::unfold(Some(self), |audience| async move {
-            let mut audience = audience?;
-            let Piece { bytes, is_last } = audience.next_piece().await?;
-            Some((bytes, (!is_last).then_some(audience)))
+impl WatchResponder {
+    fn into_response(mut self) -> Response<Body> {
+        // Send a resume ID first, so that even a client that is disconnected immediately can
+        // resume.
+        let first = self.encode_chunk();
+        let chunks = stream::unfold(Some(self), |responder| async move {
+            let mut responder = responder?;
+            let WatchChunk { bytes, is_last } = responder.next_chunk().await?;
+            Some((bytes, (!is_last).then_some(responder)))
         });
-        let mut response = Response::new(Body::stream(stream::once(ready(first)).chain(pieces)));
+        let mut response = Response::new(Body::stream(stream::once(ready(first)).chain(chunks)));
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -135,90 +152,96 @@ impl Audience {
         response
     }
 
-    /// What is told next; nothing more once the router stops: the client comes back to another one.
-    async fn next_piece(&mut self) -> Option<Piece> {
-        if self.watch.telling.has_news() {
+    /// Returns the next chunk. The stream ends when the router shuts down; the client then
+    /// reconnects to another router.
+    async fn next_chunk(&mut self) -> Option<WatchChunk> {
+        if self.watch.emitter.has_pending() {
             tokio::task::yield_now().await;
         }
-        while !self.watch.telling.has_news() {
-            let wakes_at = self.wakes_at();
-            let heard = tokio::select! {
+        while !self.watch.emitter.has_pending() {
+            let next_wakeup = self.next_wakeup();
+            let received = tokio::select! {
                 biased;
-                () = self.shutdown.cancelled() => return self.farewell(),
-                () = clock::sleep_until(wakes_at) => break,
-                heard = self.watch.listen() => heard,
+                () = self.shutdown.cancelled() => return self.shutdown_chunk(),
+                () = clock::sleep_until(next_wakeup) => break,
+                received = self.watch.recv() => received,
             };
-            if let Err(error) = heard {
-                return Some(self.end(&error.into()));
+            if let Err(error) = received {
+                return Some(self.error_chunk(&error.into()));
             }
         }
-        if let Err(problem) = self.leave.holds() {
-            return Some(self.end(&problem));
+        if let Err(problem) = self.access.revalidate() {
+            return Some(self.error_chunk(&problem));
         }
-        Some(Piece {
-            bytes: self.portion(),
+        Some(WatchChunk {
+            bytes: self.encode_chunk(),
             is_last: false,
         })
     }
 
-    /// When the client gets something although there is no news. A newer id does not wait for the next sign of life: what has changed since the
-    /// one that it has is soon forgotten where others write a lot.
-    fn wakes_at(&self) -> Instant {
-        match self.watch.telling.has_moved() {
-            true => self.pulse_at.min(self.id_at),
-            false => self.pulse_at,
+    /// Returns the time at which to send something even without new events. A newer resume ID does
+    /// not wait for the next keepalive, because under heavy writes the history after the client's
+    /// ID is soon evicted.
+    fn next_wakeup(&self) -> Instant {
+        match self.watch.emitter.has_advanced() {
+            true => self.next_keepalive_at.min(self.next_id_at),
+            false => self.next_keepalive_at,
         }
     }
 
-    /// Some of the changes on hand; without any, a sign of life.
-    fn portion(&mut self) -> Bytes {
+    /// Encodes up to `CHUNK_BYTES` of pending changes, or a keepalive if there are none.
+    fn encode_chunk(&mut self) -> Bytes {
         let (mut out, mut count) = (Vec::new(), 0);
-        while out.len() < PORTION_BYTES
-            && let Some((change, id)) = self.watch.telling.next_change()
+        while out.len() < CHUNK_BYTES
+            && let Some((change, id)) = self.watch.emitter.next_change()
         {
             sse::write_change(&mut out, &change, id.as_deref(), self.keys_only);
             count += 1;
         }
-        let (now, telling) = (clock::now(), &mut self.watch.telling);
-        // An id stands for all that came before it.
-        let is_due = !telling.has_news() && (count == 0 || now >= self.id_at);
-        let id = is_due.then(|| telling.newer_id()).flatten();
+        let (now, emitter) = (clock::now(), &mut self.watch.emitter);
+        // A resume ID covers all earlier changes, so send one only when none are pending.
+        let is_due = !emitter.has_pending() && (count == 0 || now >= self.next_id_at);
+        let id = is_due.then(|| emitter.take_new_id()).flatten();
         if is_due {
-            self.id_at = now + ID_EVERY;
+            self.next_id_at = now + RESUME_ID_INTERVAL;
         }
         if id.is_some() || count == 0 {
-            sse::write_pulse(&mut out, id.as_deref());
+            sse::write_keepalive(&mut out, id.as_deref());
         }
-        self.pulse_at = now + self.front.pulse;
-        self.front.metrics.told(count);
-        self.front.metrics.response_bytes(Op::Watch, out.len());
+        self.next_keepalive_at = now + self.service.keepalive_interval;
+        self.service.metrics.record_watch_events(count);
+        self.service
+            .metrics
+            .record_response_bytes(RequestOp::Watch, out.len());
         out.into()
     }
 
-    /// The last piece of an answer that ends well, if there is one.
-    fn farewell(&mut self) -> Option<Piece> {
-        let out = self.last_id();
-        (!out.is_empty()).then(|| Piece {
+    /// Returns the final chunk at shutdown, if there is a newer resume ID to send.
+    fn shutdown_chunk(&mut self) -> Option<WatchChunk> {
+        let out = self.encode_pending_id();
+        (!out.is_empty()).then(|| WatchChunk {
             bytes: out.into(),
             is_last: true,
         })
     }
 
-    /// The id to go on from, unless the client has it.
-    fn last_id(&mut self) -> Vec<u8> {
+    /// Encodes the current resume ID, or nothing if the client already has it.
+    fn encode_pending_id(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
-        if let Some(id) = self.watch.telling.newer_id() {
-            sse::write_pulse(&mut out, Some(&id));
+        if let Some(id) = self.watch.emitter.take_new_id() {
+            sse::write_keepalive(&mut out, Some(&id));
         }
         out
     }
 
-    /// The last piece: why the watch can't go on.
-    fn end(&mut self, problem: &Problem) -> Piece {
-        self.front.metrics.broke_off(Op::Watch, problem.code.status());
-        let mut out = self.last_id();
+    /// Returns the final chunk with the error that ended the watch.
+    fn error_chunk(&mut self, problem: &Problem) -> WatchChunk {
+        self.service
+            .metrics
+            .record_stream_error(RequestOp::Watch, problem.code.status());
+        let mut out = self.encode_pending_id();
         sse::write_end(&mut out, &problem.to_json(&self.id));
-        Piece {
+        WatchChunk {
             bytes: out.into(),
             is_last: true,
         }
@@ -228,9 +251,9 @@ impl Audience {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         match error {
-            Error::Failed(failed) => failed.into(),
+            Error::Failed(error) => error.into(),
             Error::TooManyRanges => invalid(error.to_string()),
-            Error::NoPlace => Self::new(Code::Overloaded, error.to_string()),
+            Error::TooManyStreams => Self::new(ProblemCode::Overloaded, error.to_string()),
         }
     }
 }

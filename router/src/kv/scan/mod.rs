@@ -1,177 +1,196 @@
-//! Reading a span of keys in order, page by page, over however many ranges hold it.
+//! Range scans: reads a span in key order, page by page, across any number of ranges.
 //!
-//! A [`Walk`] keeps what is left of the span and asks the range at its near end for one page at a time. It remembers keys,
-//! not ranges: when a range splits, merges or moves between two pages, the next page simply finds what holds the rest by
-//! then. Each page is linearizable by itself; the walk as a whole is not a snapshot.
+//! A [`Scanner`] tracks the remaining span and requests one page at a time from the next range in
+//! scan order. It tracks keys, not ranges, so if a range splits, merges or moves between two pages,
+//! the next page is simply routed to the new owner. Each page is linearizable, but the scan as a
+//! whole is not a snapshot.
 
 mod skip_empty;
 
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Consistency, Row, ScanAnswer, ScanRequest};
+use holdfast_common::proto::kv::{Consistency, Row, ScanRequest, ScanResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 
-use super::point::Freshness;
-use super::scan_cursor::Cursor;
-use crate::dispatch::sender::{Failed, Operation, Sender};
-use crate::routing::directory::{Ask, Place};
+use super::point::ReadConsistency;
+use super::scan_cursor::ScanCursor;
+use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::Route;
 
-/// What a scan is to read.
+/// Parameters of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Plan {
-    /// The keys; none when the client asks for a span that is empty.
+pub(crate) struct ScanOptions {
+    /// Keys to read, or `None` if the client requested an empty span.
     pub span: Option<Span>,
-    /// From the end to the start.
+    /// Read in descending key order.
     pub reverse: bool,
-    /// Leave the values out.
+    /// Omit values.
     pub keys_only: bool,
-    /// What each page must see.
-    pub freshness: Freshness,
-    /// Most rows in all.
+    /// Consistency requirements for each page.
+    pub read_consistency: ReadConsistency,
+    /// Maximum total number of rows.
     pub limit: usize,
 }
 
-/// A scan under way. Holds no page.
+/// State of a running scan. Buffers no rows.
 #[derive(Clone, Debug)]
-pub(crate) struct Walk {
-    plan: Plan,
-    /// What is left to read, if anything.
-    rest: Option<Span>,
+pub(crate) struct Scanner {
+    options: ScanOptions,
+    /// Span that has not been read yet, if any.
+    remaining: Option<Span>,
     rows_left: usize,
-    /// How many ranges are asked at once: more than one behind one that had no rows.
-    ahead: usize,
-    /// How far a page may have lagged behind, at most, milliseconds.
+    /// Number of ranges to query concurrently. Greater than one after an empty range.
+    probe_width: usize,
+    /// Maximum staleness of any page so far, in milliseconds.
     staleness_ms: u64,
 }
 
-impl Walk {
-    /// A scan that has not begun.
-    pub(crate) fn new(plan: Plan) -> Self {
+impl Scanner {
+    /// Creates a scanner positioned at the start of the scan.
+    pub(crate) fn new(options: ScanOptions) -> Self {
         Self {
-            rest: plan.span.clone(),
-            rows_left: plan.limit,
-            ahead: 1,
+            remaining: options.span.clone(),
+            rows_left: options.limit,
+            probe_width: 1,
             staleness_ms: 0,
-            plan,
+            options,
         }
     }
 
-    /// Reads the next page, of at most about `max_bytes`: at least one row, or none at all when the scan is over, or when
-    /// a range fails (`deadline` has come, say) behind ranges without any: then the next page goes on behind those, and tells what
-    /// is wrong if it still is.
+    /// Reads the next page, of at most about `max_bytes`.
+    ///
+    /// The page is empty only if the scan is finished, or if a range failed (for example at
+    /// `deadline`) after empty ranges were skipped. In that case the next call resumes after the
+    /// skipped ranges and returns the error if it persists.
     pub(crate) async fn next_page(
         &mut self,
-        sender: &Sender,
+        sender: &RequestSender,
         max_bytes: usize,
         deadline: Instant,
-    ) -> Result<Vec<Row>, Failed> {
-        let mut got_further = false;
+    ) -> Result<Vec<Row>, RequestError> {
+        let mut made_progress = false;
         while self.rows_left > 0
-            && let Some(rest) = self.rest.clone()
+            && let Some(remaining) = self.remaining.clone()
         {
-            let stepped = match self.ahead {
-                1 => self.step(sender, &rest, max_bytes, deadline).await,
+            let result = match self.probe_width {
+                1 => {
+                    self.read_page(sender, &remaining, max_bytes, deadline)
+                        .await
+                }
                 _ => self
-                    .skip_empty(sender, &rest, deadline)
+                    .skip_empty(sender, &remaining, deadline)
                     .await
                     .map(|()| Vec::new()),
             };
-            match stepped {
-                Ok(rows) if rows.is_empty() => got_further |= self.rest.as_ref() != Some(&rest),
+            match result {
+                Ok(rows) if rows.is_empty() => {
+                    made_progress |= self.remaining.as_ref() != Some(&remaining)
+                }
                 Ok(rows) => return Ok(rows),
-                Err(_) if got_further => break,
-                Err(failed) => return Err(failed),
+                Err(_) if made_progress => break,
+                Err(error) => return Err(error),
             }
         }
         Ok(Vec::new())
     }
 
-    /// Reads what the range at the near end has of the next page.
-    async fn step(
+    /// Reads one page from the next range in scan order.
+    async fn read_page(
         &mut self,
-        sender: &Sender,
-        rest: &Span,
+        sender: &RequestSender,
+        remaining: &Span,
         max_bytes: usize,
         deadline: Instant,
-    ) -> Result<Vec<Row>, Failed> {
-        let freshness = self.plan.freshness;
-        let mut page = self.page(sender, rest, freshness.consistency, max_bytes);
-        let mut answer = sender.send(&mut page, deadline).await?;
-        if freshness.is_exceeded_by(answer.staleness_ms) {
-            page = self.page(sender, rest, Consistency::Linearizable, max_bytes);
-            answer = sender.send(&mut page, deadline).await?;
+    ) -> Result<Vec<Row>, RequestError> {
+        let read_consistency = self.options.read_consistency;
+        let mut page = self.page_op(sender, remaining, read_consistency.consistency, max_bytes);
+        let mut response = sender.send(&mut page, deadline).await?;
+        if read_consistency.is_exceeded_by(response.staleness_ms) {
+            page = self.page_op(sender, remaining, Consistency::Linearizable, max_bytes);
+            response = sender.send(&mut page, deadline).await?;
         }
-        self.staleness_ms = self.staleness_ms.max(answer.staleness_ms);
-        self.rest = page.rest_after(&answer);
-        self.rows_left -= answer.rows.len().min(self.rows_left);
-        self.ahead = if answer.rows.is_empty() { 2 } else { 1 };
-        Ok(answer.rows)
+        self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
+        self.remaining = page.remaining_after(&response);
+        self.rows_left -= response.rows.len().min(self.rows_left);
+        self.probe_width = if response.rows.is_empty() { 2 } else { 1 };
+        Ok(response.rows)
     }
 
-    fn page(&self, sender: &Sender, rest: &Span, consistency: Consistency, max_bytes: usize) -> Page {
-        Page {
-            rest: rest.clone(),
-            asked: rest.clone(),
-            reverse: self.plan.reverse,
-            keys_only: self.plan.keys_only,
+    fn page_op(
+        &self,
+        sender: &RequestSender,
+        remaining: &Span,
+        consistency: Consistency,
+        max_bytes: usize,
+    ) -> ScanPageOp {
+        ScanPageOp {
+            remaining: remaining.clone(),
+            requested: remaining.clone(),
+            reverse: self.options.reverse,
+            keys_only: self.options.keys_only,
             consistency,
-            ask: sender.ask_for(consistency),
+            selector: sender.selector_for(consistency),
             limit: self.rows_left.min(MAX_SCAN_PAGE_ROWS) as u32,
             max_bytes: max_bytes.min(MAX_SCAN_PAGE_BYTES) as u32,
         }
     }
 
-    /// How far what was read so far may have lagged behind, at most, milliseconds; none if it did not.
+    /// Returns the maximum staleness of the pages read so far, in milliseconds, or `None` for a
+    /// linearizable scan.
     pub(crate) fn staleness_ms(&self) -> Option<u64> {
-        (self.plan.freshness.consistency == Consistency::Stale).then_some(self.staleness_ms)
+        (self.options.read_consistency.consistency == Consistency::Stale)
+            .then_some(self.staleness_ms)
     }
 
-    /// Where a later scan goes on, if this one has not read everything.
-    pub(crate) fn cursor(&self) -> Option<Cursor> {
-        self.rest.as_ref().map(|rest| Cursor {
-            rest: rest.clone(),
-            reverse: self.plan.reverse,
+    /// Returns a cursor to resume from, or `None` if the whole span was read.
+    pub(crate) fn cursor(&self) -> Option<ScanCursor> {
+        self.remaining.as_ref().map(|remaining| ScanCursor {
+            remaining: remaining.clone(),
+            reverse: self.options.reverse,
         })
     }
 
-    /// Whether everything was read, or as many rows as asked for.
-    pub(crate) fn is_over(&self) -> bool {
-        self.rest.is_none() || self.rows_left == 0
+    /// Returns true if the whole span was read or the row limit was reached.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.remaining.is_none() || self.rows_left == 0
     }
 }
 
-/// One page: the part of the rest that lies in the range at its near end.
+/// Request for one page from the first range, in scan order, of the remaining span.
 #[derive(Debug)]
-struct Page {
-    rest: Span,
-    /// What was asked of the range that was asked last.
-    asked: Span,
+struct ScanPageOp {
+    remaining: Span,
+    /// Span requested by the last attempt.
+    requested: Span,
     reverse: bool,
     keys_only: bool,
     consistency: Consistency,
-    ask: Ask,
+    selector: ReplicaSelector,
     limit: u32,
     max_bytes: u32,
 }
 
-impl Page {
-    /// What is left to read after `answer`.
-    fn rest_after(&self, answer: &ScanAnswer) -> Option<Span> {
-        let (start, end) = (self.rest.start(), self.rest.end());
+impl ScanPageOp {
+    /// Returns the span that remains to be read after `response`.
+    fn remaining_after(&self, response: &ScanResponse) -> Option<Span> {
+        let (start, end) = (self.remaining.start(), self.remaining.end());
         if self.reverse {
-            // An empty bound stands for the start of the key space here: nothing lies before it.
-            let to = answer.resume.as_ref().unwrap_or(self.asked.start());
+            // Here an empty bound means the start of the key space, so nothing precedes it.
+            let to = response
+                .resume_key
+                .as_ref()
+                .unwrap_or(self.requested.start());
             if to.is_empty() {
                 None
             } else {
                 Span::new(start.clone(), to.clone()).ok()
             }
         } else {
-            let from = answer.resume.as_ref().unwrap_or(self.asked.end());
+            let from = response.resume_key.as_ref().unwrap_or(self.requested.end());
             if from.is_empty() {
                 None
             } else {
@@ -180,9 +199,9 @@ impl Page {
         }
     }
 
-    /// Whether `resume` lies behind the last row and moves the scan on.
-    fn moves_on(&self, rows: &[Row], resume: &Bytes) -> bool {
-        let (start, end) = (self.asked.start(), self.asked.end());
+    /// Returns true if `resume` is past the last row and advances the scan.
+    fn is_valid_resume_key(&self, rows: &[Row], resume: &Bytes) -> bool {
+        let (start, end) = (self.requested.start(), self.requested.end());
         let last = rows.last().map(|row| row.key.as_bytes());
         if self.reverse {
             resume >= start
@@ -190,20 +209,22 @@ impl Page {
                 && !resume.is_empty()
                 && last.is_none_or(|last| resume <= last)
         } else {
-            resume > start && (end.is_empty() || resume <= end) && last.is_none_or(|last| resume > last)
+            resume > start
+                && (end.is_empty() || resume <= end)
+                && last.is_none_or(|last| resume > last)
         }
     }
 }
 
-impl Operation for Page {
-    type Answer = ScanAnswer;
-    const WRITES: bool = false;
+impl Operation for ScanPageOp {
+    type Response = ScanResponse;
+    const IS_WRITE: bool = false;
 
-    fn place(&self) -> Place<'_> {
+    fn route_key(&self) -> RouteKey<'_> {
         if self.reverse {
-            Place::Before(self.rest.end())
+            RouteKey::Before(self.remaining.end())
         } else {
-            Place::At(self.rest.start())
+            RouteKey::At(self.remaining.start())
         }
     }
 
@@ -211,22 +232,22 @@ impl Operation for Page {
         method::KV_SCAN
     }
 
-    fn ask(&self) -> Ask {
-        self.ask
+    fn selector(&self) -> ReplicaSelector {
+        self.selector
     }
 
     fn lane(&self) -> Lane {
         Lane::Bulk
     }
 
-    fn request(&mut self, route: &Route) -> Bytes {
-        if let Some(here) = self.rest.intersection(&route.span) {
-            self.asked = here;
+    fn encode_request(&mut self, route: &Route) -> Bytes {
+        if let Some(in_range) = self.remaining.intersection(&route.span) {
+            self.requested = in_range;
         }
         proto::encode(&ScanRequest {
             target: route.target(),
             consistency: self.consistency,
-            span: self.asked.clone(),
+            span: self.requested.clone(),
             reverse: self.reverse,
             keys_only: self.keys_only,
             limit: self.limit,
@@ -234,8 +255,8 @@ impl Operation for Page {
         })
     }
 
-    fn accepts(&self, answer: &ScanAnswer) -> bool {
-        let rows = &answer.rows;
+    fn is_valid_response(&self, response: &ScanResponse) -> bool {
+        let rows = &response.rows;
         let ordered = rows.is_sorted_by(|a, b| {
             if self.reverse {
                 a.key > b.key
@@ -245,11 +266,13 @@ impl Operation for Page {
         });
         rows.len() <= self.limit as usize
             && ordered
-            && rows.iter().all(|row| self.asked.contains(row.key.as_bytes()))
-            && answer
-                .resume
+            && rows
+                .iter()
+                .all(|row| self.requested.contains(row.key.as_bytes()))
+            && response
+                .resume_key
                 .as_ref()
-                .is_none_or(|resume| self.moves_on(rows, resume))
+                .is_none_or(|resume| self.is_valid_resume_key(rows, resume))
     }
 }
 
@@ -262,105 +285,145 @@ mod tests {
     use super::*;
 
     fn span(start: &str, end: &str) -> Span {
-        Span::new(start.to_owned(), end.to_owned()).expect("a span")
+        Span::new(start.to_owned(), end.to_owned()).expect("valid span")
     }
 
-    fn page(rest: Span, asked: Span, reverse: bool) -> Page {
-        let (keys_only, consistency, ask) = (false, Consistency::Linearizable, Ask::Leader);
-        Page {
-            rest,
-            asked,
+    fn page(remaining: Span, requested: Span, reverse: bool) -> ScanPageOp {
+        let (keys_only, consistency, selector) =
+            (false, Consistency::Linearizable, ReplicaSelector::Leader);
+        ScanPageOp {
+            remaining,
+            requested,
             reverse,
             keys_only,
             consistency,
-            ask,
+            selector,
             limit: 3,
             max_bytes: 100,
         }
     }
 
-    fn answer(keys: &[&'static str], resume: Option<&'static str>) -> ScanAnswer {
+    fn response(keys: &[&'static str], resume: Option<&'static str>) -> ScanResponse {
         let record = Record {
             revision: Revision(1),
             expires_ms: 0,
             value: Bytes::new(),
         };
         let row = |key: &&'static str| Row {
-            key: Key::new(*key).expect("a key"),
+            key: Key::new(*key).expect("valid key"),
             record: record.clone(),
         };
-        ScanAnswer {
+        ScanResponse {
             rows: keys.iter().map(row).collect(),
-            resume: resume.map(Bytes::from),
+            resume_key: resume.map(Bytes::from),
             staleness_ms: 0,
         }
     }
 
     #[test]
-    fn a_scan_goes_on_behind_what_was_read() {
+    fn forward_scan_resumes_after_page() {
         let forward = page(span("b", "x"), span("b", "m"), false);
         assert_eq!(
-            forward.rest_after(&answer(&["c"], Some("d"))),
+            forward.remaining_after(&response(&["c"], Some("d"))),
             Some(span("d", "x")),
             "within the range"
         );
         assert_eq!(
-            forward.rest_after(&answer(&["c"], None)),
+            forward.remaining_after(&response(&["c"], None)),
             Some(span("m", "x")),
             "in the next range"
         );
         let last = page(span("b", "x"), span("b", "x"), false);
-        assert_eq!(last.rest_after(&answer(&["c"], None)), None);
+        assert_eq!(last.remaining_after(&response(&["c"], None)), None);
         let to_the_end = page(span("b", ""), span("m", ""), false);
-        assert_eq!(to_the_end.rest_after(&answer(&[], None)), None);
+        assert_eq!(to_the_end.remaining_after(&response(&[], None)), None);
         assert_eq!(
-            to_the_end.rest_after(&answer(&["n"], Some("o"))),
+            to_the_end.remaining_after(&response(&["n"], Some("o"))),
             Some(span("o", ""))
         );
     }
 
     #[test]
-    fn a_reverse_scan_goes_on_before_what_was_read() {
+    fn reverse_scan_resumes_before_page() {
         let reverse = page(span("b", "x"), span("m", "x"), true);
         assert_eq!(
-            reverse.rest_after(&answer(&["w"], Some("w"))),
+            reverse.remaining_after(&response(&["w"], Some("w"))),
             Some(span("b", "w"))
         );
-        assert_eq!(reverse.rest_after(&answer(&["w"], None)), Some(span("b", "m")));
+        assert_eq!(
+            reverse.remaining_after(&response(&["w"], None)),
+            Some(span("b", "m"))
+        );
         let first = page(span("", "x"), span("", "x"), true);
-        assert_eq!(first.rest_after(&answer(&["w"], None)), None);
-        assert_eq!(first.rest_after(&answer(&["w"], Some("w"))), Some(span("", "w")));
+        assert_eq!(first.remaining_after(&response(&["w"], None)), None);
+        assert_eq!(
+            first.remaining_after(&response(&["w"], Some("w"))),
+            Some(span("", "w"))
+        );
     }
 
     #[test]
-    fn an_answer_that_would_repeat_skip_or_loop_is_refused() {
+    fn response_that_repeats_skips_or_loops_is_rejected() {
         let forward = page(span("b", "x"), span("b", "m"), false);
-        assert!(forward.accepts(&answer(&["b", "c", "d"], Some("e"))));
-        assert!(forward.accepts(&answer(&[], Some("m"))));
-        assert!(forward.accepts(&answer(&[], None)));
-        assert!(!forward.accepts(&answer(&["c", "b"], None)), "out of order");
-        assert!(!forward.accepts(&answer(&["c", "c"], None)), "twice");
-        assert!(!forward.accepts(&answer(&["a"], None)), "outside");
-        assert!(!forward.accepts(&answer(&["m"], None)), "outside");
-        assert!(!forward.accepts(&answer(&["b", "c", "d", "e"], None)), "too many");
-        assert!(!forward.accepts(&answer(&["c"], Some("c"))), "the last row again");
-        assert!(!forward.accepts(&answer(&[], Some("b"))), "no progress");
-        assert!(!forward.accepts(&answer(&[], Some("n"))), "beyond what was asked");
+        assert!(forward.is_valid_response(&response(&["b", "c", "d"], Some("e"))));
+        assert!(forward.is_valid_response(&response(&[], Some("m"))));
+        assert!(forward.is_valid_response(&response(&[], None)));
+        assert!(
+            !forward.is_valid_response(&response(&["c", "b"], None)),
+            "out of order"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&["c", "c"], None)),
+            "duplicate key"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&["a"], None)),
+            "outside"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&["m"], None)),
+            "outside"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&["b", "c", "d", "e"], None)),
+            "too many"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&["c"], Some("c"))),
+            "would repeat the last row"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&[], Some("b"))),
+            "no progress"
+        );
+        assert!(
+            !forward.is_valid_response(&response(&[], Some("n"))),
+            "outside the requested span"
+        );
 
         let reverse = page(span("b", "x"), span("m", "x"), true);
-        assert!(reverse.accepts(&answer(&["w", "n"], Some("n"))));
-        assert!(reverse.accepts(&answer(&[], Some("m"))));
-        assert!(!reverse.accepts(&answer(&["n", "w"], None)), "out of order");
+        assert!(reverse.is_valid_response(&response(&["w", "n"], Some("n"))));
+        assert!(reverse.is_valid_response(&response(&[], Some("m"))));
         assert!(
-            !reverse.accepts(&answer(&["w", "n"], Some("o"))),
-            "the last row again"
+            !reverse.is_valid_response(&response(&["n", "w"], None)),
+            "out of order"
         );
-        assert!(!reverse.accepts(&answer(&[], Some("x"))), "no progress");
-        assert!(!reverse.accepts(&answer(&[], Some("a"))), "beyond what was asked");
+        assert!(
+            !reverse.is_valid_response(&response(&["w", "n"], Some("o"))),
+            "would repeat the last row"
+        );
+        assert!(
+            !reverse.is_valid_response(&response(&[], Some("x"))),
+            "no progress"
+        );
+        assert!(
+            !reverse.is_valid_response(&response(&[], Some("a"))),
+            "outside the requested span"
+        );
         let whole = page(span("", ""), span("", ""), true);
         assert!(
-            !whole.accepts(&answer(&[], Some(""))),
-            "the end of the key space is no place before a key"
+            !whole.is_valid_response(&response(&[], Some(""))),
+            "a reverse scan cannot resume at the end of the key space"
         );
     }
 }

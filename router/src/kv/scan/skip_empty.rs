@@ -1,54 +1,65 @@
-//! Going over ranges without rows: several at once, since each costs a round trip, and one that sleeps has to be woken.
+//! Skips empty ranges during a scan. Several are probed concurrently, because each costs a round
+//! trip and may have to wake from hibernation.
 
 use futures::future::join_all;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 
-use super::{Page, Walk};
-use crate::dispatch::sender::{Failed, Sender};
-use crate::routing::directory::beyond;
+use super::{ScanPageOp, Scanner};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::routing::directory::remaining_span;
 
-/// Most ranges that one scan asks at once.
-pub(super) const MOST: usize = 16;
+/// Maximum number of ranges that one scan probes concurrently.
+pub(super) const MAX_PROBE_WIDTH: usize = 16;
 
-impl Walk {
-    /// Asks the next ranges whether they have rows at all, twice as many as the last time, and goes on behind those from the near
-    /// end on that have none. The first that has is read as any other.
+impl Scanner {
+    /// Probes the next ranges for rows and skips the leading empty ones. If all are empty, the next
+    /// call probes twice as many. The first range with rows is then read normally.
     pub(super) async fn skip_empty(
         &mut self,
-        sender: &Sender,
-        rest: &Span,
+        sender: &RequestSender,
+        remaining: &Span,
         deadline: Instant,
-    ) -> Result<(), Failed> {
-        let (reverse, freshness) = (self.plan.reverse, self.plan.freshness);
-        let parts = sender.parts(rest, reverse, self.ahead);
+    ) -> Result<(), RequestError> {
+        let (reverse, read_consistency) = (self.options.reverse, self.options.read_consistency);
+        let parts = sender.split_by_range(remaining, reverse, self.probe_width);
         let probes = parts.iter().map(|part| {
-            let mut probe = Page {
+            let mut probe = ScanPageOp {
                 keys_only: true,
                 limit: 1,
-                ..self.page(sender, part, freshness.consistency, MAX_SCAN_PAGE_BYTES)
+                ..self.page_op(
+                    sender,
+                    part,
+                    read_consistency.consistency,
+                    MAX_SCAN_PAGE_BYTES,
+                )
             };
             async move {
-                let answer = sender.send(&mut probe, deadline).await?;
-                let is_empty = answer.rows.is_empty() && probe.rest_after(&answer).is_none();
-                Ok((is_empty, answer.staleness_ms))
+                let response = sender.send(&mut probe, deadline).await?;
+                let is_empty =
+                    response.rows.is_empty() && probe.remaining_after(&response).is_none();
+                Ok((is_empty, response.staleness_ms))
             }
         });
         let mut skipped = 0;
-        for (part, told) in parts.iter().zip(join_all(probes).await) {
-            match told {
-                Ok((true, staleness_ms)) if !freshness.is_exceeded_by(staleness_ms) => {
+        for (part, result) in parts.iter().zip(join_all(probes).await) {
+            match result {
+                Ok((true, staleness_ms)) if !read_consistency.is_exceeded_by(staleness_ms) => {
                     self.staleness_ms = self.staleness_ms.max(staleness_ms);
-                    self.rest = beyond(rest, part, reverse);
+                    self.remaining = remaining_span(remaining, part, reverse);
                     skipped += 1;
                 }
-                Err(failed) if skipped == 0 => return Err(failed),
+                Err(error) if skipped == 0 => return Err(error),
                 Ok(_) | Err(_) => break,
             }
         }
-        let all = skipped > 0 && skipped == parts.len();
-        self.ahead = if all { (2 * self.ahead).min(MOST) } else { 1 };
+        let all_empty = skipped > 0 && skipped == parts.len();
+        self.probe_width = if all_empty {
+            (2 * self.probe_width).min(MAX_PROBE_WIDTH)
+        } else {
+            1
+        };
         Ok(())
     }
 }

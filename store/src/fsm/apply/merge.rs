@@ -1,73 +1,90 @@
-//! A range that goes into its left neighbour (`docs/internals/split-merge.md`).
+//! Applies the commands that merge a range into its left neighbour
+//! (`docs/internals/split-merge.md`).
 //!
-//! Whether it goes is decided in its own log, by [`freeze`], then [`thaw`] or [`give_up`], whichever comes first. The
-//! neighbour takes it over with [`absorb`].
+//! The source range's own log decides the outcome: [`freeze`] prepares the merge, and whichever of
+//! [`unfreeze`] (roll back) and [`yield_range`] (point of no return) comes first wins. The left
+//! neighbour then completes it with [`commit_merge`]. Compare TiKV's `PrepareMerge`,
+//! `RollbackMerge` and `CommitMerge`.
 
 use std::sync::Arc;
 
 use holdfast_common::types::range::Descriptor;
 
-use super::{Answer, Applied, MergeRefused};
-use crate::fsm::command::Absorb;
-use crate::fsm::state::{Merge, RangeState};
-use crate::storage::engine::Batch;
+use super::{ApplyOutput, CommandResult, MergeRejection};
+use crate::fsm::command::CommitMerge;
+use crate::fsm::state::{MergeState, RangeState};
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
-/// Stops serving.
-pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> Applied {
-    let frozen = at_bounds(state, bounds).and_then(|()| {
-        if state.merge != Merge::No {
-            return Err(MergeRefused::Merging);
+/// Prepares a merge: the range stops serving requests.
+pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> ApplyOutput {
+    let result = check_bounds(state, bounds).and_then(|()| {
+        if state.merge != MergeState::Normal {
+            return Err(MergeRejection::Merging);
         }
         if state.descriptor.span.start().is_empty() {
-            return Err(MergeRefused::NoNeighbour);
+            return Err(MergeRejection::NoLeftNeighbour);
         }
         if !has_voters_only(&state.descriptor) {
-            return Err(MergeRefused::Members);
+            return Err(MergeRejection::NonVoters);
         }
-        state.merge = Merge::Frozen { at: index };
-        raise_bounds(state);
+        state.merge = MergeState::Frozen {
+            freeze_index: index,
+        };
+        bump_bounds_version(state);
         Ok(())
     });
-    answered(frozen)
+    merge_output(result)
 }
 
-/// Serves again, unless the range has given itself up.
-pub(super) fn thaw(state: &mut RangeState, bounds: u64) -> Applied {
-    let thawed = frozen_at(state, bounds).map(|_| {
-        state.merge = Merge::No;
-        raise_bounds(state);
+/// Rolls back a prepared merge, unless the range has already yielded.
+pub(super) fn unfreeze(state: &mut RangeState, bounds: u64) -> ApplyOutput {
+    let result = freeze_index(state, bounds).map(|_| {
+        state.merge = MergeState::Normal;
+        bump_bounds_version(state);
     });
-    answered(thawed)
+    merge_output(result)
 }
 
-/// Gives the range up, unless it has thawed.
-pub(super) fn give_up(state: &mut RangeState, bounds: u64) -> Applied {
-    let given_up = frozen_at(state, bounds).map(|frozen| state.merge = Merge::Yielded { frozen });
-    answered(given_up)
+/// Makes a prepared merge irrevocable, unless it has already been rolled back.
+pub(super) fn yield_range(state: &mut RangeState, bounds: u64) -> ApplyOutput {
+    let result = freeze_index(state, bounds).map(|index| {
+        state.merge = MergeState::Yielded {
+            freeze_index: index,
+        }
+    });
+    merge_output(result)
 }
 
-/// Whether the range takes its right neighbour over as it was asked to.
-pub(crate) fn may_absorb(state: &RangeState, absorb: &Absorb) -> Result<(), MergeRefused> {
-    at_bounds(state, absorb.bounds)?;
+/// Checks that the target range's epoch matches the command and that it is not being merged itself.
+pub(crate) fn check_commit_merge(
+    state: &RangeState,
+    commit: &CommitMerge,
+) -> Result<(), MergeRejection> {
+    check_bounds(state, commit.bounds)?;
     let membership = state.descriptor.epoch.membership;
-    if membership != absorb.membership {
-        return Err(MergeRefused::OtherMembers {
-            planned: absorb.membership,
+    if membership != commit.membership {
+        return Err(MergeRejection::StaleMembership {
+            expected: commit.membership,
             current: membership,
         });
     }
-    if state.merge != Merge::No {
-        return Err(MergeRefused::Merging);
+    if state.merge != MergeState::Normal {
+        return Err(MergeRejection::Merging);
     }
     Ok(())
 }
 
-/// Takes over a neighbour whose state on this store is `source`, at the entry `index`. The rows delete what was the
-/// neighbour's own; its records stay where they are.
+/// Merges the right neighbour, whose local replica has the state `source`, into `state` at log
+/// index `index`. The returned rows delete the source's range row and outcome rows; its records
+/// stay in place.
 ///
-/// Nothing is taken over, and nothing changed, if the two don't touch: only a bug can bring that about.
-pub(crate) fn absorb(state: &mut RangeState, index: u64, source: &RangeState) -> Option<Applied> {
+/// Returns `None` and changes nothing if the ranges are not adjacent, which indicates a bug.
+pub(crate) fn commit_merge(
+    state: &mut RangeState,
+    index: u64,
+    source: &RangeState,
+) -> Option<ApplyOutput> {
     let (left, right) = (&state.descriptor, &source.descriptor);
     let span = left.span.join(&right.span)?;
     let range = state.identity.range;
@@ -78,64 +95,67 @@ pub(crate) fn absorb(state: &mut RangeState, index: u64, source: &RangeState) ->
     state.last_revision = state.last_revision.max(source.last_revision);
     state.size_bytes = state.size_bytes.saturating_add(source.size_bytes);
     state.keys = state.keys.saturating_add(source.keys);
-    state.tokens.absorb(source.tokens.clone());
-    state.transactions.absorb(source.transactions.clone());
+    state.idempotency.merge(source.idempotency.clone());
+    state.transactions.merge(source.transactions.clone());
 
-    let mut rows = Batch::with_capacity(4);
+    let mut rows = WriteBatch::with_capacity(4);
     rows.delete(keys::range_row(source.identity.range));
-    for entry in source.sessions.entries() {
+    for entry in source.sessions.live_entries() {
         let key = keys::outcomes(source.identity.range, entry);
         rows.delete(key);
     }
-    let mut forgotten = Vec::new();
-    if state.sessions.absorb(&source.sessions, index, &mut forgotten) {
-        state.transactions.give_up_committed();
+    let mut released = Vec::new();
+    if state.sessions.merge(&source.sessions, index, &mut released) {
+        state.transactions.raise_floor_to_committed();
     }
-    for entry in forgotten.into_iter().filter(|entry| *entry != index) {
+    for entry in released.into_iter().filter(|entry| *entry != index) {
         rows.delete(keys::outcomes(range, entry));
     }
     if let Some(row) = state.sessions.row(index) {
         rows.put(keys::outcomes(range, index), row);
     }
-    Some(Applied {
+    Some(ApplyOutput {
         rows,
-        answer: Answer::Merge(Ok(())),
+        result: CommandResult::Merge(Ok(())),
         effects: Vec::new(),
     })
 }
 
-/// An answer that changed no row but the range's own.
-pub(crate) fn answered(outcome: Result<(), MergeRefused>) -> Applied {
-    Applied {
-        rows: Batch::with_capacity(1),
-        answer: Answer::Merge(outcome),
+/// Returns the output of a merge command that changes only the range row.
+pub(crate) fn merge_output(result: Result<(), MergeRejection>) -> ApplyOutput {
+    ApplyOutput {
+        rows: WriteBatch::with_capacity(1),
+        result: CommandResult::Merge(result),
         effects: Vec::new(),
     }
 }
 
-fn at_bounds(state: &RangeState, planned: u64) -> Result<(), MergeRefused> {
+fn check_bounds(state: &RangeState, expected: u64) -> Result<(), MergeRejection> {
     match state.descriptor.epoch.bounds {
-        current if current == planned => Ok(()),
-        current => Err(MergeRefused::OtherBounds { planned, current }),
+        current if current == expected => Ok(()),
+        current => Err(MergeRejection::StaleBounds { expected, current }),
     }
 }
 
-/// The entry of the freeze that made these bounds, if the range is still in it.
-fn frozen_at(state: &RangeState, bounds: u64) -> Result<u64, MergeRefused> {
-    at_bounds(state, bounds)?;
+/// Returns the log index of the freeze that produced bounds version `bounds`, if the range is still
+/// frozen by it.
+fn freeze_index(state: &RangeState, bounds: u64) -> Result<u64, MergeRejection> {
+    check_bounds(state, bounds)?;
     match state.merge {
-        Merge::Frozen { at } => Ok(at),
-        Merge::No => Err(MergeRefused::NotFrozen),
-        Merge::Yielded { .. } => Err(MergeRefused::Merging),
+        MergeState::Frozen {
+            freeze_index: index,
+        } => Ok(index),
+        MergeState::Normal => Err(MergeRejection::NotFrozen),
+        MergeState::Yielded { .. } => Err(MergeRejection::Merging),
     }
 }
 
-/// Whether there are but voters, and no change of membership under way.
+/// Returns true if all replicas are voters and no membership change is in progress.
 pub(crate) fn has_voters_only(descriptor: &Descriptor) -> bool {
     !descriptor.is_joint() && descriptor.voters().count() == descriptor.replicas.len()
 }
 
-fn raise_bounds(state: &mut RangeState) {
+fn bump_bounds_version(state: &mut RangeState) {
     let mut descriptor = Descriptor::clone(&state.descriptor);
     descriptor.epoch.bounds += 1;
     state.descriptor = Arc::new(descriptor);
@@ -153,9 +173,9 @@ mod tests {
     use holdfast_common::types::revision::Revision;
 
     use super::*;
-    use crate::fsm::apply::{Reads, apply};
+    use crate::fsm::apply::{RowReader, apply};
     use crate::fsm::command::{Command, Write};
-    use crate::fsm::sessions::{Admission, WriteName};
+    use crate::fsm::sessions::{SessionAdmission, WriteId};
 
     fn range(id: u64, span: Span, bounds: u64) -> RangeState {
         let replicas = (1..=3).map(|store| Replica {
@@ -188,108 +208,138 @@ mod tests {
         range(2, Span::new("m", "z").unwrap(), 7)
     }
 
-    fn answer(applied: &Applied) -> Result<(), MergeRefused> {
-        match &applied.answer {
-            Answer::Merge(answer) => answer.clone(),
+    fn merge_result(applied: &ApplyOutput) -> Result<(), MergeRejection> {
+        match &applied.result {
+            CommandResult::Merge(merge_result) => merge_result.clone(),
             other => panic!("{other:?}"),
         }
     }
 
-    fn name(session: u64, sequence: u64) -> WriteName {
-        WriteName {
+    fn write_id(session: u64, sequence: u64) -> WriteId {
+        WriteId {
             session: SessionId(session),
             sequence,
             finished_below: 0,
         }
     }
 
-    fn remember(state: &mut RangeState, index: u64, name: WriteName) {
-        let mut forgotten = Vec::new();
+    fn record_write(state: &mut RangeState, index: u64, write_id: WriteId) {
+        let mut released = Vec::new();
         assert_eq!(
-            state.sessions.admit(name, index, 0, &mut forgotten),
-            Admission::New
+            state.sessions.admit(write_id, index, 0, &mut released),
+            SessionAdmission::New
         );
         let outcome = WriteOutcome::Created(Revision(index));
-        state.sessions.remember(name, index, outcome, &mut forgotten);
+        state
+            .sessions
+            .record(write_id, index, outcome, &mut released);
     }
 
     #[test]
-    fn a_frozen_range_thaws_or_gives_itself_up_and_never_both() {
+    fn frozen_range_unfreezes_or_yields_but_not_both() {
         let mut range = right();
-        assert_eq!(answer(&freeze(&mut range, 9, 7)), Ok(()));
-        assert_eq!(range.merge, Merge::Frozen { at: 9 });
+        assert_eq!(merge_result(&freeze(&mut range, 9, 7)), Ok(()));
+        assert_eq!(range.merge, MergeState::Frozen { freeze_index: 9 });
         assert_eq!(range.descriptor.epoch.bounds, 8);
-        assert_eq!(answer(&freeze(&mut range, 10, 8)), Err(MergeRefused::Merging));
+        assert_eq!(
+            merge_result(&freeze(&mut range, 10, 8)),
+            Err(MergeRejection::Merging)
+        );
 
-        let mut thawed = range.clone();
-        assert_eq!(answer(&thaw(&mut thawed, 8)), Ok(()));
-        assert_eq!((thawed.merge, thawed.descriptor.epoch.bounds), (Merge::No, 9));
-        let late = answer(&give_up(&mut thawed, 8));
-        assert!(matches!(late, Err(MergeRefused::OtherBounds { .. })), "{late:?}");
-        assert_eq!(answer(&give_up(&mut thawed, 9)), Err(MergeRefused::NotFrozen));
+        let mut unfrozen = range.clone();
+        assert_eq!(merge_result(&unfreeze(&mut unfrozen, 8)), Ok(()));
+        assert_eq!(
+            (unfrozen.merge, unfrozen.descriptor.epoch.bounds),
+            (MergeState::Normal, 9)
+        );
+        let late = merge_result(&yield_range(&mut unfrozen, 8));
+        assert!(
+            matches!(late, Err(MergeRejection::StaleBounds { .. })),
+            "{late:?}"
+        );
+        assert_eq!(
+            merge_result(&yield_range(&mut unfrozen, 9)),
+            Err(MergeRejection::NotFrozen)
+        );
 
-        assert_eq!(answer(&give_up(&mut range, 8)), Ok(()));
-        assert_eq!(range.merge, Merge::Yielded { frozen: 9 });
-        assert_eq!(answer(&thaw(&mut range, 8)), Err(MergeRefused::Merging));
-        assert_eq!(range.merge, Merge::Yielded { frozen: 9 });
+        assert_eq!(merge_result(&yield_range(&mut range, 8)), Ok(()));
+        assert_eq!(range.merge, MergeState::Yielded { freeze_index: 9 });
+        assert_eq!(
+            merge_result(&unfreeze(&mut range, 8)),
+            Err(MergeRejection::Merging)
+        );
+        assert_eq!(range.merge, MergeState::Yielded { freeze_index: 9 });
     }
 
     #[test]
-    fn a_second_freeze_after_a_thaw_is_another_one() {
+    fn stale_yield_does_not_affect_a_later_freeze() {
         let mut range = right();
-        assert_eq!(answer(&freeze(&mut range, 9, 7)), Ok(()));
-        assert_eq!(answer(&thaw(&mut range, 8)), Ok(()));
-        // A yield of the first attempt that arrives in the second one.
-        assert_eq!(answer(&freeze(&mut range, 12, 9)), Ok(()));
-        assert!(answer(&give_up(&mut range, 8)).is_err());
-        assert_eq!(range.merge, Merge::Frozen { at: 12 });
+        assert_eq!(merge_result(&freeze(&mut range, 9, 7)), Ok(()));
+        assert_eq!(merge_result(&unfreeze(&mut range, 8)), Ok(()));
+        // A yield from the first attempt arrives during the second.
+        assert_eq!(merge_result(&freeze(&mut range, 12, 9)), Ok(()));
+        assert!(merge_result(&yield_range(&mut range, 8)).is_err());
+        assert_eq!(range.merge, MergeState::Frozen { freeze_index: 12 });
     }
 
     #[test]
-    fn what_can_not_be_merged_is_not_frozen() {
+    fn freeze_is_rejected_if_the_range_cannot_merge() {
         let mut first = range(1, Span::new("", "m").unwrap(), 4);
-        assert_eq!(answer(&freeze(&mut first, 9, 4)), Err(MergeRefused::NoNeighbour));
-        let mut moved_on = right();
+        assert_eq!(
+            merge_result(&freeze(&mut first, 9, 4)),
+            Err(MergeRejection::NoLeftNeighbour)
+        );
+        let mut newer = right();
         assert!(matches!(
-            answer(&freeze(&mut moved_on, 9, 6)),
-            Err(MergeRefused::OtherBounds { .. })
+            merge_result(&freeze(&mut newer, 9, 6)),
+            Err(MergeRejection::StaleBounds { .. })
         ));
-        let mut learning = right();
-        let mut descriptor = Descriptor::clone(&learning.descriptor);
+        let mut with_learner = right();
+        let mut descriptor = Descriptor::clone(&with_learner.descriptor);
         descriptor.replicas[2].role = Role::Learner;
-        learning.descriptor = Arc::new(descriptor);
-        assert_eq!(answer(&freeze(&mut learning, 9, 7)), Err(MergeRefused::Members));
-        assert_eq!(learning.merge, Merge::No);
+        with_learner.descriptor = Arc::new(descriptor);
+        assert_eq!(
+            merge_result(&freeze(&mut with_learner, 9, 7)),
+            Err(MergeRejection::NonVoters)
+        );
+        assert_eq!(with_learner.merge, MergeState::Normal);
     }
 
     #[test]
-    fn a_neighbour_is_taken_over_with_all_that_it_was() {
+    fn commit_merge_inherits_the_source_state() {
         let (mut target, mut source) = (left(), right());
-        remember(&mut target, 3, name(1, 1));
-        remember(&mut source, 5, name(1, 2));
-        remember(&mut source, 6, name(2, 1));
+        record_write(&mut target, 3, write_id(1, 1));
+        record_write(&mut source, 5, write_id(1, 2));
+        record_write(&mut source, 6, write_id(2, 1));
         freeze(&mut source, 9, 7);
-        give_up(&mut source, 8);
+        yield_range(&mut source, 8);
 
-        let applied = absorb(&mut target, 20, &source).unwrap();
+        let applied = commit_merge(&mut target, 20, &source).unwrap();
         let epoch = Epoch {
             bounds: 9,
             membership: 2,
         };
         assert_eq!(target.descriptor.span, Span::new("a", "z").unwrap());
-        assert_eq!(target.descriptor.epoch, epoch, "larger than either side's");
+        assert_eq!(
+            target.descriptor.epoch, epoch,
+            "the bounds version exceeds both inputs"
+        );
         assert_eq!(target.last_revision, Revision(200));
         assert_eq!((target.size_bytes, target.keys), (30, 3));
-        assert_eq!(target.merge, Merge::No);
+        assert_eq!(target.merge, MergeState::Normal);
         assert_eq!(target.validate(), Ok(()));
 
-        let mut forgotten = Vec::new();
-        for (write, index) in [(name(1, 1), 3), (name(1, 2), 5), (name(2, 1), 6)] {
-            let repeated = Admission::Repeated(WriteOutcome::Created(Revision(index)));
-            assert_eq!(target.sessions.admit(write, 21, 0, &mut forgotten), repeated);
+        let mut released = Vec::new();
+        for (write, index) in [
+            (write_id(1, 1), 3),
+            (write_id(1, 2), 5),
+            (write_id(2, 1), 6),
+        ] {
+            let repeated = SessionAdmission::Duplicate(WriteOutcome::Created(Revision(index)));
+            assert_eq!(target.sessions.admit(write, 21, 0, &mut released), repeated);
         }
 
-        let gone: BTreeSet<_> = applied
+        let touched: BTreeSet<_> = applied
             .rows
             .rows()
             .iter()
@@ -301,24 +351,25 @@ mod tests {
             Bytes::copy_from_slice(&keys::outcomes(RangeId(2), 6)),
             Bytes::copy_from_slice(&keys::outcomes(RangeId(1), 20)),
         ];
-        assert_eq!(gone, BTreeSet::from(expected), "no record is touched");
+        assert_eq!(touched, BTreeSet::from(expected), "no record is touched");
     }
 
-    /// Nothing is asked of them.
+    /// A reader with no rows.
     struct NoRows;
 
-    impl Reads for NoRows {
+    impl RowReader for NoRows {
         fn get(&self, _: &[u8]) -> Result<Option<Bytes>, crate::storage::engine::Error> {
             Ok(None)
         }
     }
 
     #[test]
-    fn what_is_refused_behind_the_freeze_leaves_no_trace_for_the_neighbour() {
-        // One store's replica has applied the source's log up to the freeze alone, another's also what came behind.
+    fn writes_after_the_freeze_leave_the_state_unchanged() {
+        // One source replica has applied the log only up to the freeze; another has applied later
+        // entries too.
         let mut up_to_freeze = right();
         freeze(&mut up_to_freeze, 9, 7);
-        let mut further = up_to_freeze.clone();
+        let mut past_freeze = up_to_freeze.clone();
         let late = Write {
             session: SessionId(1),
             sequence: 1,
@@ -326,54 +377,66 @@ mod tests {
             key: Key::new("n").unwrap(),
             condition: Condition::None,
             mutation: Mutation::Delete,
-            once: None,
+            idempotency_key: None,
         };
         let command = Command::Writes {
-            stamp: Revision::at_millis(5_000),
+            timestamp: Revision::at_millis(5_000),
             writes: vec![late],
         };
-        let applied = apply(&mut further, 10, &command, &NoRows).unwrap();
-        let Answer::Writes(answers) = &applied.answer else {
+        let applied = apply(&mut past_freeze, 10, &command, &NoRows).unwrap();
+        let CommandResult::Writes(results) = &applied.result else {
             panic!("{applied:?}");
         };
-        assert!(format!("{answers:?}").contains("NotReady"), "{answers:?}");
+        assert!(format!("{results:?}").contains("NotReady"), "{results:?}");
         assert!(applied.rows.rows().is_empty());
-        assert_eq!(further, up_to_freeze);
+        assert_eq!(past_freeze, up_to_freeze);
 
-        give_up(&mut further, 8);
-        let (mut here, mut there) = (left(), left());
-        absorb(&mut here, 20, &up_to_freeze).unwrap();
-        absorb(&mut there, 20, &further).unwrap();
-        assert_eq!(here, there);
+        yield_range(&mut past_freeze, 8);
+        let (mut first, mut second) = (left(), left());
+        commit_merge(&mut first, 20, &up_to_freeze).unwrap();
+        commit_merge(&mut second, 20, &past_freeze).unwrap();
+        assert_eq!(first, second);
     }
 
     #[test]
-    fn only_what_was_agreed_upon_is_taken_over() {
-        let agreed = Absorb {
+    fn commit_merge_checks_epoch_state_and_adjacency() {
+        let commit = CommitMerge {
             bounds: 4,
             membership: 2,
             source: RangeId(2),
-            frozen: 9,
+            freeze_index: 9,
         };
-        assert_eq!(may_absorb(&left(), &agreed), Ok(()));
-        let late = Absorb { bounds: 3, ..agreed };
+        assert_eq!(check_commit_merge(&left(), &commit), Ok(()));
+        let late = CommitMerge {
+            bounds: 3,
+            ..commit
+        };
         assert!(matches!(
-            may_absorb(&left(), &late),
-            Err(MergeRefused::OtherBounds { .. })
+            check_commit_merge(&left(), &late),
+            Err(MergeRejection::StaleBounds { .. })
         ));
-        let moved = Absorb {
+        let moved = CommitMerge {
             membership: 1,
-            ..agreed
+            ..commit
         };
         assert!(matches!(
-            may_absorb(&left(), &moved),
-            Err(MergeRefused::OtherMembers { .. })
+            check_commit_merge(&left(), &moved),
+            Err(MergeRejection::StaleMembership { .. })
         ));
         let mut frozen = left();
         freeze(&mut frozen, 8, 4);
-        let meanwhile = Absorb { bounds: 5, ..agreed };
-        assert_eq!(may_absorb(&frozen, &meanwhile), Err(MergeRefused::Merging));
-        let far = range(3, Span::new("n", "z").unwrap(), 1);
-        assert!(absorb(&mut left(), 20, &far).is_none(), "they do not touch");
+        let while_frozen = CommitMerge {
+            bounds: 5,
+            ..commit
+        };
+        assert_eq!(
+            check_commit_merge(&frozen, &while_frozen),
+            Err(MergeRejection::Merging)
+        );
+        let non_adjacent = range(3, Span::new("n", "z").unwrap(), 1);
+        assert!(
+            commit_merge(&mut left(), 20, &non_adjacent).is_none(),
+            "the ranges are not adjacent"
+        );
     }
 }

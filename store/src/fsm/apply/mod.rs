@@ -1,8 +1,11 @@
-//! What a committed entry does to a range: a function of the range's state, the entry, and the rows it reads. No clock,
-//! no IO of its own, nothing that could differ between replicas.
+//! Deterministic application of committed Raft entries to a range.
 //!
-//! Every write of an entry is decided by itself, in order, and sees those before it. Whatever can be wrong with a write
-//! is its answer; an error from here is one of this store's (its disk, or bytes that do not decode), and ends the process.
+//! The result depends only on the range's state, the entry and the rows that it reads. This module
+//! uses no clock, performs no I/O of its own and reads nothing that could differ between replicas.
+//!
+//! The writes in an entry are evaluated independently and in order, and each sees the ones before
+//! it. A problem with a write is returned as that write's result. An [`ApplyError`] is a local
+//! failure (a disk error or undecodable bytes) and terminates the process.
 
 pub(crate) mod merge;
 mod record_buffer;
@@ -13,89 +16,93 @@ mod txn_steps;
 mod writes;
 
 use bytes::Bytes;
-pub use result::{Answer, MergeAnswer, MergeRefused, SplitAnswer, SplitRefused, WriteAnswers};
+pub use result::{
+    CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
+};
 pub(crate) use split::outcomes_row as split_outcomes_row;
-pub use split::{BIRTH_INDEX, ChildSeed};
+pub use split::{INITIAL_LOG_INDEX, SplitChild};
 
-use super::command::{Absorb, Command};
+use super::command::{Command, CommitMerge};
 use super::state::RangeState;
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 use crate::storage::engine;
-use crate::storage::engine::{Batch, Engine};
+use crate::storage::engine::{Engine, WriteBatch};
 
-/// The newest rows, those of the entry under way excepted.
-pub trait Reads {
-    /// The row under a stored key.
+/// Read access to the latest rows, excluding those of the entry being applied.
+pub trait RowReader {
+    /// Returns the value stored under an engine key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, engine::Error>;
 }
 
-impl Reads for Engine {
+impl RowReader for Engine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         Engine::get(self, key)
     }
 }
 
-/// What applying an entry comes to, beside the changes of the state.
+/// The output of applying one entry, in addition to its changes to [`RangeState`].
 #[derive(Debug)]
-pub struct Applied {
-    /// The rows to write, together with the range's row.
-    pub rows: Batch,
-    /// What to tell the proposer.
-    pub answer: Answer,
-    /// What must happen outside of the range's own rows.
-    pub effects: Vec<Effect>,
+pub struct ApplyOutput {
+    /// Rows to write atomically with the range row.
+    pub rows: WriteBatch,
+    /// The result to return to the proposer.
+    pub result: CommandResult,
+    /// Side effects outside the range's own rows, for the caller to execute.
+    pub effects: Vec<ApplyEffect>,
 }
 
-/// See [`Applied::effects`].
+/// A side effect of an entry that the state machine must execute.
 #[derive(Debug)]
-pub enum Effect {
-    /// The right part of the range is a range of its own from here on. Its first rows belong into the same batch as
-    /// [`Applied::rows`].
-    Split(Box<ChildSeed>),
-    /// The range is to take over its right neighbour: what that was on this store has to be found out first, and then
-    /// goes into [`merge::absorb`].
-    Absorb(Absorb),
-    /// What the range holds at this entry is to be found out.
-    Check(u64),
+pub enum ApplyEffect {
+    /// Creates the right half of a split. Its initial rows must be written in the same batch as
+    /// [`ApplyOutput::rows`].
+    Split(Box<SplitChild>),
+    /// Merges the right neighbour into this range. The caller obtains the state of the neighbour's
+    /// local replica and passes it to [`merge::commit_merge`].
+    CommitMerge(CommitMerge),
+    /// Computes the range's checksum as of this entry, for the consistency check with this ID.
+    ConsistencyCheck(u64),
 }
 
-/// Applies the entry at `index`.
+/// Applies the command at log index `index` to `state`.
 pub fn apply(
     state: &mut RangeState,
     index: u64,
     command: &Command,
-    reads: &impl Reads,
-) -> Result<Applied, ApplyError> {
+    reader: &impl RowReader,
+) -> Result<ApplyOutput, ApplyError> {
     match command {
-        Command::Writes { stamp, writes } => writes::apply(state, index, *stamp, writes, reads),
+        Command::Writes { timestamp, writes } => {
+            writes::apply(state, index, *timestamp, writes, reader)
+        }
         Command::Split(split) => Ok(split::apply(state, split)),
         Command::Freeze { bounds } => Ok(merge::freeze(state, index, *bounds)),
-        Command::Thaw { bounds } => Ok(merge::thaw(state, *bounds)),
-        Command::Yield { bounds } => Ok(merge::give_up(state, *bounds)),
-        Command::Absorb(absorb) => Ok(match merge::may_absorb(state, absorb) {
-            Ok(()) => Applied {
-                effects: vec![Effect::Absorb(*absorb)],
-                ..merge::answered(Ok(()))
+        Command::Unfreeze { bounds } => Ok(merge::unfreeze(state, *bounds)),
+        Command::Yield { bounds } => Ok(merge::yield_range(state, *bounds)),
+        Command::CommitMerge(commit) => Ok(match merge::check_commit_merge(state, commit) {
+            Ok(()) => ApplyOutput {
+                effects: vec![ApplyEffect::CommitMerge(*commit)],
+                ..merge::merge_output(Ok(()))
             },
-            Err(refused) => merge::answered(Err(refused)),
+            Err(rejection) => merge::merge_output(Err(rejection)),
         }),
-        Command::Check { check } => Ok(Applied {
-            rows: Batch::with_capacity(1),
-            answer: Answer::Check,
-            effects: vec![Effect::Check(*check)],
+        Command::ConsistencyCheck { check_id: check } => Ok(ApplyOutput {
+            rows: WriteBatch::with_capacity(1),
+            result: CommandResult::ConsistencyCheck,
+            effects: vec![ApplyEffect::ConsistencyCheck(*check)],
         }),
     }
 }
 
-/// A failure of this store, not of a write: the process must exit.
+/// A local failure, as opposed to a rejected write. The process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// Reading failed.
+    /// An engine read failed.
     #[error(transparent)]
     Engine(#[from] engine::Error),
-    /// A stored record does not decode.
+    /// A stored record cannot be decoded.
     #[error(transparent)]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! The records that one log entry writes.
+//! Write buffer for the records of one log entry.
 
 use std::collections::HashMap;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{ApplyError, Reads};
-use crate::storage::engine::Batch;
+use super::{ApplyError, RowReader};
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys::RecordKey;
 use crate::storage::record::{Header, MAX_HEADER_BYTES};
 
@@ -13,17 +13,17 @@ use crate::storage::record::{Header, MAX_HEADER_BYTES};
 ///
 /// Every record is copied into its own allocation. A slice would keep the whole entry in memory for
 /// as long as the record stays in a cache or a memtable.
-pub(super) struct Rows<'a> {
-    batch: Batch,
+pub(super) struct RecordBuffer<'a> {
+    batch: WriteBatch,
     /// The position in `batch` of the newest row of each user key.
     newest: HashMap<&'a [u8], usize>,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> RecordBuffer<'a> {
     /// Reserves space for `writes` records and for the metadata rows that follow them.
     pub(super) fn with_capacity(writes: usize) -> Self {
         Self {
-            batch: Batch::with_capacity(writes + 4),
+            batch: WriteBatch::with_capacity(writes + 4),
             newest: HashMap::with_capacity(writes),
         }
     }
@@ -32,11 +32,11 @@ impl<'a> Rows<'a> {
     pub(super) fn current(
         &self,
         key: &impl AsRef<[u8]>,
-        reads: &impl Reads,
+        reader: &impl RowReader,
     ) -> Result<Option<Bytes>, ApplyError> {
         match self.newest.get(key.as_ref()) {
             Some(&position) => Ok(self.batch.rows()[position].value.clone()),
-            None => Ok(reads.get(RecordKey::new(key.as_ref()).as_ref())?),
+            None => Ok(reader.get(RecordKey::new(key.as_ref()).as_ref())?),
         }
     }
 
@@ -47,7 +47,8 @@ impl<'a> Rows<'a> {
         record.extend_from_slice(value);
         let length = record.len();
         self.newest.insert(key.as_ref(), self.batch.rows().len());
-        self.batch.put(RecordKey::new(key.as_ref()), record.freeze());
+        self.batch
+            .put(RecordKey::new(key.as_ref()), record.freeze());
         length
     }
 
@@ -56,7 +57,7 @@ impl<'a> Rows<'a> {
         self.batch.delete(RecordKey::new(key.as_ref()));
     }
 
-    pub(super) fn into_batch(self) -> Batch {
+    pub(super) fn into_batch(self) -> WriteBatch {
         self.batch
     }
 }

@@ -1,106 +1,107 @@
-//! What the proposer of a command is told.
+//! Results of applied commands, as returned to the proposer.
 
 use bytes::Bytes;
 use holdfast_common::proto::{self, kv};
-use holdfast_common::raft::types::Told;
+use holdfast_common::raft::types::ApplyResult;
 use serde::{Deserialize, Serialize};
 
-/// The answer to [`Command::Writes`](crate::fsm::command::Command::Writes): one for each write, in order.
-pub type WriteAnswers = Vec<Result<kv::WriteOutcome, kv::Error>>;
+/// The result of [`Command::Writes`](crate::fsm::command::Command::Writes): one item per write, in
+/// order.
+pub type WriteResults = Vec<Result<kv::WriteOutcome, kv::Error>>;
 
-/// The answer to [`Command::Split`](crate::fsm::command::Command::Split).
-pub type SplitAnswer = Result<(), SplitRefused>;
+/// The result of [`Command::Split`](crate::fsm::command::Command::Split).
+pub type SplitResult = Result<(), SplitRejection>;
 
-/// Why a range did not split. It is as it was.
+/// The reason a split was rejected. The range is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum SplitRefused {
-    /// The bounds have changed since the split was planned.
-    #[error("the bounds are at version {current}, the split was meant for {planned}")]
-    OtherBounds {
-        /// The bounds version it was planned for.
-        planned: u64,
-        /// The present one.
+pub enum SplitRejection {
+    /// The range's bounds changed after the split was planned.
+    #[error("stale epoch: bounds version is {current}, but the split expects {expected}")]
+    StaleBounds {
+        /// The bounds version that the split was planned for.
+        expected: u64,
+        /// The current bounds version.
         current: u64,
     },
-    /// The key is not strictly inside the range.
+    /// The split key is not strictly inside the range.
     #[error("the split key is not strictly inside the range")]
-    Outside,
-    /// A change of membership is half done.
-    #[error("a change of membership is under way")]
-    Joint,
-    /// The replica ids do not fit the members of the range.
-    #[error("the replica ids given do not match the members of the range: {0}")]
-    Members(String),
-    /// The range is about to go into its left neighbour.
+    KeyOutOfRange,
+    /// The range is in a joint configuration.
+    #[error("a membership change is in progress")]
+    JointConfig,
+    /// The new replica IDs do not match the range's members.
+    #[error("the new replica ids do not match the range's members: {0}")]
+    InvalidReplicas(String),
+    /// The range is being merged into its left neighbour.
     #[error("the range is being merged")]
     Merging,
 }
 
-/// The answer to the commands of a merge.
-pub type MergeAnswer = Result<(), MergeRefused>;
+/// The result of a merge command (freeze, unfreeze, yield or commit).
+pub type MergeResult = Result<(), MergeRejection>;
 
-/// Why a step of a merge was not taken. The range is as it was.
+/// The reason a merge command was rejected. The range is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum MergeRefused {
-    /// The bounds have changed meanwhile.
-    #[error("the bounds are at version {current}, the merge was meant for {planned}")]
-    OtherBounds {
-        /// The bounds version it was planned for.
-        planned: u64,
-        /// The present one.
+pub enum MergeRejection {
+    /// The range's bounds changed after the merge was planned.
+    #[error("stale epoch: bounds version is {current}, but the merge expects {expected}")]
+    StaleBounds {
+        /// The bounds version that the merge was planned for.
+        expected: u64,
+        /// The current bounds version.
         current: u64,
     },
-    /// The members have changed meanwhile.
-    #[error("the membership is at version {current}, the merge was meant for {planned}")]
-    OtherMembers {
-        /// The membership version it was planned for.
-        planned: u64,
-        /// The present one.
+    /// The range's membership changed after the merge was planned.
+    #[error("stale epoch: membership version is {current}, but the merge expects {expected}")]
+    StaleMembership {
+        /// The membership version that the merge was planned for.
+        expected: u64,
+        /// The current membership version.
         current: u64,
     },
-    /// It is in a merge already.
+    /// The range is already being merged.
     #[error("the range is being merged")]
     Merging,
-    /// It was not frozen, or has thawed.
+    /// The range was never frozen, or has been unfrozen.
     #[error("the range is not frozen")]
     NotFrozen,
-    /// It is the first range.
+    /// The range is the first in the key space.
     #[error("the range has no left neighbour")]
-    NoNeighbour,
-    /// Not all members are voters.
-    #[error("the range has learners, or a change of membership is under way")]
-    Members,
+    NoLeftNeighbour,
+    /// The range has learners or is in a joint configuration.
+    #[error("the range has learners, or a membership change is in progress")]
+    NonVoters,
 }
 
-/// An answer, before it is encoded.
+/// The result of a command, before encoding.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
-    /// To writes; the bytes are those of [`WriteAnswers`].
-    Writes(WriteAnswers),
-    /// To a split; the bytes are those of [`SplitAnswer`].
-    Split(SplitAnswer),
-    /// To a step of a merge; the bytes are those of [`MergeAnswer`].
-    Merge(MergeAnswer),
-    /// To a check, which changes nothing; the bytes are those of `()`.
-    Check,
+pub enum CommandResult {
+    /// The result of a batch of writes, encoded as [`WriteResults`].
+    Writes(WriteResults),
+    /// The result of a split, encoded as [`SplitResult`].
+    Split(SplitResult),
+    /// The result of a merge command, encoded as [`MergeResult`].
+    Merge(MergeResult),
+    /// The result of a consistency check command, which changes nothing. Encoded as `()`.
+    ConsistencyCheck,
 }
 
-impl Answer {
-    /// What goes to the proposer.
-    pub fn told(self) -> Told {
+impl CommandResult {
+    /// Converts the result into the form that Raft returns to the proposer.
+    pub fn into_apply_result(self) -> ApplyResult {
         match self {
-            Self::Writes(answers) => Told::Writes(answers),
-            other => Told::Encoded(other.encode()),
+            Self::Writes(results) => ApplyResult::Writes(results),
+            other => ApplyResult::Encoded(other.encode()),
         }
     }
 
-    /// Encodes it with [`proto::encode`].
+    /// Encodes the result with [`proto::encode`].
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Writes(answers) => proto::encode(answers),
-            Self::Split(answer) => proto::encode(answer),
-            Self::Merge(answer) => proto::encode(answer),
-            Self::Check => proto::encode(&()),
+            Self::Writes(results) => proto::encode(results),
+            Self::Split(result) => proto::encode(result),
+            Self::Merge(result) => proto::encode(result),
+            Self::ConsistencyCheck => proto::encode(&()),
         }
     }
 }

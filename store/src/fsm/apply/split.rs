@@ -1,11 +1,13 @@
-//! Splitting a range in two.
+//! Applies range splits.
 //!
-//! The left part keeps the range's id, group and log. The right part is a group born whole: the split decides its members
-//! (the same stores, under new replica ids), and every store creates its replica when it applies the split. No data moves,
-//! and no replica has to be told: a replica that has not applied the split yet simply has no child, and votes for nobody.
+//! The left half keeps the range's ID, Raft group and log. The right half starts as a fully formed
+//! group: the split command fixes its members (the same stores, with new replica IDs), and each
+//! store creates its replica when it applies the split. No data moves and no extra messages are
+//! needed. A store that has not applied the split yet has no child replica and casts no vote for
+//! it.
 //!
-//! A group born so begins behind a log position that no leader ever wrote, [`BIRTH_INDEX`] in term 0: that is where its
-//! membership is stored and its first entry goes next.
+//! The new group starts at [`INITIAL_LOG_INDEX`] in term 0, a log position that no leader ever
+//! wrote. Its membership is stored at that position, and its first real entry follows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,58 +15,66 @@ use std::sync::Arc;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use super::{Answer, Applied, Effect, SplitRefused};
+use super::{ApplyEffect, ApplyOutput, CommandResult, SplitRejection};
 use crate::fsm::command::Split;
-use crate::fsm::state::{Identity, Merge, RangeState};
-use crate::storage::engine::Batch;
+use crate::fsm::state::{MergeState, RangeState, ReplicaIdentity};
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
-/// Index, in term 0, of the entry that a range born of a split pretends to have applied. The entries before it are those
-/// that another group would have spent on its beginnings; any number above zero would do, and it can never change.
-pub const BIRTH_INDEX: u64 = 5;
+/// Log index, in term 0, that a newly created range treats as already applied (like TiKV's
+/// `RAFT_INIT_LOG_INDEX`). The indexes before it stand in for a group's bootstrap entries. Any
+/// value above zero would work, but it must never change.
+pub const INITIAL_LOG_INDEX: u64 = 5;
 
-/// A range about to be born, on one store.
+/// The right half of a split, before its replica is created on this store.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ChildSeed {
-    /// Its descriptor, the same on every store.
+pub struct SplitChild {
+    /// The child's descriptor, identical on every store.
     pub descriptor: Arc<Descriptor>,
-    /// Its state on this store; none when the child has no replica here.
+    /// The child's initial state, or `None` if it has no replica on this store.
     pub state: Option<RangeState>,
 }
 
-impl ChildSeed {
-    /// The replica that is to live on this store, if any.
+impl SplitChild {
+    /// Returns the ID of the child's replica on this store, if any.
     pub fn replica(&self) -> Option<ReplicaId> {
         self.state.as_ref().map(|state| state.identity.replica)
     }
 }
 
-/// Splits the range, or says why not.
-pub(super) fn apply(state: &mut RangeState, split: &Split) -> Applied {
-    let mut rows = Batch::default();
-    let (answer, effects) = match cut(state, split, &mut rows) {
-        Ok(child) => (Ok(()), vec![Effect::Split(Box::new(child))]),
-        Err(refused) => (Err(refused), Vec::new()),
+/// Splits the range, or returns the rejection in the result.
+pub(super) fn apply(state: &mut RangeState, split: &Split) -> ApplyOutput {
+    let mut rows = WriteBatch::default();
+    let (result, effects) = match try_split(state, split, &mut rows) {
+        Ok(child) => (Ok(()), vec![ApplyEffect::Split(Box::new(child))]),
+        Err(rejection) => (Err(rejection), Vec::new()),
     };
-    Applied {
+    ApplyOutput {
         rows,
-        answer: Answer::Split(answer),
+        result: CommandResult::Split(result),
         effects,
     }
 }
 
-fn cut(state: &mut RangeState, split: &Split, rows: &mut Batch) -> Result<ChildSeed, SplitRefused> {
+fn try_split(
+    state: &mut RangeState,
+    split: &Split,
+    rows: &mut WriteBatch,
+) -> Result<SplitChild, SplitRejection> {
     let parent = &state.descriptor;
     if split.bounds != parent.epoch.bounds {
-        return Err(SplitRefused::OtherBounds {
-            planned: split.bounds,
+        return Err(SplitRejection::StaleBounds {
+            expected: split.bounds,
             current: parent.epoch.bounds,
         });
     }
-    if state.merge != Merge::No {
-        return Err(SplitRefused::Merging);
+    if state.merge != MergeState::Normal {
+        return Err(SplitRejection::Merging);
     }
-    let (left, right) = parent.span.split_at(&split.at).ok_or(SplitRefused::Outside)?;
+    let (left, right) = parent
+        .span
+        .split_at(&split.at)
+        .ok_or(SplitRejection::KeyOutOfRange)?;
     let replicas = child_replicas(parent, split)?;
     let bounds = parent.epoch.bounds + 1;
 
@@ -73,7 +83,7 @@ fn cut(state: &mut RangeState, split: &Split, rows: &mut Batch) -> Result<ChildS
         span: right,
         epoch: Epoch {
             bounds,
-            membership: BIRTH_INDEX,
+            membership: INITIAL_LOG_INDEX,
         },
         replicas,
     });
@@ -81,12 +91,16 @@ fn cut(state: &mut RangeState, split: &Split, rows: &mut Batch) -> Result<ChildS
         split.right_size.min(state.size_bytes),
         split.right_keys.min(state.keys),
     );
-    let tokens = state.tokens.split_off(left.start(), split.at.as_bytes(), rows);
+    let idempotency = state
+        .idempotency
+        .split_off(left.start(), split.at.as_bytes(), rows);
     let transactions = state.transactions.split_off(&split.at);
-    let here = child.replica_on(state.identity.store).map(|replica| replica.id);
-    let seed = ChildSeed {
-        state: here.map(|replica| RangeState {
-            identity: Identity {
+    let local_replica = child
+        .replica_on(state.identity.store)
+        .map(|replica| replica.id);
+    let split_child = SplitChild {
+        state: local_replica.map(|replica| RangeState {
+            identity: ReplicaIdentity {
                 range: child.id,
                 replica,
                 store: state.identity.store,
@@ -95,9 +109,9 @@ fn cut(state: &mut RangeState, split: &Split, rows: &mut Batch) -> Result<ChildS
             last_revision: state.last_revision,
             size_bytes: right_size,
             keys: right_keys,
-            sessions: state.sessions.reborn(BIRTH_INDEX),
-            merge: Merge::No,
-            tokens,
+            sessions: state.sessions.clone_for_split(INITIAL_LOG_INDEX),
+            merge: MergeState::Normal,
+            idempotency,
             transactions,
         }),
         descriptor: child,
@@ -109,25 +123,25 @@ fn cut(state: &mut RangeState, split: &Split, rows: &mut Batch) -> Result<ChildS
     state.descriptor = Arc::new(parent);
     state.size_bytes -= right_size;
     state.keys -= right_keys;
-    Ok(seed)
+    Ok(split_child)
 }
 
-/// The child's replicas: the parent's, under the ids given for their stores.
-fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, SplitRefused> {
+/// Returns the child's replicas: the parent's stores and roles, with the new replica IDs.
+fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, SplitRejection> {
     if parent.is_joint() {
-        return Err(SplitRefused::Joint);
+        return Err(SplitRejection::JointConfig);
     }
-    let refused = |why: &str| SplitRefused::Members(why.to_owned());
+    let reject = |reason: &str| SplitRejection::InvalidReplicas(reason.to_owned());
     if !split.right.is_some() || split.right == parent.id {
-        return Err(refused("the right part needs an id of its own"));
+        return Err(reject("the right half needs a new range id"));
     }
     let ids: BTreeMap<StoreId, ReplicaId> = split.replicas.iter().copied().collect();
     let distinct: BTreeSet<ReplicaId> = ids.values().copied().filter(|id| id.is_some()).collect();
     if ids.len() != split.replicas.len() || distinct.len() != ids.len() {
-        return Err(refused("stores and replica ids must be distinct"));
+        return Err(reject("stores and replica ids must be distinct"));
     }
     if ids.len() != parent.replicas.len() {
-        return Err(refused("one replica id is needed for each member"));
+        return Err(reject("one replica id is needed for each member"));
     }
     let child = parent.replicas.iter().map(|replica| {
         let id = *ids.get(&replica.store)?;
@@ -139,19 +153,23 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
     });
     let mut child = child
         .collect::<Option<Vec<_>>>()
-        .ok_or_else(|| refused("a member's store has no replica id"))?;
+        .ok_or_else(|| reject("a member's store has no replica id"))?;
     if !child.iter().any(|replica| replica.role == Role::Voter) {
-        return Err(refused("the range has no voters"));
+        return Err(reject("the range has no voters"));
     }
     child.sort_unstable_by_key(|replica| replica.id);
     if !child.is_sorted_by(|a, b| a.id < b.id) {
-        return Err(refused("two members are on one store, and would be one"));
+        return Err(reject(
+            "two members are on the same store and would share a replica id",
+        ));
     }
     Ok(child)
 }
 
-/// The child's outcome row, which goes into the batch of its birth.
-pub(crate) fn outcomes_row(child: &RangeState) -> Option<([u8; keys::OUTCOMES_KEY_BYTES], bytes::Bytes)> {
-    let row = child.sessions.whole_row()?;
-    Some((keys::outcomes(child.identity.range, BIRTH_INDEX), row))
+/// Returns the child's outcome row, which must be written in the batch that creates the child.
+pub(crate) fn outcomes_row(
+    child: &RangeState,
+) -> Option<([u8; keys::OUTCOMES_KEY_BYTES], bytes::Bytes)> {
+    let row = child.sessions.combined_row()?;
+    Some((keys::outcomes(child.identity.range, INITIAL_LOG_INDEX), row))
 }

@@ -1,116 +1,143 @@
-//! Transactions: conditions, reads and writes at one moment, in one entry.
+//! Applies transactions: conditions, reads and writes, evaluated atomically in one entry.
 //!
-//! Everything that a transaction writes here has one revision, as if it were one write: a commit timestamp. A key occurs at
-//! most once in a branch, so its reads see what was there before it, in whatever order they stand.
+//! All of a transaction's writes in this range share one revision, its commit timestamp. A key
+//! occurs at most once per branch, so reads see the state before the transaction, regardless of
+//! their order.
 //!
-//! Of a transaction over several ranges this is the entry that decides. What it does under keys that are locked elsewhere is noted down in
-//! the same moment, for whoever finishes it.
+//! For a cross-range transaction, this entry is the commit point. The actions on keys locked in
+//! other ranges are stored atomically with it as a decision, so that any router can finish the
+//! transaction.
 
-use holdfast_common::proto::kv::{self, Act, Committed, Condition, Record, Txn, WriteOutcome};
-use holdfast_common::proto::txn::Prepared;
+use holdfast_common::proto::kv::{
+    self, ActionKind, CommittedTxn, Condition, Record, Txn, WriteOutcome,
+};
+use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 
-use super::writes::{Current, Entry, holds};
-use super::{ApplyError, Reads};
+use super::writes::{ApplyContext, LiveRecord, condition_holds};
+use super::{ApplyError, RowReader};
 use crate::fsm::command::Write;
 use crate::fsm::state::RangeState;
 
-pub(super) type Answer = Result<WriteOutcome, kv::Error>;
+pub(super) type WriteResult = Result<WriteOutcome, kv::Error>;
 
-impl<'a> Entry<'a> {
-    /// Carries out a transaction, or nothing of it.
-    pub(super) fn transact(
+impl<'a> ApplyContext<'a> {
+    /// Applies a transaction atomically.
+    pub(super) fn apply_txn(
         &mut self,
         state: &mut RangeState,
         write: &'a Write,
         txn: &'a Txn,
-        reads: &impl Reads,
-    ) -> Result<Answer, ApplyError> {
+        reader: &impl RowReader,
+    ) -> Result<WriteResult, ApplyError> {
         let prepared = match &write.condition {
             Condition::Prepared(prepared) => Some(&**prepared),
             _ => None,
         };
-        if let Err(refused) = self.may_transact(state, write, txn, prepared) {
-            return Ok(Err(refused));
+        if let Err(rejection) = self.check_txn(state, write, txn, prepared) {
+            return Ok(Err(rejection));
         }
-        let mut held = prepared.is_none_or(|prepared| prepared.held);
-        for (key, condition) in txn.conditions.iter().filter(|(key, _)| is_own(write, key)) {
-            held &= holds(condition, self.meet(key, reads)?.live.as_ref());
+        let mut conditions_met = prepared.is_none_or(|prepared| prepared.conditions_met);
+        for (key, condition) in txn
+            .conditions
+            .iter()
+            .filter(|(key, _)| is_local(write, key))
+        {
+            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.live.as_ref());
         }
-        let found = match self.read_branch(write, txn, held, reads)? {
-            Ok(found) => found,
+        let records = match self.read_branch(write, txn, conditions_met, reader)? {
+            Ok(records) => records,
             Err(error) => return Ok(Err(error)),
         };
-        let left = prepared.map_or_else(Vec::new, |prepared| txn.left(&prepared.from, held));
-        if let Err(full) = state.transactions.room_for_decision(&write.key, &left) {
-            return Ok(Err(full));
+        let remaining = prepared.map_or_else(Vec::new, |prepared| {
+            txn.secondary_actions(&prepared.first_locked_key, conditions_met)
+        });
+        if let Err(error) = state
+            .transactions
+            .check_decision_capacity(&write.key, &remaining)
+        {
+            return Ok(Err(error));
         }
-        // Nothing was changed before this line, and nothing is refused behind it.
-        let revision = if txn.own(&write.condition, held).any(|action| action.act.writes()) {
-            self.give_revision(state)
+        // Nothing is modified above this line, and nothing is rejected below it.
+        let revision = if txn
+            .local_actions(&write.condition, conditions_met)
+            .any(|action| action.kind.is_write())
+        {
+            self.assign_revision(state)
         } else {
             state.last_revision
         };
-        for action in txn.own(&write.condition, held) {
-            match &action.act {
-                Act::Put { value, ttl_ms } => {
-                    let met = self.meet(&action.key, reads)?;
-                    self.put(state, &action.key, &met, revision, value, *ttl_ms);
+        for action in txn.local_actions(&write.condition, conditions_met) {
+            match &action.kind {
+                ActionKind::Put { value, ttl_ms } => {
+                    let lookup = self.lookup(&action.key, reader)?;
+                    self.put(state, &action.key, &lookup, revision, value, *ttl_ms);
                 }
-                Act::Delete => {
-                    let met = self.meet(&action.key, reads)?;
-                    self.remove(state, &action.key, &met);
+                ActionKind::Delete => {
+                    let lookup = self.lookup(&action.key, reader)?;
+                    self.remove(state, &action.key, &lookup);
                 }
-                Act::Get => {}
+                ActionKind::Get => {}
             }
         }
-        if let Some(Prepared { txn, .. }) = prepared {
-            state
-                .transactions
-                .decide(&write.key, *txn, held, revision, &left, &mut self.notes);
+        if let Some(PreparedTxn { txn, .. }) = prepared {
+            state.transactions.record_commit(
+                &write.key,
+                *txn,
+                conditions_met,
+                revision,
+                &remaining,
+                &mut self.metadata_rows,
+            );
         }
-        Ok(Ok(WriteOutcome::Committed(Box::new(Committed {
-            held,
+        Ok(Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
+            conditions_met,
             revision,
-            reads: found,
+            reads: records,
         }))))
     }
 
-    /// Whether its own keys are this range's and free for what it does, and nobody has given it up.
-    fn may_transact(
+    /// Checks that the transaction's local keys are in this range and have no conflicting locks,
+    /// and that it has not been aborted.
+    fn check_txn(
         &self,
         state: &RangeState,
         write: &Write,
         txn: &Txn,
-        prepared: Option<&Prepared>,
+        prepared: Option<&PreparedTxn>,
     ) -> Result<(), kv::Error> {
-        let mut own = txn.keys().filter(|key| is_own(write, key));
-        if !own.all(|key| self.descriptor.span.contains(key.as_ref())) {
+        let mut local = txn.keys().filter(|key| is_local(write, key));
+        if !local.all(|key| self.descriptor.span.contains(key.as_ref())) {
             return Err(kv::Error::CrossRange);
         }
         if let Some(prepared) = prepared {
-            state.transactions.admit(prepared.txn)?;
+            state.transactions.check_not_aborted(prepared.txn)?;
         }
-        state.transactions.locks().admit_txn(&write.condition, txn)
+        state.transactions.locks().check_txn(&write.condition, txn)
     }
 
-    /// The answer to a transaction that was carried out before. What it read is not remembered; it is told again where a
-    /// record is as old as the transaction, and so was there when it read.
-    pub(super) fn read_again(
+    /// Builds the response to a duplicate of a committed transaction.
+    ///
+    /// Read results are not cached, so the keys are read again. A record is the one originally read
+    /// only if it is no newer than the commit. Any other case returns `ReadsLost`.
+    pub(super) fn repeat_txn_reads(
         &self,
         write: &Write,
         txn: &Txn,
-        committed: Committed,
-        reads: &impl Reads,
-    ) -> Result<Answer, ApplyError> {
-        // What lies under keys of other ranges differs from store to store: a split, or the other ranges of the transaction.
-        let mut own = txn.own(&write.condition, committed.held);
-        if own.any(|action| !action.act.writes() && !self.descriptor.span.contains(action.key.as_ref())) {
+        committed: CommittedTxn,
+        reader: &impl RowReader,
+    ) -> Result<WriteResult, ApplyError> {
+        // Never read keys outside the range (split off, or in the transaction's other ranges):
+        // those rows differ between stores.
+        let mut local = txn.local_actions(&write.condition, committed.conditions_met);
+        if local.any(|action| {
+            !action.kind.is_write() && !self.descriptor.span.contains(action.key.as_ref())
+        }) {
             return Ok(Err(kv::Error::ReadsLost));
         }
-        let found = match self.read_branch(write, txn, committed.held, reads)? {
-            Ok(found) => found,
+        let records = match self.read_branch(write, txn, committed.conditions_met, reader)? {
+            Ok(records) => records,
             Err(_) => return Ok(Err(kv::Error::ReadsLost)),
         };
         let unchanged = |record: &Option<Record>| {
@@ -118,11 +145,11 @@ impl<'a> Entry<'a> {
                 .as_ref()
                 .is_some_and(|record| record.revision <= committed.revision)
         };
-        if !found.iter().all(unchanged) {
+        if !records.iter().all(unchanged) {
             return Ok(Err(kv::Error::ReadsLost));
         }
-        Ok(Ok(WriteOutcome::Committed(Box::new(Committed {
-            reads: found,
+        Ok(Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
+            reads: records,
             ..committed
         }))))
     }
@@ -131,32 +158,33 @@ impl<'a> Entry<'a> {
         &self,
         write: &Write,
         txn: &Txn,
-        held: bool,
-        reads: &impl Reads,
+        conditions_met: bool,
+        reader: &impl RowReader,
     ) -> Result<Result<Vec<Option<Record>>, kv::Error>, ApplyError> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        let own = txn.own(&write.condition, held);
-        for action in own.filter(|action| !action.act.writes()) {
-            let record = self.meet(&action.key, reads)?.live.map(record);
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let local = txn.local_actions(&write.condition, conditions_met);
+        for action in local.filter(|action| !action.kind.is_write()) {
+            let record = self.lookup(&action.key, reader)?.live.map(into_record);
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
-                return Ok(Err(kv::Error::AnswerTooLarge));
+                return Ok(Err(kv::Error::ResponseTooLarge));
             }
-            found.push(record);
+            records.push(record);
         }
-        Ok(Ok(found))
+        Ok(Ok(records))
     }
 }
 
-/// Whether a key of a transaction is this range's to read and write, rather than locked.
-fn is_own(write: &Write, key: &Key) -> bool {
-    !write.condition.defers(key)
+/// Returns true if this entry reads and writes `key` itself, and false if the key is locked and
+/// finished later.
+fn is_local(write: &Write, key: &Key) -> bool {
+    !write.condition.is_secondary(key)
 }
 
-pub(super) fn record(current: Current) -> Record {
+pub(super) fn into_record(live: LiveRecord) -> Record {
     Record {
-        revision: current.header.revision,
-        expires_ms: current.header.expires_ms,
-        value: current.value,
+        revision: live.header.revision,
+        expires_ms: live.header.expires_ms,
+        value: live.value,
     }
 }

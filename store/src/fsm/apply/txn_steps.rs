@@ -1,72 +1,74 @@
-//! What a range does for transactions over several ranges beside committing one: it locks their keys, and says what became of them
+//! The lock (2PC prepare) and status resolution steps of cross-range transactions
 //! (`docs/internals/transactions.md`).
 
 use std::collections::BTreeSet;
 
 use holdfast_common::proto::kv::{self, WriteOutcome};
-use holdfast_common::proto::txn::{Left, LockKeys, LockedKeys, TxnId};
+use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, SecondaryActions, TxnId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::range::Descriptor;
 
-use super::txn::{Answer, record};
-use super::writes::{Current, Entry, holds};
-use super::{ApplyError, Reads};
+use super::txn::{WriteResult, into_record};
+use super::writes::{ApplyContext, LiveRecord, condition_holds};
+use super::{ApplyError, RowReader};
 use crate::fsm::state::RangeState;
 use crate::fsm::transactions::{Lock, format};
 use crate::storage::keys;
 
-impl Entry<'_> {
-    /// Locks all of these keys, or none of them. `near` is where a transaction is looked for that takes the room for them.
+impl ApplyContext<'_> {
+    /// Locks all requested keys or none, and evaluates the request's conditions and reads. If the
+    /// lock table is full, the error reports the first lock at or after `near`.
     pub(super) fn lock(
         &mut self,
         state: &mut RangeState,
         near: &Key,
-        asked: &LockKeys,
-        reads: &impl Reads,
-    ) -> Result<Answer, ApplyError> {
-        let keys: BTreeSet<&Key> = asked.keys().collect();
-        if let Err(refused) = self.may_lock(state, near, &asked.anchor, &keys) {
-            return Ok(Err(refused));
+        request: &LockKeys,
+        reader: &impl RowReader,
+    ) -> Result<WriteResult, ApplyError> {
+        let keys: BTreeSet<&Key> = request.keys().collect();
+        if let Err(rejection) = self.check_lock(state, near, &request.anchor, &keys) {
+            return Ok(Err(rejection));
         }
-        // Readers wait for what may change, and for what they would see expire before the transaction is done.
-        let mut hidden: BTreeSet<&Key> = asked.writes.iter().collect();
-        let mut held = true;
-        for (key, condition) in &asked.conditions {
-            let live = self.meet(key, reads)?.live;
-            held &= holds(condition, live.as_ref());
-            if live.is_some_and(expires) {
-                hidden.insert(key);
+        // Readers must wait for keys that may be written, and for keys that they could see expire
+        // before the transaction finishes.
+        let mut read_blocking: BTreeSet<&Key> = request.writes.iter().collect();
+        let mut conditions_met = true;
+        for (key, condition) in &request.conditions {
+            let live = self.lookup(key, reader)?.live;
+            conditions_met &= condition_holds(condition, live.as_ref());
+            if live.is_some_and(has_ttl) {
+                read_blocking.insert(key);
             }
         }
-        let (mut found, mut bytes) = (Vec::with_capacity(asked.reads.len()), 0);
-        for key in &asked.reads {
-            let record = self.meet(key, reads)?.live.map(record);
+        let (mut records, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
+        for key in &request.reads {
+            let record = self.lookup(key, reader)?.live.map(into_record);
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
-                return Ok(Err(kv::Error::AnswerTooLarge));
+                return Ok(Err(kv::Error::ResponseTooLarge));
             }
             if record.as_ref().is_some_and(|record| record.expires_ms != 0) {
-                hidden.insert(key);
+                read_blocking.insert(key);
             }
-            found.push(record);
+            records.push(record);
         }
-        let anchor = asked.anchor.copied();
+        let anchor = request.anchor.copied();
         for key in keys {
             let lock = Lock {
-                txn: asked.txn,
+                txn: request.txn,
                 anchor: anchor.clone(),
-                hides: hidden.contains(key),
+                blocks_reads: read_blocking.contains(key),
             };
-            state.transactions.lock(key, lock, &mut self.notes);
+            state.transactions.lock(key, lock, &mut self.metadata_rows);
         }
-        Ok(Ok(WriteOutcome::Locked(Box::new(LockedKeys {
-            held,
-            reads: found,
+        Ok(Ok(WriteOutcome::Locked(Box::new(LockKeysResponse {
+            conditions_met,
+            reads: records,
         }))))
     }
 
-    fn may_lock(
+    fn check_lock(
         &self,
         state: &RangeState,
         near: &Key,
@@ -77,38 +79,41 @@ impl Entry<'_> {
             .iter()
             .all(|key| self.descriptor.span.contains(key.as_bytes()))
         {
-            // Who asks sorts the keys by ranges anew.
+            // The router must regroup the keys by range.
             return Err(kv::Error::StaleEpoch {
                 current: vec![Descriptor::clone(&self.descriptor)],
             });
         }
         let keys = || keys.iter().copied();
-        state.transactions.locks().admit_all(keys())?;
-        state.transactions.room_for_locks(near, anchor, keys())
+        state.transactions.locks().check_unlocked(keys())?;
+        state.transactions.check_lock_capacity(near, anchor, keys())
     }
 }
 
-fn expires(current: Current) -> bool {
+fn has_ttl(current: LiveRecord) -> bool {
     current.header.expires_ms != 0
 }
 
-/// What is left to do of a transaction with this anchor. If it has not committed, it never will.
+/// Returns the remaining actions of a committed transaction with this anchor. If there is no commit
+/// decision, aborts the transaction so that it can never commit.
 pub(super) fn decide(
     state: &mut RangeState,
     anchor: &Key,
     txn: TxnId,
-    reads: &impl Reads,
-) -> Result<Answer, ApplyError> {
-    if state.transactions.decided(anchor, txn).is_none() {
-        state.transactions.give_up(txn);
+    reader: &impl RowReader,
+) -> Result<WriteResult, ApplyError> {
+    if state.transactions.decision(anchor, txn).is_none() {
+        state.transactions.abort(txn);
         return Ok(Ok(WriteOutcome::Decided(None)));
     }
-    let Some(row) = reads.get(&keys::decision(anchor.as_bytes(), txn))? else {
-        // It was decided by this very entry, whose rows nobody sees yet.
+    let Some(row) = reader.get(&keys::decision(anchor.as_bytes(), txn))? else {
+        // The decision was made in this same entry, whose rows are not readable yet.
         return Ok(Err(kv::Error::NotReady(
-            "the transaction is being decided".to_owned(),
+            "the transaction is being committed".to_owned(),
         )));
     };
     let (_, actions) = format::read_decision(row)?;
-    Ok(Ok(WriteOutcome::Decided(Some(Box::new(Left { actions })))))
+    Ok(Ok(WriteOutcome::Decided(Some(Box::new(
+        SecondaryActions { actions },
+    )))))
 }

@@ -1,16 +1,16 @@
-//! How a write's condition lies in an entry: a code, and what some have beside it.
+//! Encoding of a write's condition: a one-byte code and an optional payload.
 
 use bytes::{BufMut, BytesMut};
 use holdfast_common::proto::kv::Condition;
-use holdfast_common::proto::txn::Prepared;
+use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::revision::Revision;
 
 use super::read_key;
 use super::step::{ID_BYTES, put_id, read_id};
-use crate::storage::codec::{Reader, put_long, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
+use crate::storage::corruption::Corruption;
 
-/// Names it.
+/// Returns the condition's code.
 pub(super) fn code(condition: &Condition) -> u8 {
     match condition {
         Condition::None => 0,
@@ -23,34 +23,34 @@ pub(super) fn code(condition: &Condition) -> u8 {
     }
 }
 
-/// Bytes that [`put`] appends.
+/// Returns the number of bytes that [`put`] appends.
 pub(super) fn encoded_len(condition: &Condition) -> usize {
     match condition {
         Condition::None | Condition::Absent | Condition::Exists => 0,
         Condition::Revision(_) => 8,
         Condition::Value(value) => 4 + value.len(),
         Condition::Locked(_) => ID_BYTES,
-        Condition::Prepared(prepared) => ID_BYTES + 3 + prepared.from.as_bytes().len(),
+        Condition::Prepared(prepared) => ID_BYTES + 3 + prepared.first_locked_key.as_bytes().len(),
     }
 }
 
-/// Appends what a condition has beside its code.
+/// Appends the condition's payload, without its code.
 pub(super) fn put(buffer: &mut BytesMut, condition: &Condition) {
     match condition {
         Condition::None | Condition::Absent | Condition::Exists => {}
         Condition::Revision(revision) => buffer.put_u64_le(revision.0),
-        Condition::Value(value) => put_long(buffer, value),
+        Condition::Value(value) => put_bytes_u32(buffer, value),
         Condition::Locked(txn) => put_id(buffer, *txn),
         Condition::Prepared(prepared) => {
             put_id(buffer, prepared.txn);
-            buffer.put_u8(u8::from(prepared.held));
-            put_short(buffer, prepared.from.as_bytes());
+            buffer.put_u8(u8::from(prepared.conditions_met));
+            put_bytes_u16(buffer, prepared.first_locked_key.as_bytes());
         }
     }
 }
 
-/// Reads what [`put`] appended of the one with this code.
-pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Damage> {
+/// Reads the payload of a condition with the given code.
+pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruption> {
     Ok(match code {
         0 => Condition::None,
         1 => Condition::Absent,
@@ -59,16 +59,18 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Damage> {
         4 => Condition::Value(super::read_value(reader)?),
         5 => Condition::Locked(read_id(reader)?),
         6 => {
-            let (txn, held) = (read_id(reader)?, reader.u8()?);
-            if held > 1 {
-                return Err(reader.damage(format!("conditions marked {held}")));
+            let (txn, conditions_met) = (read_id(reader)?, reader.u8()?);
+            if conditions_met > 1 {
+                return Err(reader.corruption(format!(
+                    "invalid boolean {conditions_met} in a prepare condition"
+                )));
             }
-            Condition::Prepared(Box::new(Prepared {
+            Condition::Prepared(Box::new(PreparedTxn {
                 txn,
-                from: read_key(reader)?,
-                held: held == 1,
+                first_locked_key: read_key(reader)?,
+                conditions_met: conditions_met == 1,
             }))
         }
-        other => return Err(reader.damage(format!("condition {other}"))),
+        other => return Err(reader.corruption(format!("unknown condition code {other}"))),
     })
 }

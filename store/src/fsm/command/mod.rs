@@ -1,21 +1,25 @@
-//! Commands: what a range's log carries.
+//! Raft commands: the payloads of a range's log entries, and their encoding.
 //!
-//! A command is encoded once, by the leader that proposes it, and copied as it is into every log. Decoding shares the
-//! memory of the entry: keys and values are slices of it. Layout (integers little endian, `docs/internals/disk-format.md`):
+//! The proposing leader encodes a command once, and the bytes are copied unchanged into every log.
+//! Decoding is zero-copy: keys and values are slices of the entry. Layout (little-endian integers,
+//! `docs/internals/disk-format.md`):
 //!
 //! ```text
 //! version u8 = 1 | kind u8 | body
-//! kind 1, writes: stamp u64 | count u32 | count × write
-//!   write:        session u64 | sequence u64 | finished below u64 | condition u8 | mutation u8 | key (u16 + bytes)
-//!                 | condition 3: revision u64; 4: value (u32 + bytes); 5 and 6 are of transactions over ranges ([`condition`])
-//!                 | mutation 1: ttl u64, value (u32 + bytes); 3: transaction ([`txn`]); 4: step of one ([`step`])
-//!                 | mutation with 0x80 set: token (u16 + bytes), window u64
-//!                 | mutation with 0x40 set, too: done u64
-//! kind 2, split:  bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
-//!                 | count u16 | count × (store u64, replica u64)
-//! kind 3, freeze; 4, thaw; 5, yield:  bounds u64
-//! kind 6, absorb: bounds u64 | membership u64 | source u64 | frozen u64
-//! kind 7, check:  check u64
+//! kind 1, writes: timestamp u64 | count u32 | count × write
+//!   write: session u64 | sequence u64 | finished below u64
+//!          | condition u8 | mutation u8 | key (u16 + bytes)
+//!          | condition 3: revision u64; 4: value (u32 + bytes);
+//!            5, 6: cross-range transaction state (see `condition`)
+//!          | mutation 1: ttl u64, value (u32 + bytes); 3: transaction (see `txn`);
+//!            4: transaction step (see `step`)
+//!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
+//!          | mutation flag 0x40 (requires 0x80): done below u64
+//! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
+//!          | count u16 | count × (store u64, replica u64)
+//! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
+//! kind 6, commit merge: bounds u64 | membership u64 | source u64 | freeze index u64
+//! kind 7, consistency check: check id u64
 //! ```
 
 mod condition;
@@ -24,7 +28,9 @@ pub(crate) mod txn;
 pub(crate) mod validation;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::proto::kv::{Condition, Mutation, Once, OnceRequest, WriteRequest};
+use holdfast_common::proto::kv::{
+    Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, WriteRequest,
+};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
@@ -32,112 +38,116 @@ use holdfast_common::types::limits::{MAX_ENTRY_WRITES, MAX_VALUE_BYTES};
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::storage::codec::{Reader, put_long, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
+use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 1;
 const KIND_WRITES: u8 = 1;
 const KIND_SPLIT: u8 = 2;
 const KIND_FREEZE: u8 = 3;
-const KIND_THAW: u8 = 4;
+const KIND_UNFREEZE: u8 = 4;
 const KIND_YIELD: u8 = 5;
-const KIND_ABSORB: u8 = 6;
-const KIND_CHECK: u8 = 7;
+const KIND_COMMIT_MERGE: u8 = 6;
+const KIND_CONSISTENCY_CHECK: u8 = 7;
 const HEADER_BYTES: usize = 14;
 const WRITE_OVERHEAD_BYTES: usize = 28;
-/// Set in the mutation's byte of a write that has a client's name.
-const ONCE: u8 = 0x80;
-/// Set beside it when that name comes with word of those before it.
-const DONE: u8 = 0x40;
+/// Flag in the mutation byte: the write has an idempotency key.
+const FLAG_IDEMPOTENCY_KEY: u8 = 0x80;
+/// Flag in the mutation byte: the idempotency key carries the client's `done_below` watermark.
+const FLAG_DONE_BELOW: u8 = 0x40;
 
-/// What a range is told to do.
+/// A command replicated through a range's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Apply writes, each by itself.
+    /// Applies a batch of independent writes.
     Writes {
-        /// The leader's wall clock, as a revision: revisions and expiry derive from it, never from a replica's clock.
-        stamp: Revision,
-        /// The writes, at most [`MAX_ENTRY_WRITES`].
+        /// The leader's wall clock time, as a revision. Revisions and TTL expiry derive from it,
+        /// never from a replica's own clock.
+        timestamp: Revision,
+        /// At most [`MAX_ENTRY_WRITES`] writes.
         writes: Vec<Write>,
     },
-    /// Cut the range in two.
+    /// Splits the range in two.
     Split(Split),
-    /// Serve nothing from here on, so that the left neighbour can take over.
+    /// Prepares a merge into the left neighbour: the range stops serving requests.
     Freeze {
-        /// The bounds version that this starts from; another one refuses it, here and in the two that follow.
+        /// The expected bounds version. The command is rejected on a mismatch.
         bounds: u64,
     },
-    /// Serve again.
-    Thaw {
-        /// That of the freeze.
+    /// Rolls back a prepared merge: the range serves requests again.
+    Unfreeze {
+        /// The bounds version that the freeze produced. The command is rejected on a mismatch.
         bounds: u64,
     },
-    /// Give the range up for good.
+    /// Makes a prepared merge irrevocable.
     Yield {
-        /// That of the freeze.
+        /// The bounds version that the freeze produced. The command is rejected on a mismatch.
         bounds: u64,
     },
-    /// Take over the right neighbour.
-    Absorb(Absorb),
-    /// Change nothing; every replica finds out what it holds at this entry ([`crate::worker::consistency_check`]).
-    Check {
-        /// Names the check.
-        check: u64,
+    /// Merges the right neighbour into this range.
+    CommitMerge(CommitMerge),
+    /// Makes every replica compute a checksum of its data as of this entry
+    /// ([`crate::worker::consistency_check`]). Changes nothing.
+    ConsistencyCheck {
+        /// The ID of the consistency check.
+        check_id: u64,
     },
 }
 
-/// Whom a range takes over, and under which conditions.
+/// The source range and preconditions of a merge, applied by the target (left) range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Absorb {
-    /// The range's own bounds version when it was asked; another one refuses.
+pub struct CommitMerge {
+    /// The target's expected bounds version. The command is rejected on a mismatch.
     pub bounds: u64,
-    /// Its membership version when its stores were compared with the source's; another one refuses.
+    /// The target's membership version when its stores were compared with the source's. The command
+    /// is rejected on a mismatch.
     pub membership: u64,
-    /// The right neighbour, which has yielded.
+    /// The source range: the right neighbour, which has yielded.
     pub source: RangeId,
-    /// The entry of the source's log that froze it: nothing behind it counts.
-    pub frozen: u64,
+    /// Index of the freeze entry in the source's log. Later entries do not affect the merge.
+    pub freeze_index: u64,
 }
 
-/// One write of a session: [`WriteRequest`] without its target, which was checked when it was admitted. Apply checks the
-/// key against the range's span again, because a split may lie between.
+/// A write as stored in the log: a [`WriteRequest`] without its target, which was checked at
+/// admission. Apply checks the key against the range's span again, because a split may have been
+/// applied in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The process that sent it; [`SessionId::NONE`] for a write that need not be remembered.
+    /// The sending process's session, or [`SessionId::NONE`] if the write needs no deduplication.
     pub session: SessionId,
-    /// Its number in the session.
+    /// The write's sequence number in the session.
     pub sequence: u64,
-    /// Every write of the session below is finished.
+    /// All of the session's writes with a lower sequence number are finished.
     pub finished_below: u64,
-    /// The key.
+    /// The user key.
     pub key: Key,
-    /// What must hold.
+    /// The precondition.
     pub condition: Condition,
-    /// What to do.
+    /// The operation to apply.
     pub mutation: Mutation,
-    /// The client's name for it.
-    pub once: Option<Once>,
+    /// The client's idempotency key, if any.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
-/// Where and into what a range is cut.
+/// The parameters of a range split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// The bounds version that the split starts from; another one refuses it.
+    /// The expected bounds version. The split is rejected on a mismatch.
     pub bounds: u64,
-    /// The first key of the right part, strictly inside the range.
+    /// The split key: the first key of the right half, strictly inside the range.
     pub at: Key,
-    /// The id of the right part.
+    /// The range ID of the right half.
     pub right: RangeId,
-    /// Replica ids of the right part: one for each replica of the range, by store.
+    /// Replica IDs of the right half, by store: one for each replica of the range.
     pub replicas: Vec<(StoreId, ReplicaId)>,
-    /// Bytes right of the cut, about.
+    /// Approximate size of the right half, in bytes.
     pub right_size: u64,
-    /// Rows right of the cut, about.
+    /// Approximate number of keys in the right half.
     pub right_keys: u64,
 }
 
 impl Command {
-    /// Every key whose record applying it reads.
+    /// Returns every key whose record is read when the command is applied.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let writes = match self {
             Self::Writes { writes, .. } => writes.as_slice(),
@@ -148,7 +158,8 @@ impl Command {
 }
 
 impl Write {
-    /// Every key that it names, as often as it does, but for those that a transaction has in other ranges.
+    /// Returns every key in the write, with duplicates, except a transaction's keys that are locked
+    /// in other ranges.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (txn, lock) = match &self.mutation {
             Mutation::Txn(txn) => (Some(txn.keys()), None),
@@ -156,13 +167,13 @@ impl Write {
             Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => (None, None),
         };
         let txn = txn.into_iter().flatten();
-        let own = txn.filter(move |key| !self.condition.defers(key));
+        let local = txn.filter(move |key| !self.condition.is_secondary(key));
         std::iter::once(&self.key)
-            .chain(own)
+            .chain(local)
             .chain(lock.into_iter().flatten())
     }
 
-    /// Bytes that it takes in an entry.
+    /// Returns the encoded size of the write, in bytes.
     pub fn encoded_len(&self) -> usize {
         let mutation = match &self.mutation {
             Mutation::Put { value, .. } => 12 + value.len(),
@@ -170,29 +181,30 @@ impl Write {
             Mutation::Txn(txn) => txn::encoded_len(txn),
             Mutation::Step(step) => step::encoded_len(step),
         };
-        let once = self.once.as_ref().map_or(0, |once| {
-            10 + once.token.len() + if once.done > 0 { 8 } else { 0 }
+        let idempotency_len = self.idempotency_key.as_ref().map_or(0, |idempotency_len| {
+            10 + idempotency_len.bytes.len() + if idempotency_len.done_below > 0 { 8 } else { 0 }
         });
         WRITE_OVERHEAD_BYTES
             + self.key.as_bytes().len()
             + condition::encoded_len(&self.condition)
             + mutation
-            + once
+            + idempotency_len
     }
 
-    /// Tells apart what two writes ask for: the same for a repetition, whoever sends it, and over however many ranges a transaction goes by
-    /// then. A part of the on-disk format (`docs/internals/disk-format.md`).
+    /// Returns a hash of the request, for detecting reuse of an idempotency key. A retry has the
+    /// same fingerprint regardless of its sender and of how many ranges a transaction spans by
+    /// then. Part of the on-disk format (`docs/internals/disk-format.md`).
     pub fn fingerprint(&self) -> u128 {
         let mut buffer = BytesMut::with_capacity(self.encoded_len());
         let condition = match &self.condition {
             Condition::Prepared(_) => &Condition::None,
-            asked => asked,
+            other => other,
         };
         self.put_request(&mut buffer, condition, 0);
         xxh3_128(&buffer)
     }
 
-    /// Bytes of its key and value.
+    /// Returns the size of the key and payload, in bytes.
     pub fn data_len(&self) -> usize {
         let value = match &self.mutation {
             Mutation::Put { value, .. } => value.len(),
@@ -210,17 +222,17 @@ impl Write {
         self.put_request(
             buffer,
             &self.condition,
-            match &self.once {
+            match &self.idempotency_key {
                 None => 0,
-                Some(once) if once.done == 0 => ONCE,
-                Some(_) => ONCE | DONE,
+                Some(idempotency_key) if idempotency_key.done_below == 0 => FLAG_IDEMPOTENCY_KEY,
+                Some(_) => FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW,
             },
         );
-        if let Some(once) = &self.once {
-            put_short(buffer, &once.token);
-            buffer.put_u64_le(once.window_ms);
-            if once.done > 0 {
-                buffer.put_u64_le(once.done);
+        if let Some(idempotency_key) = &self.idempotency_key {
+            put_bytes_u16(buffer, &idempotency_key.bytes);
+            buffer.put_u64_le(idempotency_key.window_ms);
+            if idempotency_key.done_below > 0 {
+                buffer.put_u64_le(idempotency_key.done_below);
             }
         }
     }
@@ -236,12 +248,12 @@ impl Write {
                     Mutation::Step(_) => 4,
                 },
         );
-        put_short(buffer, self.key.as_bytes());
+        put_bytes_u16(buffer, self.key.as_bytes());
         condition::put(buffer, condition);
         match &self.mutation {
             Mutation::Put { value, ttl_ms } => {
                 buffer.put_u64_le(*ttl_ms);
-                put_long(buffer, value);
+                put_bytes_u32(buffer, value);
             }
             Mutation::Delete => {}
             Mutation::Txn(txn) => txn::put(buffer, txn),
@@ -249,16 +261,20 @@ impl Write {
         }
     }
 
-    fn read(reader: &mut Reader) -> Result<Self, Damage> {
-        let (session, sequence, finished_below) = (SessionId(reader.u64()?), reader.u64()?, reader.u64()?);
+    fn read(reader: &mut Reader) -> Result<Self, Corruption> {
+        let (session, sequence, finished_below) =
+            (SessionId(reader.u64()?), reader.u64()?, reader.u64()?);
         let (condition, mutation) = (reader.u8()?, reader.u8()?);
         let key = read_key(reader)?;
         let condition = condition::read(reader, condition)?;
-        let (is_once, has_done) = (mutation & ONCE != 0, mutation & DONE != 0);
-        if has_done && !is_once {
-            return Err(reader.damage("word of the names before one that is missing"));
+        let (has_idempotency_key, has_done_below) = (
+            mutation & FLAG_IDEMPOTENCY_KEY != 0,
+            mutation & FLAG_DONE_BELOW != 0,
+        );
+        if has_done_below && !has_idempotency_key {
+            return Err(reader.corruption("done watermark without an idempotency key"));
         }
-        let mutation = match mutation & !(ONCE | DONE) {
+        let mutation = match mutation & !(FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW) {
             1 => {
                 let ttl_ms = reader.u64()?;
                 Mutation::Put {
@@ -269,15 +285,15 @@ impl Write {
             2 => Mutation::Delete,
             3 => Mutation::Txn(Box::new(txn::read(reader)?)),
             4 => Mutation::Step(step::read(reader)?),
-            other => return Err(reader.damage(format!("mutation {other}"))),
+            other => return Err(reader.corruption(format!("unknown mutation code {other}"))),
         };
-        let once = if is_once {
-            let (token, window_ms) = (reader.short()?, reader.u64()?);
-            let done = if has_done { reader.u64()? } else { 0 };
-            Some(Once {
-                token,
+        let idempotency_key = if has_idempotency_key {
+            let (id, window_ms) = (reader.bytes_u16()?, reader.u64()?);
+            let done_below = if has_done_below { reader.u64()? } else { 0 };
+            Some(IdempotencyKey {
+                bytes: id,
                 window_ms,
-                done,
+                done_below,
             })
         } else {
             None
@@ -289,7 +305,7 @@ impl Write {
             key,
             condition,
             mutation,
-            once,
+            idempotency_key,
         })
     }
 }
@@ -312,45 +328,49 @@ impl From<WriteRequest> for Write {
             key,
             condition,
             mutation,
-            once: None,
+            idempotency_key: None,
         }
     }
 }
 
-impl From<OnceRequest> for Write {
-    fn from(request: OnceRequest) -> Self {
+impl From<IdempotentWriteRequest> for Write {
+    fn from(request: IdempotentWriteRequest) -> Self {
         Self {
-            once: Some(request.once),
+            idempotency_key: Some(request.idempotency_key),
             ..request.write.into()
         }
     }
 }
 
-/// Whether an encoded command is [`Command::Writes`], as far as its first bytes tell.
+/// Returns true if the header of an encoded command marks it as [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
     encoded.starts_with(&[VERSION, KIND_WRITES])
 }
 
 impl Command {
-    /// Encodes it.
+    /// Encodes the command for the Raft log.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Writes { stamp, writes } => encode_writes(*stamp, writes.iter()),
+            Self::Writes { timestamp, writes } => encode_writes(*timestamp, writes.iter()),
             Self::Split(split) => split.encode(),
-            Self::Freeze { bounds } => encode_numbers(KIND_FREEZE, &[*bounds]),
-            Self::Thaw { bounds } => encode_numbers(KIND_THAW, &[*bounds]),
-            Self::Yield { bounds } => encode_numbers(KIND_YIELD, &[*bounds]),
-            Self::Absorb(absorb) => absorb.encode(),
-            Self::Check { check } => encode_numbers(KIND_CHECK, &[*check]),
+            Self::Freeze { bounds } => encode_u64_fields(KIND_FREEZE, &[*bounds]),
+            Self::Unfreeze { bounds } => encode_u64_fields(KIND_UNFREEZE, &[*bounds]),
+            Self::Yield { bounds } => encode_u64_fields(KIND_YIELD, &[*bounds]),
+            Self::CommitMerge(commit) => commit.encode(),
+            Self::ConsistencyCheck { check_id } => {
+                encode_u64_fields(KIND_CONSISTENCY_CHECK, &[*check_id])
+            }
         }
     }
 
-    /// Decodes it; keys and values share the memory of `bytes`.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Damage> {
+    /// Decodes a command. Keys and values are slices of `bytes`.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Corruption> {
         let mut reader = Reader::new(bytes.clone(), "command");
         let version = reader.u8()?;
         if version != VERSION {
-            return Err(reader.damage(format!("version {version}, this build reads {VERSION}")));
+            return Err(
+                reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
+            );
         }
         let command = match reader.u8()? {
             KIND_WRITES => read_writes(&mut reader)?,
@@ -358,23 +378,28 @@ impl Command {
             KIND_FREEZE => Self::Freeze {
                 bounds: reader.u64()?,
             },
-            KIND_THAW => Self::Thaw {
+            KIND_UNFREEZE => Self::Unfreeze {
                 bounds: reader.u64()?,
             },
             KIND_YIELD => Self::Yield {
                 bounds: reader.u64()?,
             },
-            KIND_ABSORB => Self::Absorb(Absorb::read(&mut reader)?),
-            KIND_CHECK => Self::Check { check: reader.u64()? },
-            other => return Err(reader.damage(format!("kind {other}"))),
+            KIND_COMMIT_MERGE => Self::CommitMerge(CommitMerge::read(&mut reader)?),
+            KIND_CONSISTENCY_CHECK => Self::ConsistencyCheck {
+                check_id: reader.u64()?,
+            },
+            other => return Err(reader.corruption(format!("unknown command kind {other}"))),
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(command)
     }
 }
 
-/// Encodes [`Command::Writes`] without owning the writes.
-pub fn encode_writes<'a>(stamp: Revision, writes: impl Iterator<Item = &'a Write> + Clone) -> Bytes {
+/// Encodes [`Command::Writes`] from borrowed writes.
+pub fn encode_writes<'a>(
+    timestamp: Revision,
+    writes: impl Iterator<Item = &'a Write> + Clone,
+) -> Bytes {
     let (count, bytes) = writes
         .clone()
         .fold((0u32, HEADER_BYTES), |(count, bytes), write| {
@@ -384,7 +409,7 @@ pub fn encode_writes<'a>(stamp: Revision, writes: impl Iterator<Item = &'a Write
     let mut buffer = BytesMut::with_capacity(bytes);
     buffer.put_u8(VERSION);
     buffer.put_u8(KIND_WRITES);
-    buffer.put_u64_le(stamp.0);
+    buffer.put_u64_le(timestamp.0);
     buffer.put_u32_le(count);
     for write in writes {
         write.put(&mut buffer);
@@ -393,26 +418,27 @@ pub fn encode_writes<'a>(stamp: Revision, writes: impl Iterator<Item = &'a Write
     buffer.freeze()
 }
 
-fn read_writes(reader: &mut Reader) -> Result<Command, Damage> {
-    let stamp = Revision(reader.u64()?);
+fn read_writes(reader: &mut Reader) -> Result<Command, Corruption> {
+    let timestamp = Revision(reader.u64()?);
     let count = reader.u32()? as usize;
     if count > MAX_ENTRY_WRITES {
-        return Err(reader.damage(format!("{count} writes in one entry")));
+        return Err(reader.corruption(format!("too many writes in one entry: {count}")));
     }
     let mut writes = Vec::with_capacity(reader.capacity(count, WRITE_OVERHEAD_BYTES));
     for _ in 0..count {
         writes.push(Write::read(reader)?);
     }
-    Ok(Command::Writes { stamp, writes })
+    Ok(Command::Writes { timestamp, writes })
 }
 
 impl Split {
     fn encode(&self) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(64 + self.at.as_bytes().len() + 16 * self.replicas.len());
+        let mut buffer =
+            BytesMut::with_capacity(64 + self.at.as_bytes().len() + 16 * self.replicas.len());
         buffer.put_u8(VERSION);
         buffer.put_u8(KIND_SPLIT);
         buffer.put_u64_le(self.bounds);
-        put_short(&mut buffer, self.at.as_bytes());
+        put_bytes_u16(&mut buffer, self.at.as_bytes());
         buffer.put_u64_le(self.right.0);
         buffer.put_u64_le(self.right_size);
         buffer.put_u64_le(self.right_keys);
@@ -425,10 +451,11 @@ impl Split {
         buffer.freeze()
     }
 
-    fn read(reader: &mut Reader) -> Result<Self, Damage> {
+    fn read(reader: &mut Reader) -> Result<Self, Corruption> {
         let bounds = reader.u64()?;
         let at = read_key(reader)?;
-        let (right, right_size, right_keys) = (RangeId(reader.u64()?), reader.u64()?, reader.u64()?);
+        let (right, right_size, right_keys) =
+            (RangeId(reader.u64()?), reader.u64()?, reader.u64()?);
         let count = reader.u16()? as usize;
         let mut replicas = Vec::with_capacity(reader.capacity(count, 16));
         for _ in 0..count {
@@ -445,41 +472,46 @@ impl Split {
     }
 }
 
-impl Absorb {
+impl CommitMerge {
     fn encode(&self) -> Bytes {
-        let numbers = [self.bounds, self.membership, self.source.0, self.frozen];
-        encode_numbers(KIND_ABSORB, &numbers)
+        let fields = [
+            self.bounds,
+            self.membership,
+            self.source.0,
+            self.freeze_index,
+        ];
+        encode_u64_fields(KIND_COMMIT_MERGE, &fields)
     }
 
-    fn read(reader: &mut Reader) -> Result<Self, Damage> {
+    fn read(reader: &mut Reader) -> Result<Self, Corruption> {
         Ok(Self {
             bounds: reader.u64()?,
             membership: reader.u64()?,
             source: RangeId(reader.u64()?),
-            frozen: reader.u64()?,
+            freeze_index: reader.u64()?,
         })
     }
 }
 
-/// A command that consists of numbers.
-fn encode_numbers(kind: u8, numbers: &[u64]) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(2 + 8 * numbers.len());
+/// Encodes a command whose body is a sequence of `u64` fields.
+fn encode_u64_fields(kind: u8, fields: &[u64]) -> Bytes {
+    let mut buffer = BytesMut::with_capacity(2 + 8 * fields.len());
     buffer.put_u8(VERSION);
     buffer.put_u8(kind);
-    for number in numbers {
+    for number in fields {
         buffer.put_u64_le(*number);
     }
     buffer.freeze()
 }
 
-fn read_key(reader: &mut Reader) -> Result<Key, Damage> {
-    Key::new(reader.short()?).map_err(|error| reader.damage(error.to_string()))
+fn read_key(reader: &mut Reader) -> Result<Key, Corruption> {
+    Key::new(reader.bytes_u16()?).map_err(|error| reader.corruption(error.to_string()))
 }
 
-fn read_value(reader: &mut Reader) -> Result<Bytes, Damage> {
-    let value = reader.long()?;
+fn read_value(reader: &mut Reader) -> Result<Bytes, Corruption> {
+    let value = reader.bytes_u32()?;
     if value.len() > MAX_VALUE_BYTES {
-        return Err(reader.damage(format!("a value of {} bytes", value.len())));
+        return Err(reader.corruption(format!("value too large: {} bytes", value.len())));
     }
     Ok(value)
 }

@@ -1,10 +1,10 @@
-//! Steps of transactions over several ranges within a command.
+//! Encoding of cross-range transaction steps.
 //!
 //! ```text
-//! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions as in a transaction ([`super::txn`])
+//! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions, as in a transaction
 //!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes)
-//!         | 2, keep | 3, decide; 4, forget: id
-//! id: begun u64 | router u64
+//!         | 2, unlock | 3, decide; 4, forget: id
+//! id: start timestamp u64 | router u64
 //! ```
 
 use bytes::{BufMut, BytesMut};
@@ -14,18 +14,18 @@ use holdfast_common::types::limits::MAX_TXN_ITEMS;
 use holdfast_common::types::revision::Revision;
 
 use super::{read_key, txn};
-use crate::storage::codec::{Reader, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::corruption::Corruption;
 
 const LOCK: u8 = 1;
-const KEEP: u8 = 2;
+const UNLOCK: u8 = 2;
 const DECIDE: u8 = 3;
 const FORGET: u8 = 4;
 
-/// What [`put_id`] appends.
+/// Encoded size of a transaction ID.
 pub(super) const ID_BYTES: usize = 16;
 
-/// Bytes that [`put`] appends.
+/// Returns the number of bytes that [`put`] appends.
 pub(super) fn encoded_len(step: &TxnStep) -> usize {
     1 + match step {
         TxnStep::Lock(lock) => {
@@ -33,7 +33,7 @@ pub(super) fn encoded_len(step: &TxnStep) -> usize {
             let conditions = txn::conditions_len(&lock.conditions);
             ID_BYTES + anchor + conditions + keys_len(&lock.reads) + keys_len(&lock.writes)
         }
-        TxnStep::Keep => 0,
+        TxnStep::Unlock => 0,
         TxnStep::Decide(_) | TxnStep::Forget(_) => ID_BYTES,
     }
 }
@@ -43,12 +43,12 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
         TxnStep::Lock(lock) => {
             buffer.put_u8(LOCK);
             put_id(buffer, lock.txn);
-            put_short(buffer, lock.anchor.as_bytes());
+            put_bytes_u16(buffer, lock.anchor.as_bytes());
             txn::put_conditions(buffer, &lock.conditions);
             put_keys(buffer, &lock.reads);
             put_keys(buffer, &lock.writes);
         }
-        TxnStep::Keep => buffer.put_u8(KEEP),
+        TxnStep::Unlock => buffer.put_u8(UNLOCK),
         TxnStep::Decide(id) => {
             buffer.put_u8(DECIDE);
             put_id(buffer, *id);
@@ -60,17 +60,17 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
     }
 }
 
-pub(super) fn read(reader: &mut Reader) -> Result<TxnStep, Damage> {
+pub(super) fn read(reader: &mut Reader) -> Result<TxnStep, Corruption> {
     Ok(match reader.u8()? {
         LOCK => TxnStep::Lock(Box::new(read_lock(reader)?)),
-        KEEP => TxnStep::Keep,
+        UNLOCK => TxnStep::Unlock,
         DECIDE => TxnStep::Decide(read_id(reader)?),
         FORGET => TxnStep::Forget(read_id(reader)?),
-        other => return Err(reader.damage(format!("step {other}"))),
+        other => return Err(reader.corruption(format!("unknown transaction step {other}"))),
     })
 }
 
-fn read_lock(reader: &mut Reader) -> Result<LockKeys, Damage> {
+fn read_lock(reader: &mut Reader) -> Result<LockKeys, Corruption> {
     let lock = LockKeys {
         txn: read_id(reader)?,
         anchor: read_key(reader)?,
@@ -78,37 +78,44 @@ fn read_lock(reader: &mut Reader) -> Result<LockKeys, Damage> {
         reads: read_keys(reader)?,
         writes: read_keys(reader)?,
     };
-    let longest = lock.conditions.len().max(lock.reads.len()).max(lock.writes.len());
+    let longest = lock
+        .conditions
+        .len()
+        .max(lock.reads.len())
+        .max(lock.writes.len());
     if longest > MAX_TXN_ITEMS {
-        return Err(reader.damage(format!("a list of {longest} keys to lock")));
+        return Err(reader.corruption(format!("too many keys to lock: {longest}")));
     }
     Ok(lock)
 }
 
 pub(super) fn put_id(buffer: &mut BytesMut, id: TxnId) {
-    buffer.put_u64_le(id.begun.0);
+    buffer.put_u64_le(id.started_at.0);
     buffer.put_u64_le(id.router);
 }
 
-pub(super) fn read_id(reader: &mut Reader) -> Result<TxnId, Damage> {
+pub(super) fn read_id(reader: &mut Reader) -> Result<TxnId, Corruption> {
     Ok(TxnId {
-        begun: Revision(reader.u64()?),
+        started_at: Revision(reader.u64()?),
         router: reader.u64()?,
     })
 }
 
 fn keys_len(keys: &[Key]) -> usize {
-    2 + keys.iter().map(|key| 2 + key.as_bytes().len()).sum::<usize>()
+    2 + keys
+        .iter()
+        .map(|key| 2 + key.as_bytes().len())
+        .sum::<usize>()
 }
 
 fn put_keys(buffer: &mut BytesMut, keys: &[Key]) {
     buffer.put_u16_le(keys.len() as u16);
     for key in keys {
-        put_short(buffer, key.as_bytes());
+        put_bytes_u16(buffer, key.as_bytes());
     }
 }
 
-fn read_keys(reader: &mut Reader) -> Result<Vec<Key>, Damage> {
+fn read_keys(reader: &mut Reader) -> Result<Vec<Key>, Corruption> {
     let count = reader.u16()? as usize;
     let mut keys = Vec::with_capacity(reader.capacity(count, 3));
     for _ in 0..count {

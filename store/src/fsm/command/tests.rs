@@ -1,11 +1,11 @@
-use holdfast_common::proto::kv::{Act, Action, Txn};
-use holdfast_common::proto::txn::{LockKeys, Prepared, TxnId};
+use holdfast_common::proto::kv::{Action, ActionKind, Txn};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId};
 use proptest::prelude::*;
 
 use super::*;
 
-fn any_bytes(most: usize) -> impl Strategy<Value = Bytes> {
-    prop::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from)
+fn any_bytes(max_len: usize) -> impl Strategy<Value = Bytes> {
+    prop::collection::vec(any::<u8>(), 0..max_len).prop_map(Bytes::from)
 }
 
 fn any_key() -> impl Strategy<Value = Key> {
@@ -13,8 +13,8 @@ fn any_key() -> impl Strategy<Value = Key> {
 }
 
 fn any_id() -> impl Strategy<Value = TxnId> {
-    any::<(u64, u64)>().prop_map(|(begun, router)| TxnId {
-        begun: Revision(begun),
+    any::<(u64, u64)>().prop_map(|(started_at, router)| TxnId {
+        started_at: Revision(started_at),
         router,
     })
 }
@@ -27,8 +27,13 @@ fn any_condition() -> impl Strategy<Value = Condition> {
         any::<u64>().prop_map(|revision| Condition::Revision(Revision(revision))),
         any_bytes(30).prop_map(Condition::Value),
         any_id().prop_map(Condition::Locked),
-        (any_id(), any_key(), any::<bool>())
-            .prop_map(|(txn, from, held)| { Condition::Prepared(Box::new(Prepared { txn, from, held })) }),
+        (any_id(), any_key(), any::<bool>()).prop_map(|(txn, from, conditions_met)| {
+            Condition::Prepared(Box::new(PreparedTxn {
+                txn,
+                first_locked_key: from,
+                conditions_met,
+            }))
+        }),
     ]
 }
 
@@ -57,7 +62,7 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
     );
     prop_oneof![
         lock,
-        Just(TxnStep::Keep),
+        Just(TxnStep::Unlock),
         any_id().prop_map(TxnStep::Decide),
         any_id().prop_map(TxnStep::Forget),
     ]
@@ -65,11 +70,11 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
 
 fn any_txn() -> impl Strategy<Value = Txn> {
     let act = prop_oneof![
-        (any_bytes(50), any::<u64>()).prop_map(|(value, ttl_ms)| Act::Put { value, ttl_ms }),
-        Just(Act::Delete),
-        Just(Act::Get),
+        (any_bytes(50), any::<u64>()).prop_map(|(value, ttl_ms)| ActionKind::Put { value, ttl_ms }),
+        Just(ActionKind::Delete),
+        Just(ActionKind::Get),
     ];
-    let action = (any_key(), act).prop_map(|(key, act)| Action { key, act });
+    let action = (any_key(), act).prop_map(|(key, act)| Action { key, kind: act });
     let branch = prop::collection::vec(action, 0..4).boxed();
     let conditions = prop::collection::vec((any_key(), any_condition()), 0..4);
     (conditions, branch.clone(), branch).prop_map(|(conditions, then, otherwise)| Txn {
@@ -79,12 +84,12 @@ fn any_txn() -> impl Strategy<Value = Txn> {
     })
 }
 
-fn any_once() -> impl Strategy<Value = Option<Once>> {
+fn any_idempotency_key() -> impl Strategy<Value = Option<IdempotencyKey>> {
     prop::option::of(
-        (any_bytes(40), any::<u64>(), 0..3u64).prop_map(|(token, window_ms, done)| Once {
-            token,
+        (any_bytes(40), any::<u64>(), 0..3u64).prop_map(|(id, window_ms, done)| IdempotencyKey {
+            bytes: id,
             window_ms,
-            done,
+            done_below: done,
         }),
     )
 }
@@ -95,9 +100,9 @@ fn any_write() -> impl Strategy<Value = Write> {
         any_key(),
         any_condition(),
         any_mutation(),
-        any_once(),
+        any_idempotency_key(),
     )
-        .prop_map(|(numbers, key, condition, mutation, once)| {
+        .prop_map(|(numbers, key, condition, mutation, idempotency_key)| {
             let [session, sequence, finished_below] = numbers;
             Write {
                 session: SessionId(session),
@@ -106,7 +111,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 key,
                 condition,
                 mutation,
-                once,
+                idempotency_key,
             }
         })
 }
@@ -136,24 +141,26 @@ fn any_split() -> impl Strategy<Value = Split> {
 
 fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        (any::<u64>(), prop::collection::vec(any_write(), 0..20)).prop_map(|(stamp, writes)| {
-            Command::Writes {
-                stamp: Revision(stamp),
-                writes,
+        (any::<u64>(), prop::collection::vec(any_write(), 0..20)).prop_map(
+            |(timestamp, writes)| {
+                Command::Writes {
+                    timestamp: Revision(timestamp),
+                    writes,
+                }
             }
-        }),
+        ),
         any_split().prop_map(Command::Split),
         any::<u64>().prop_map(|bounds| Command::Freeze { bounds }),
-        any::<u64>().prop_map(|bounds| Command::Thaw { bounds }),
+        any::<u64>().prop_map(|bounds| Command::Unfreeze { bounds }),
         any::<u64>().prop_map(|bounds| Command::Yield { bounds }),
-        any::<u64>().prop_map(|check| Command::Check { check }),
+        any::<u64>().prop_map(|check| Command::ConsistencyCheck { check_id: check }),
         any::<[u64; 4]>().prop_map(|[bounds, membership, source, frozen]| {
             let source = RangeId(source);
-            Command::Absorb(Absorb {
+            Command::CommitMerge(CommitMerge {
                 bounds,
                 membership,
                 source,
-                frozen,
+                freeze_index: frozen,
             })
         }),
     ]
@@ -161,28 +168,28 @@ fn any_command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn commands_read_back(command in any_command()) {
+    fn commands_round_trip(command in any_command()) {
         let encoded = command.encode();
         prop_assert_eq!(is_writes(&encoded), matches!(command, Command::Writes { .. }));
         prop_assert_eq!(Command::decode(&encoded), Ok(command));
     }
 
     #[test]
-    fn a_cut_command_is_refused(command in any_command(), cut in any::<prop::sample::Index>()) {
+    fn truncated_command_is_rejected(command in any_command(), len in any::<prop::sample::Index>()) {
         let encoded = command.encode();
-        let cut = cut.index(encoded.len());
-        prop_assert!(Command::decode(&encoded.slice(..cut)).is_err());
+        let len = len.index(encoded.len());
+        prop_assert!(Command::decode(&encoded.slice(..len)).is_err());
     }
 
     #[test]
-    fn noise_never_panics(bytes in any_bytes(300), kind in 0..9u8) {
-        let noise = [&[VERSION, kind], &bytes[..]].concat();
-        let _ = Command::decode(&Bytes::from(noise));
+    fn decoding_random_bytes_never_panics(bytes in any_bytes(300), kind in 0..9u8) {
+        let garbage = [&[VERSION, kind], &bytes[..]].concat();
+        let _ = Command::decode(&Bytes::from(garbage));
     }
 }
 
 #[test]
-fn values_share_the_entry() {
+fn decoded_values_share_the_entry_buffer() {
     let write = Write {
         session: SessionId(1),
         sequence: 2,
@@ -193,20 +200,20 @@ fn values_share_the_entry() {
             value: Bytes::from_static(b"some value"),
             ttl_ms: 0,
         },
-        once: None,
+        idempotency_key: None,
     };
     let entry = encode_writes(Revision(3), [write].iter());
     let Command::Writes { writes, .. } = Command::decode(&entry).unwrap() else {
-        panic!("not writes")
+        panic!("expected writes")
     };
     let Mutation::Put { value, .. } = &writes[0].mutation else {
-        panic!("not a put")
+        panic!("expected a put")
     };
     assert!(entry.as_ptr_range().contains(&value.as_ptr()));
 }
 
 #[test]
-fn a_fingerprint_is_of_what_is_asked_not_of_who_asks() {
+fn fingerprint_covers_the_request_but_not_the_sender() {
     let put = |value: &'static str, ttl_ms| Mutation::Put {
         value: Bytes::from_static(value.as_bytes()),
         ttl_ms,
@@ -218,17 +225,20 @@ fn a_fingerprint_is_of_what_is_asked_not_of_who_asks() {
         key: Key::new(key).unwrap(),
         condition,
         mutation,
-        once: Some(Once {
-            token: Bytes::copy_from_slice(&sequence.to_le_bytes()),
+        idempotency_key: Some(IdempotencyKey {
+            bytes: Bytes::copy_from_slice(&sequence.to_le_bytes()),
             window_ms: sequence,
-            done: sequence,
+            done_below: sequence,
         }),
     };
     let first = write(1, "k", Condition::None, put("v", 0)).fingerprint();
-    assert_eq!(first, write(2, "k", Condition::None, put("v", 0)).fingerprint());
+    assert_eq!(
+        first,
+        write(2, "k", Condition::None, put("v", 0)).fingerprint()
+    );
     assert_eq!(
         first, 278472825761960407248871316581274977444,
-        "it is part of the format"
+        "the fingerprint is part of the on-disk format"
     );
     for other in [
         write(1, "l", Condition::None, put("v", 0)),
@@ -241,9 +251,10 @@ fn a_fingerprint_is_of_what_is_asked_not_of_who_asks() {
     }
 }
 
-/// One that had to lock keys elsewhere this time is the request that it was when all of them lay in one range.
+/// A retry that now spans several ranges is the same request as when all its keys were in one
+/// range.
 #[test]
-fn a_fingerprint_does_not_tell_over_how_many_ranges_a_transaction_went() {
+fn fingerprint_ignores_the_prepared_condition() {
     let key = Key::new("k").unwrap();
     let txn = Txn {
         conditions: vec![(key.clone(), Condition::Exists)],
@@ -257,19 +268,19 @@ fn a_fingerprint_does_not_tell_over_how_many_ranges_a_transaction_went() {
         key: key.clone(),
         condition: Condition::None,
         mutation: Mutation::Txn(Box::new(txn)),
-        once: None,
+        idempotency_key: None,
     };
-    let prepared = Prepared {
+    let prepared = PreparedTxn {
         txn: TxnId {
-            begun: Revision(9),
+            started_at: Revision(9),
             router: 7,
         },
-        from: key,
-        held: true,
+        first_locked_key: key,
+        conditions_met: true,
     };
-    let across = Write {
+    let cross_range = Write {
         condition: Condition::Prepared(Box::new(prepared)),
         ..plain.clone()
     };
-    assert_eq!(across.fingerprint(), plain.fingerprint());
+    assert_eq!(cross_range.fingerprint(), plain.fingerprint());
 }

@@ -1,65 +1,75 @@
-//! Bounds on a write from outside, checked before it may wait to be proposed: what goes into a log must fit it.
+//! Validation and classification of incoming writes, before they are queued for proposal. Anything
+//! that enters the Raft log must be within the log's limits.
 
 use std::collections::HashSet;
 
-use holdfast_common::proto::kv::{Act, Action, Condition, Mutation, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Txn};
 use holdfast_common::proto::txn::{LockKeys, TxnStep};
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{
-    MAX_ENTRY_BYTES, MAX_TOKEN_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS, MAX_VALUE_BYTES,
+    MAX_ENTRY_BYTES, MAX_IDEMPOTENCY_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS, MAX_VALUE_BYTES,
 };
 
 use super::Write;
 
-/// Most bytes of a value that is written, and of the one that has to be there for that. A follower is sent both in one message, with up to an
-/// entry's worth of others before them.
-const MAX_PAIR_BYTES: usize = MAX_BODY_BYTES - 2 * MAX_ENTRY_BYTES;
+/// Maximum combined size of a write's new value and the value in its condition. A follower receives
+/// both in one message, after up to one entry's worth of other writes.
+const MAX_VALUE_PAIR_BYTES: usize = MAX_BODY_BYTES - 2 * MAX_ENTRY_BYTES;
 
-/// Whether it takes space on the disk that it may be refused. What a committed transaction has left to write may not: its keys are locked
-/// until then.
-pub(crate) fn takes_space(write: &Write) -> bool {
+/// Returns true if the write consumes disk space and may be rejected when the disk is almost full.
+/// The remaining writes of a committed transaction are exempt, because their keys stay locked until
+/// they are applied.
+pub(crate) fn needs_disk_space(write: &Write) -> bool {
     if matches!(write.condition, Condition::Locked(_)) {
         return false;
     }
     match &write.mutation {
         Mutation::Put { .. } => true,
         Mutation::Delete => false,
-        Mutation::Txn(txn) => txn.actions().any(|action| matches!(action.act, Act::Put { .. })),
+        Mutation::Txn(txn) => txn
+            .actions()
+            .any(|action| matches!(action.kind, ActionKind::Put { .. })),
         Mutation::Step(TxnStep::Lock(lock)) => !lock.writes.is_empty(),
-        Mutation::Step(TxnStep::Keep | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
+        Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
     }
 }
 
-/// Whether it changes nothing, whichever branch is taken.
-pub(crate) fn only_reads(write: &Write) -> bool {
+/// Returns true for a transaction that writes nothing in either branch.
+pub(crate) fn is_read_only(write: &Write) -> bool {
     match &write.mutation {
-        Mutation::Txn(txn) => !txn.actions().any(|action| action.act.writes()),
+        Mutation::Txn(txn) => !txn.actions().any(|action| action.kind.is_write()),
         Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => false,
     }
 }
 
-/// Whether it frees keys that a transaction holds, or leads to that. Others wait for it: it is not held up when there is too much to do.
-pub(crate) fn frees_keys(write: &Write) -> bool {
-    let decides = matches!(
+/// Returns true if the write releases transaction locks or leads to their release. Other requests
+/// wait for such writes, so they bypass backpressure.
+pub(crate) fn releases_locks(write: &Write) -> bool {
+    let resolves_txn = matches!(
         write.mutation,
         Mutation::Step(TxnStep::Decide(_) | TxnStep::Forget(_))
     );
-    decides || matches!(write.condition, Condition::Locked(_))
+    resolves_txn || matches!(write.condition, Condition::Locked(_))
 }
 
-/// Whether a condition is about a transaction, not about a record.
-fn is_of_step(condition: &Condition) -> bool {
+/// Returns true if the condition is on transaction state rather than on a record.
+fn is_txn_condition(condition: &Condition) -> bool {
     matches!(condition, Condition::Locked(_) | Condition::Prepared(_))
 }
 
-/// Says what no write may be.
+/// Checks that a write is well formed and within the size limits. The error describes the
+/// violation.
 pub(crate) fn check(write: &Write) -> Result<(), String> {
-    if let Some(once) = &write.once
-        && (once.token.is_empty() || once.token.len() > MAX_TOKEN_BYTES)
+    if let Some(idempotency_key) = &write.idempotency_key
+        && (idempotency_key.bytes.is_empty()
+            || idempotency_key.bytes.len() > MAX_IDEMPOTENCY_KEY_BYTES)
     {
-        return Err(format!("an idempotency key of {} bytes", once.token.len()));
+        return Err(format!(
+            "invalid idempotency key length: {} bytes",
+            idempotency_key.bytes.len()
+        ));
     }
     match (&write.mutation, &write.condition) {
         (Mutation::Txn(txn), _) => check_txn(write, txn),
@@ -70,16 +80,19 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
     }
 }
 
-/// Of the value that is put, and of the one that has to be there. An entry with a longer one than a record can have is damage to every replica
-/// that applies it, again after each start.
-fn check_values(put: usize, condition: &Condition) -> Result<(), String> {
-    let present = condition_bytes(condition);
-    let longest = put.max(present);
+/// Checks the sizes of the new value and of the value in the condition. An entry with an oversized
+/// value fails to decode on every replica that applies it, and again after each restart.
+fn check_values(put_bytes: usize, condition: &Condition) -> Result<(), String> {
+    let expected = condition_bytes(condition);
+    let longest = put_bytes.max(expected);
     if longest > MAX_VALUE_BYTES {
-        return Err(format!("a value of {longest} bytes"));
+        return Err(format!("value too large: {longest} bytes"));
     }
-    if put + present > MAX_PAIR_BYTES {
-        return Err(format!("values of {put} and {present} bytes in one write"));
+    if put_bytes + expected > MAX_VALUE_PAIR_BYTES {
+        return Err(format!(
+            "new value ({put_bytes} bytes) and expected value ({expected} bytes) are too large for \
+             one write"
+        ));
     }
     Ok(())
 }
@@ -87,78 +100,104 @@ fn check_values(put: usize, condition: &Condition) -> Result<(), String> {
 fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
     let items = txn.conditions.len() + txn.then.len() + txn.otherwise.len();
     if items > MAX_TXN_ITEMS {
-        return Err(format!("a transaction of {items} conditions and actions"));
+        return Err(format!(
+            "too many conditions and actions in the transaction: {items}"
+        ));
     }
-    let may_stand = matches!(write.condition, Condition::None | Condition::Prepared(_));
-    if !may_stand || !txn.keys().any(|key| *key == write.key) {
-        return Err("a transaction goes by one of its own keys, without a condition beside it".to_owned());
+    let condition_allowed = matches!(write.condition, Condition::None | Condition::Prepared(_));
+    if !condition_allowed || !txn.keys().any(|key| *key == write.key) {
+        return Err(
+            "a transaction must be addressed to one of its own keys and have no outer condition"
+                .to_owned(),
+        );
     }
     check_conditions(&txn.conditions)?;
-    check_bytes(txn.keys(), &txn.conditions, txn.actions().map(action_bytes).sum())?;
+    check_txn_size(
+        txn.keys(),
+        &txn.conditions,
+        txn.actions().map(action_bytes).sum(),
+    )?;
     for branch in [&txn.then, &txn.otherwise] {
         let mut keys = HashSet::new();
         if !branch.iter().all(|action| keys.insert(&action.key)) {
-            return Err("a transaction that names a key twice in one branch".to_owned());
+            return Err("a key occurs twice in one branch of the transaction".to_owned());
         }
     }
     Ok(())
 }
 
 fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
-    if matches!(step, TxnStep::Keep) {
+    if matches!(step, TxnStep::Unlock) {
         return match write.condition {
             Condition::Locked(_) => Ok(()),
-            _ => Err("only a locked key can be kept as it is".to_owned()),
+            _ => Err("an unlock step requires a lock condition".to_owned()),
         };
     }
-    // What they are answered is not remembered.
-    if write.session != SessionId::NONE || write.once.is_some() || write.condition != Condition::None {
-        return Err("a step of a transaction that has a name or a condition".to_owned());
+    // The results of these steps cannot be cached.
+    if write.session != SessionId::NONE
+        || write.idempotency_key.is_some()
+        || write.condition != Condition::None
+    {
+        return Err(
+            "a transaction step must not have a session, an idempotency key or a condition"
+                .to_owned(),
+        );
     }
     match step {
         TxnStep::Lock(lock) => check_lock(write, lock),
-        TxnStep::Keep | TxnStep::Decide(_) | TxnStep::Forget(_) => Ok(()),
+        TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_) => Ok(()),
     }
 }
 
 fn check_lock(write: &Write, lock: &LockKeys) -> Result<(), String> {
-    let longest = lock.conditions.len().max(lock.reads.len()).max(lock.writes.len());
+    let longest = lock
+        .conditions
+        .len()
+        .max(lock.reads.len())
+        .max(lock.writes.len());
     if longest > MAX_TXN_ITEMS {
-        return Err(format!("a list of {longest} keys to lock"));
+        return Err(format!("too many keys to lock: {longest}"));
     }
     if !lock.keys().any(|key| *key == write.key) {
-        return Err("keys are locked by one of them".to_owned());
+        return Err("a lock request must be addressed to one of the keys it locks".to_owned());
     }
     check_conditions(&lock.conditions)?;
-    check_bytes(lock.keys(), &lock.conditions, 0)
+    check_txn_size(lock.keys(), &lock.conditions, 0)
 }
 
-/// Those of a list are about records.
+/// Checks that a transaction's conditions refer only to records.
 fn check_conditions(conditions: &[(Key, Condition)]) -> Result<(), String> {
-    if conditions.iter().any(|(_, condition)| is_of_step(condition)) {
-        return Err("a condition that a transaction can't have".to_owned());
+    if conditions
+        .iter()
+        .any(|(_, condition)| is_txn_condition(condition))
+    {
+        return Err("lock and prepare conditions are not allowed inside a transaction".to_owned());
     }
     Ok(())
 }
 
-/// Of keys, conditions and `values` bytes more.
-fn check_bytes<'a>(
+/// Checks the total size of a transaction's keys, conditions and values.
+fn check_txn_size<'a>(
     keys: impl Iterator<Item = &'a Key>,
     conditions: &[(Key, Condition)],
-    values: usize,
+    value_bytes: usize,
 ) -> Result<(), String> {
-    let conditions = conditions.iter().map(|(_, condition)| condition_bytes(condition));
-    let bytes = values + keys.map(|key| key.as_bytes().len()).sum::<usize>() + conditions.sum::<usize>();
+    let conditions = conditions
+        .iter()
+        .map(|(_, condition)| condition_bytes(condition));
+    let bytes = value_bytes
+        + keys.map(|key| key.as_bytes().len()).sum::<usize>()
+        + conditions.sum::<usize>();
     if bytes > MAX_TXN_BYTES {
-        return Err(format!("a transaction of {bytes} bytes"));
+        return Err(format!("transaction too large: {bytes} bytes"));
     }
     Ok(())
 }
 
 fn action_bytes(action: &Action) -> usize {
-    match &action.act {
-        Act::Put { value, .. } => value.len(),
-        Act::Delete | Act::Get => 0,
+    match &action.kind {
+        ActionKind::Put { value, .. } => value.len(),
+        ActionKind::Delete | ActionKind::Get => 0,
     }
 }
 
@@ -174,8 +213,8 @@ mod tests {
     use std::sync::LazyLock;
 
     use bytes::Bytes;
-    use holdfast_common::proto::kv::Once;
-    use holdfast_common::proto::txn::{Prepared, TxnId};
+    use holdfast_common::proto::kv::IdempotencyKey;
+    use holdfast_common::proto::txn::{PreparedTxn, TxnId};
     use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
     use holdfast_common::types::limits::MAX_KEY_BYTES;
     use holdfast_common::types::range::Descriptor;
@@ -184,13 +223,13 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
-    use crate::fsm::apply::{Reads, apply};
+    use crate::fsm::apply::{RowReader, apply};
     use crate::fsm::command::{Command, encode_writes};
     use crate::fsm::state::RangeState;
     use crate::storage::engine;
 
     const TXN: TxnId = TxnId {
-        begun: Revision(5),
+        started_at: Revision(5),
         router: 7,
     };
 
@@ -206,15 +245,15 @@ mod tests {
             key: key("k"),
             condition,
             mutation,
-            once: None,
+            idempotency_key: None,
         }
     }
 
     fn prepared() -> Condition {
-        Condition::Prepared(Box::new(Prepared {
+        Condition::Prepared(Box::new(PreparedTxn {
             txn: TXN,
-            from: key("l"),
-            held: true,
+            first_locked_key: key("l"),
+            conditions_met: true,
         }))
     }
 
@@ -244,26 +283,35 @@ mod tests {
     }
 
     #[test]
-    fn each_step_has_its_condition() {
-        let keep = || Mutation::Step(TxnStep::Keep);
+    fn conditions_must_match_the_mutation() {
+        let unlock = || Mutation::Step(TxnStep::Unlock);
         let locked = || Condition::Locked(TXN);
-        for (condition, mutation, is_sound) in [
+        for (condition, mutation, is_valid) in [
             (prepared(), txn(Condition::Exists), true),
             (prepared(), put(), false),
             (prepared(), Mutation::Delete, false),
             (locked(), txn(Condition::Exists), false),
             (locked(), put(), true),
-            (locked(), keep(), true),
-            (Condition::None, keep(), false),
+            (locked(), unlock(), true),
+            (Condition::None, unlock(), false),
             (
                 Condition::None,
                 lock(Vec::new(), vec![key("k")], Vec::new()),
                 true,
             ),
-            (locked(), lock(Vec::new(), vec![key("k")], Vec::new()), false),
+            (
+                locked(),
+                lock(Vec::new(), vec![key("k")], Vec::new()),
+                false,
+            ),
             (Condition::None, Mutation::Step(TxnStep::Decide(TXN)), true),
-            (Condition::Exists, Mutation::Step(TxnStep::Forget(TXN)), false),
-            // Among the conditions of a list there is none about a transaction: apply would call it true.
+            (
+                Condition::Exists,
+                Mutation::Step(TxnStep::Forget(TXN)),
+                false,
+            ),
+            // A condition list must not refer to transaction state: apply would evaluate that as
+            // true.
             (Condition::None, txn(locked()), false),
             (Condition::None, txn(prepared()), false),
             (
@@ -273,33 +321,33 @@ mod tests {
             ),
         ] {
             let write = write(condition, mutation);
-            assert_eq!(check(&write).is_ok(), is_sound, "{write:?}");
+            assert_eq!(check(&write).is_ok(), is_valid, "{write:?}");
         }
     }
 
-    /// Sessions and tokens could not tell what was answered.
+    /// Neither the session table nor the idempotency table can store a step's result.
     #[test]
-    fn a_step_has_no_name() {
+    fn txn_step_cannot_have_a_session_or_idempotency_key() {
         let decide = write(Condition::None, Mutation::Step(TxnStep::Decide(TXN)));
-        let of_session = Write {
+        let with_session = Write {
             session: SessionId(1),
             ..decide.clone()
         };
-        let once = Once {
-            token: Bytes::from_static(b"t"),
+        let idempotency_key = IdempotencyKey {
+            bytes: Bytes::from_static(b"t"),
             window_ms: 1,
-            done: 0,
+            done_below: 0,
         };
-        let of_client = Write {
-            once: Some(once),
+        let with_idempotency_key = Write {
+            idempotency_key: Some(idempotency_key),
             ..decide
         };
-        assert!(check(&of_session).is_err());
-        assert!(check(&of_client).is_err());
+        assert!(check(&with_session).is_err());
+        assert!(check(&with_idempotency_key).is_err());
     }
 
     #[test]
-    fn what_is_locked_has_bounds() {
+    fn invalid_lock_requests_are_rejected() {
         let many = vec![key("k"); MAX_TXN_ITEMS + 1];
         let long = || {
             let value = Bytes::from(vec![0; MAX_TXN_BYTES / 2]);
@@ -315,9 +363,9 @@ mod tests {
         }
     }
 
-    /// Keys stay locked until it is through.
+    /// Keys stay locked until these writes are applied.
     #[test]
-    fn what_unlocks_goes_through_when_the_disk_is_nearly_full() {
+    fn unlocking_writes_are_allowed_on_an_almost_full_disk() {
         let writes = [
             (Condition::None, put(), true),
             (Condition::Locked(TXN), put(), false),
@@ -332,42 +380,48 @@ mod tests {
                 false,
             ),
         ];
-        for (condition, mutation, is_refused) in writes {
+        for (condition, mutation, needs_space) in writes {
             let write = write(condition, mutation);
-            assert_eq!(takes_space(&write), is_refused, "{write:?}");
+            assert_eq!(needs_disk_space(&write), needs_space, "{write:?}");
         }
     }
 
-    /// A delete that asked for a value of 9 MiB went into the log, and all replicas of its range stopped at it for good.
+    /// A delete conditional on a 9 MiB value would permanently stop every replica of its range if
+    /// it entered the log.
     #[test]
-    fn what_no_replica_could_read_does_not_get_into_a_log() {
+    fn undecodable_writes_are_rejected_before_the_log() {
         let value = |bytes: usize| Bytes::from(vec![0; bytes]);
         let put = |bytes| Mutation::Put {
             value: value(bytes),
             ttl_ms: 0,
         };
-        let (most, too_long) = (MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1);
-        for (present, mutation, is_readable) in [
-            (most, Mutation::Delete, true),
+        let (max_len, too_long) = (MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1);
+        for (expected_len, mutation, is_decodable) in [
+            (max_len, Mutation::Delete, true),
             (too_long, Mutation::Delete, false),
-            (1, put(most), true),
+            (1, put(max_len), true),
             (1, put(too_long), false),
             (too_long, put(1), false),
         ] {
-            let write = write(Condition::Value(value(present)), mutation);
+            let write = write(Condition::Value(value(expected_len)), mutation);
             let entry = encode_writes(Revision::ZERO, std::iter::once(&write));
-            assert_eq!(Command::decode(&entry).is_ok(), is_readable, "{}", entry.len());
-            assert_eq!(check(&write).is_ok(), is_readable, "{}", entry.len());
+            assert_eq!(
+                Command::decode(&entry).is_ok(),
+                is_decodable,
+                "{}",
+                entry.len()
+            );
+            assert_eq!(check(&write).is_ok(), is_decodable, "{}", entry.len());
         }
-        // Each by itself is sound, but no message to a follower holds both.
-        let both = write(Condition::Value(value(most)), put(most));
+        // Each value is valid alone, but both do not fit in one message to a follower.
+        let both = write(Condition::Value(value(max_len)), put(max_len));
         assert!(check(&both).is_err());
     }
 
-    /// Nothing is there.
-    struct Nothing;
+    /// A reader with no rows.
+    struct NoRows;
 
-    impl Reads for Nothing {
+    impl RowReader for NoRows {
         fn get(&self, _: &[u8]) -> Result<Option<Bytes>, engine::Error> {
             Ok(None)
         }
@@ -378,19 +432,20 @@ mod tests {
         ZEROES.slice(..length)
     }
 
-    /// One of each kind; those of records come first.
-    fn condition_of(kind: u8, present: usize) -> Condition {
+    /// Returns a condition of the given kind. Kinds 0 to 3 are conditions on records.
+    fn condition_of(kind: u8, expected_len: usize) -> Condition {
         match kind {
             0 => Condition::None,
             1 => Condition::Absent,
             2 => Condition::Revision(Revision(u64::MAX)),
-            3 => Condition::Value(zeroes(present)),
+            3 => Condition::Value(zeroes(expected_len)),
             4 => Condition::Locked(TXN),
             _ => prepared(),
         }
     }
 
-    /// One of each kind. Lists have so many items, under keys of this length, of which another range has every second.
+    /// Returns a mutation of the given kind. Key lists have `items` keys of `key_bytes` bytes, with
+    /// every second key in another range.
     fn mutation_of(
         kind: u8,
         value: usize,
@@ -407,9 +462,12 @@ mod tests {
             0 => Mutation::Put { value, ttl_ms },
             1 => Mutation::Delete,
             2 => {
-                let get = |key| Action { key, act: Act::Get };
+                let get = |key| Action {
+                    key,
+                    kind: ActionKind::Get,
+                };
                 let mut then: Vec<_> = keys.into_iter().map(get).collect();
-                then[items - 1].act = Act::Put { value, ttl_ms };
+                then[items - 1].kind = ActionKind::Put { value, ttl_ms };
                 Mutation::Txn(Box::new(Txn {
                     conditions: vec![(key("k"), condition)],
                     then,
@@ -417,13 +475,13 @@ mod tests {
                 }))
             }
             3 => lock(vec![(key("k"), condition)], keys.clone(), keys),
-            4 => Mutation::Step(TxnStep::Keep),
+            4 => Mutation::Step(TxnStep::Unlock),
             5 => Mutation::Step(TxnStep::Decide(TXN)),
             _ => Mutation::Step(TxnStep::Forget(TXN)),
         }
     }
 
-    /// What values may have, and almost, and not.
+    /// Value lengths below, at and above the limit.
     fn any_length() -> impl Strategy<Value = usize> {
         select(vec![
             0,
@@ -437,40 +495,40 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
 
-        /// Whatever is let through fits a message to a follower behind others, is read back, and is applied. Otherwise all replicas of its range
-        /// would stop at it, again after each start.
+        /// Every valid write fits in a message to a follower after other writes, decodes and
+        /// applies. Otherwise it would stop every replica of its range, again after each restart.
         #[test]
-        fn what_is_let_through_stops_no_replica(
-            (kind, condition, of_record) in (0u8..7, 0u8..6, 0u8..4),
-            (value, present) in (any_length(), any_length()),
+        fn valid_writes_decode_and_apply(
+            (kind, condition, inner_condition) in (0u8..7, 0u8..6, 0u8..4),
+            (value, expected_len) in (any_length(), any_length()),
             list in (select(vec![1, MAX_TXN_ITEMS - 1, MAX_TXN_ITEMS]), select(vec![4, MAX_KEY_BYTES])),
-            token in select(vec![None, Some(0), Some(1), Some(MAX_TOKEN_BYTES), Some(MAX_TOKEN_BYTES + 1)]),
+            id_len in select(vec![None, Some(0), Some(1), Some(MAX_IDEMPOTENCY_KEY_BYTES), Some(MAX_IDEMPOTENCY_KEY_BYTES + 1)]),
             (session, number) in (0u64..2, select(vec![0, 1, u64::MAX])),
         ) {
-            let mutation = mutation_of(kind, value, condition_of(of_record, present), list);
-            let asked = Write {
+            let mutation = mutation_of(kind, value, condition_of(inner_condition, expected_len), list);
+            let request = Write {
                 session: SessionId(session),
                 sequence: number,
                 finished_below: number,
-                once: token.map(|length| Once {
-                    token: zeroes(length),
+                idempotency_key: id_len.map(|length| IdempotencyKey {
+                    bytes: zeroes(length),
                     window_ms: number,
-                    done: number,
+                    done_below: number,
                 }),
-                ..write(condition_of(condition, present), mutation)
+                ..write(condition_of(condition, expected_len), mutation)
             };
-            if check(&asked).is_err() {
+            if check(&request).is_err() {
                 return Ok(());
             }
-            let stamp = Revision::at_millis(1_000);
-            let entry = encode_writes(stamp, std::iter::once(&asked));
+            let timestamp = Revision::at_millis(1_000);
+            let entry = encode_writes(timestamp, std::iter::once(&request));
             prop_assert!(entry.len() + MAX_ENTRY_BYTES < MAX_BODY_BYTES);
             let command = Command::decode(&entry).unwrap();
-            let is_the_same = command == Command::Writes { stamp, writes: vec![asked] };
-            prop_assert!(is_the_same);
+            let round_trips = command == Command::Writes { timestamp, writes: vec![request] };
+            prop_assert!(round_trips);
             let range = Descriptor::unknown(RangeId(1));
             let mut state = RangeState::empty(range, ReplicaId(1), StoreId(1));
-            apply(&mut state, 9, &command, &Nothing).unwrap();
+            apply(&mut state, 9, &command, &NoRows).unwrap();
             state.validate().unwrap();
         }
     }

@@ -1,350 +1,386 @@
-//! Idempotency keys: what clients' names for writes stand for, remembered in the replicated state for a while.
+//! Idempotency keys: deduplicates client retries by caching write outcomes in the replicated state
+//! for a limited time.
 //!
-//! A router numbers its writes ([`crate::fsm::sessions`]), so that *it* can send one twice. A client that repeats a request does
-//! so by another router, or minutes later, and names it itself: by a token. The first write under a token is applied, and
-//! its outcome remembered with a fingerprint of what it asked for. A repetition is answered with that outcome and changes
-//! nothing; another write under the same token is refused.
+//! Sessions ([`crate::fsm::sessions`]) make a router's own retries safe. A client may retry through
+//! another router, or minutes later, so it identifies the request itself, with an idempotency key.
+//! The first write with a given key is applied, and its outcome is cached with a fingerprint of the
+//! request. A duplicate gets that outcome and changes nothing. A different write with the same key
+//! is rejected.
 //!
-//! A token belongs to the key that the write is about. Its row lies in the order of user keys beside the records
-//! ([`keys::token`]), so a split or a merge moves no row, and a snapshot takes those of its span. Every decision derives
-//! from entries alone; what is rebuilt from the rows equals what was in memory.
+//! An idempotency key is scoped to the write's user key. Its row is ordered by user key like the
+//! records ([`keys::token`]), so splits and merges move no rows and a snapshot includes the rows in
+//! its span. Every decision depends only on log entries, and the table rebuilt from the rows equals
+//! the one in memory.
 //!
-//! Bounds, for each range: [`MAX_TOKENS`] tokens and [`MAX_BYTES`]. Beyond them the ones that would be forgotten first are
-//! forgotten early, but none before [`LEAST_MS`]; rather is a new write turned away. A client that writes a lot numbers its
-//! tokens and says which are done ([`numbered`]): then only those under way are remembered.
+//! # Limits
+//!
+//! Each range holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and [`MAX_BYTES`] bytes. Beyond that, the
+//! keys closest to expiry are evicted early, but never before [`MIN_RETENTION_MS`]; the new write
+//! is rejected instead. A client with a high write rate numbers its keys and reports which are
+//! finished ([`numbered`]), so that only those in flight are kept.
 
 mod numbered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::proto::kv::{Once, WriteOutcome};
-use numbered::Clients;
+use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
+use numbered::ClientFloors;
 
-use super::sessions::{outcome_code, outcome_of};
+use super::sessions::{decode_outcome, encode_outcome};
 use crate::storage::codec::Reader;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::Batch;
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
-/// Most tokens that a range remembers.
-pub const MAX_TOKENS: usize = 32_768;
-/// Most bytes that they take, about.
+/// Maximum number of idempotency keys per range.
+pub const MAX_IDEMPOTENCY_KEYS: usize = 32_768;
+/// Approximate memory limit for a range's idempotency keys, in bytes.
 pub const MAX_BYTES: usize = 12 << 20;
-/// A token is remembered for so long, or for its window if that is shorter, whatever else comes; milliseconds.
-pub const LEAST_MS: u64 = 120_000;
+/// Minimum time that a key is kept even if the table is full, in milliseconds. A key with a shorter
+/// window is kept for its window.
+pub const MIN_RETENTION_MS: u64 = 120_000;
 
-/// Tokens that one entry forgets because their window has passed.
-const MAX_FORGOTTEN: usize = 256;
-/// Tokens that one write forgets because their client is done with them.
-const MAX_DONE: usize = 256;
-/// What a token takes beside its bytes and those of its key.
+/// Maximum number of expired keys that one entry evicts.
+const MAX_EXPIRED_PER_ENTRY: usize = 256;
+/// Maximum number of keys that one write evicts because their client has finished them.
+const MAX_FINISHED_PER_WRITE: usize = 256;
+/// Memory overhead per idempotency key, excluding its own bytes and those of its user key.
 const OVERHEAD_BYTES: usize = 280;
 
 const ROW_VERSION: u8 = 2;
-const WHAT: &str = "token row";
+const CONTEXT: &str = "idempotency row";
 
-/// See the module.
+/// A range's idempotency keys and their cached outcomes.
 #[derive(Clone, Debug, Default)]
-pub struct Tokens {
-    known: BTreeMap<Name, Remembered>,
-    /// By when they are forgotten.
-    by_end: BTreeSet<(u64, Name)>,
-    clients: Clients,
+pub struct IdempotencyTable {
+    records: BTreeMap<ScopedKey, IdempotencyRecord>,
+    /// Index by expiry time.
+    by_expiry: BTreeSet<(u64, ScopedKey)>,
+    clients: ClientFloors,
     bytes: usize,
 }
 
-/// A token, and the user key that it belongs to. The default comes before all others.
+/// An idempotency key (`id`) and the user key that it is scoped to. The default value sorts first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
+struct ScopedKey {
     key: Bytes,
-    token: Bytes,
+    id: Bytes,
 }
 
-impl Name {
-    fn cost(&self) -> usize {
-        self.key.len() + self.token.len() + OVERHEAD_BYTES
+impl ScopedKey {
+    fn memory_size(&self) -> usize {
+        self.key.len() + self.id.len() + OVERHEAD_BYTES
     }
 
-    fn row(&self) -> Bytes {
-        keys::token(&self.key, &self.token)
+    fn row_key(&self) -> Bytes {
+        keys::idempotency_key(&self.key, &self.id)
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Remembered {
+struct IdempotencyRecord {
     fingerprint: u128,
-    /// When it was applied, milliseconds, by the range's revisions.
-    since_ms: u64,
-    /// From when on it may be forgotten, milliseconds.
-    until_ms: u64,
-    /// Below which number its client was done by then; 0 when it did not say.
-    done: u64,
+    /// Time at which the write was applied, in milliseconds of the range's revision clock.
+    applied_ms: u64,
+    /// Time from which the key may be evicted, in milliseconds.
+    expires_ms: u64,
+    /// The client's floor at the time of the write, or 0 if it sent none.
+    done_below: u64,
     outcome: WriteOutcome,
 }
 
-/// What may be done with a write that has a token.
+/// The result of checking a write against the idempotency table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// Apply it and remember the outcome.
+pub enum IdempotencyAdmission {
+    /// The write is new: apply it and record its outcome.
     New,
-    /// It was applied, with this outcome.
-    Repeated(WriteOutcome),
-    /// The token stands for another write, or its client has said that it will not be sent again.
+    /// The write was already applied, with this outcome.
+    Duplicate(WriteOutcome),
+    /// The key was used for a different write, or its client has declared it finished.
     Reused,
-    /// Nothing may be forgotten for it yet.
+    /// The table is full, and no key can be evicted yet.
     Full,
 }
 
-impl PartialEq for Tokens {
-    /// The rest is derived.
+impl PartialEq for IdempotencyTable {
+    /// Compares only the records; the other fields are derived from them.
     fn eq(&self, other: &Self) -> bool {
-        self.known == other.known
+        self.records == other.records
     }
 }
 
-impl Tokens {
-    /// Forgets what need not be remembered any more at `now_ms`, some of it if that is much.
-    pub fn expire(&mut self, now_ms: u64, rows: &mut Batch) {
-        for _ in 0..MAX_FORGOTTEN {
-            match self.by_end.first() {
-                Some((until_ms, _)) if *until_ms <= now_ms => self.forget_first(rows),
+impl IdempotencyTable {
+    /// Evicts keys that have expired at `now_ms`, up to a fixed number per call.
+    pub fn expire(&mut self, now_ms: u64, rows: &mut WriteBatch) {
+        for _ in 0..MAX_EXPIRED_PER_ENTRY {
+            match self.by_expiry.first() {
+                Some((expires_ms, _)) if *expires_ms <= now_ms => self.evict_first(rows),
                 _ => return,
             }
         }
     }
 
-    /// When the first of them may be forgotten, milliseconds; none if there are none.
-    pub fn first_end_ms(&self) -> Option<u64> {
-        self.by_end.first().map(|(until_ms, _)| *until_ms)
+    /// Returns the earliest expiry time in milliseconds, or `None` if the table is empty.
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        self.by_expiry.first().map(|(expires_ms, _)| *expires_ms)
     }
 
-    /// Decides about a write of `key` under a token, and makes room for it if it is new.
+    /// Checks whether a write to `key` is a duplicate. For a new write, evicts old keys as needed
+    /// to make space.
     pub fn admit(
         &mut self,
         key: &[u8],
-        once: &Once,
+        idempotency_key: &IdempotencyKey,
         fingerprint: u128,
         now_ms: u64,
-        rows: &mut Batch,
-    ) -> Admission {
-        let name = name(key, &once.token);
-        match self.known.get(&name) {
-            Some(known) if known.until_ms <= now_ms => self.forget(&name, rows),
-            Some(known) if known.fingerprint == fingerprint => {
-                return Admission::Repeated(known.outcome.clone());
+        rows: &mut WriteBatch,
+    ) -> IdempotencyAdmission {
+        let scoped_key = scoped_key(key, &idempotency_key.bytes);
+        match self.records.get(&scoped_key) {
+            Some(record) if record.expires_ms <= now_ms => self.evict(&scoped_key, rows),
+            Some(record) if record.fingerprint == fingerprint => {
+                return IdempotencyAdmission::Duplicate(record.outcome.clone());
             }
-            Some(_) => return Admission::Reused,
-            None if self.clients.is_done(&name.token) => return Admission::Reused,
+            Some(_) => return IdempotencyAdmission::Reused,
+            None if self.clients.is_done(&scoped_key.id) => return IdempotencyAdmission::Reused,
             None => {}
         }
-        while self.known.len() >= MAX_TOKENS || self.bytes + name.cost() > MAX_BYTES {
-            let first = self.by_end.first().and_then(|(_, first)| self.known.get(first));
+        while self.records.len() >= MAX_IDEMPOTENCY_KEYS
+            || self.bytes + scoped_key.memory_size() > MAX_BYTES
+        {
+            let first = self
+                .by_expiry
+                .first()
+                .and_then(|(_, first)| self.records.get(first));
             match first {
-                Some(first) if now_ms >= first.until_ms.min(first.since_ms.saturating_add(LEAST_MS)) => {
-                    self.forget_first(rows);
+                Some(first)
+                    if now_ms
+                        >= first
+                            .expires_ms
+                            .min(first.applied_ms.saturating_add(MIN_RETENTION_MS)) =>
+                {
+                    self.evict_first(rows);
                 }
-                _ => return Admission::Full,
+                _ => return IdempotencyAdmission::Full,
             }
         }
-        Admission::New
+        IdempotencyAdmission::New
     }
 
-    /// Remembers the outcome of a write that [`Self::admit`] found new.
-    pub fn remember(
+    /// Caches the outcome of a write that [`Self::admit`] reported as new.
+    pub fn record(
         &mut self,
         key: &[u8],
-        once: &Once,
+        idempotency_key: &IdempotencyKey,
         fingerprint: u128,
         now_ms: u64,
         outcome: &WriteOutcome,
-        rows: &mut Batch,
+        rows: &mut WriteBatch,
     ) {
-        let (kind, revision) = outcome_code(outcome);
-        let remembered = Remembered {
+        let (kind, revision) = encode_outcome(outcome);
+        let record = IdempotencyRecord {
             fingerprint,
-            since_ms: now_ms,
-            until_ms: now_ms.saturating_add(once.window_ms.max(1)),
-            done: numbered::number(&once.token).map_or(0, |number| once.done.min(number)),
-            // Of a transaction, what is read back from the row: not what it read.
-            outcome: outcome_of(kind, revision).unwrap_or_else(|| outcome.clone()),
+            applied_ms: now_ms,
+            expires_ms: now_ms.saturating_add(idempotency_key.window_ms.max(1)),
+            done_below: numbered::number(&idempotency_key.bytes)
+                .map_or(0, |number| idempotency_key.done_below.min(number)),
+            // Cache only what the row can restore, which excludes a transaction's reads.
+            outcome: decode_outcome(kind, revision).unwrap_or_else(|| outcome.clone()),
         };
-        let name = name(key, &once.token);
-        rows.put(name.row(), encode(&remembered));
-        let done = remembered.done;
-        self.insert(name, remembered);
-        for _ in 0..MAX_DONE {
-            match self.clients.first_below(&once.token, done).cloned() {
-                Some(finished) => self.forget(&finished, rows),
+        let scoped_key = scoped_key(key, &idempotency_key.bytes);
+        rows.put(scoped_key.row_key(), encode(&record));
+        let done_below = record.done_below;
+        self.insert(scoped_key, record);
+        for _ in 0..MAX_FINISHED_PER_WRITE {
+            match self
+                .clients
+                .first_below(&idempotency_key.bytes, done_below)
+                .cloned()
+            {
+                Some(finished) => self.evict(&finished, rows),
                 None => return,
             }
         }
     }
 
-    /// Takes out those of the keys from `at` on: they belong to the right part of a split. What clients are done with, both
-    /// parts know; `start` is the first key of the left one.
+    /// Removes and returns the records of user keys at or after `at`, for the right half of a
+    /// split. Writes marker rows so that both halves keep every client's floor. `start` is the left
+    /// half's start key.
     #[must_use]
-    pub fn split_off(&mut self, start: &[u8], at: &[u8], rows: &mut Batch) -> Self {
-        let whole = std::mem::take(self);
-        let mut left = whole.known.clone();
-        let right = left.split_off(&name(at, &[]));
-        *self = Self::of(left);
-        let mut right = Self::of(right);
-        // Where there are many clients, each key is in memory once.
-        let firsts = [start, at].map(Bytes::copy_from_slice);
-        for (prefix, floor, names) in whole.clients.floors() {
-            let says = names.filter_map(|name| whole.known.get(name));
-            let Some(last) = says
-                .filter(|row| row.done == floor)
-                .max_by_key(|row| row.until_ms)
+    pub fn split_off(&mut self, start: &[u8], at: &[u8], rows: &mut WriteBatch) -> Self {
+        let original = std::mem::take(self);
+        let mut left = original.records.clone();
+        let right = left.split_off(&scoped_key(at, &[]));
+        *self = Self::from_records(left);
+        let mut right = Self::from_records(right);
+        // The markers of all clients share one copy of each start key.
+        let start_keys = [start, at].map(Bytes::copy_from_slice);
+        for (prefix, floor, scoped_keys) in original.clients.floors() {
+            let records = scoped_keys.filter_map(|scoped_key| original.records.get(scoped_key));
+            let Some(last) = records
+                .filter(|row| row.done_below == floor)
+                .max_by_key(|row| row.expires_ms)
             else {
                 continue;
             };
-            for (part, first) in [&mut *self, &mut right].into_iter().zip(&firsts) {
-                if part.clients.floor(prefix) < floor {
-                    let name = Name {
-                        key: first.clone(),
-                        token: numbered::marker(prefix, floor),
+            for (half, start_key) in [&mut *self, &mut right].into_iter().zip(&start_keys) {
+                if half.clients.floor(prefix) < floor {
+                    let scoped_key = ScopedKey {
+                        key: start_key.clone(),
+                        id: numbered::floor_marker(prefix, floor),
                     };
-                    let marker = Remembered {
+                    let marker = IdempotencyRecord {
                         fingerprint: 0,
                         outcome: WriteOutcome::WasAbsent,
                         ..last.clone()
                     };
-                    rows.put(name.row(), encode(&marker));
-                    part.insert(name, marker);
+                    rows.put(scoped_key.row_key(), encode(&marker));
+                    half.insert(scoped_key, marker);
                 }
             }
         }
         right
     }
 
-    /// Takes over those of a range that this one merges with. There may be more than the bounds allow; what is too much goes
-    /// as new ones come.
-    pub fn absorb(&mut self, other: Self) {
-        for (name, remembered) in other.known {
-            self.insert(name, remembered);
+    /// Merges in the table of a merge source. The result may exceed the limits; the excess is
+    /// evicted as new keys arrive.
+    pub fn merge(&mut self, other: Self) {
+        for (scoped_key, record) in other.records {
+            self.insert(scoped_key, record);
         }
     }
 
-    /// Rebuilds the state from its rows.
+    /// Rebuilds the table from its rows.
     ///
     /// # Errors
-    /// A row does not decode.
-    pub fn rebuild(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<Self, Damage> {
-        let (mut tokens, mut last) = (Self::default(), Bytes::new());
+    /// Fails if a row cannot be decoded.
+    pub fn rebuild(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<Self, Corruption> {
+        let (mut table, mut last) = (Self::default(), Bytes::new());
         for (key, row) in rows {
-            let (key, token) = keys::token_of_row(&key).ok_or_else(|| Damage::new(WHAT, "not its key"))?;
-            // Those of one key follow each other, and are to share it.
+            let (key, id) = keys::decode_idempotency_key(&key)
+                .ok_or_else(|| Corruption::new(CONTEXT, "malformed key"))?;
+            // Rows of the same user key are adjacent. Share one copy of the key among them.
             if key != last {
                 last = key;
             }
             let key = last.clone();
-            tokens.insert(Name { key, token }, decode(row)?);
+            table.insert(ScopedKey { key, id }, decode(row)?);
         }
-        Ok(tokens)
+        Ok(table)
     }
 
-    /// What holds of every table, of a range with this span.
+    /// Checks the table's invariants for a range with this span.
     pub fn validate(&self, span: &holdfast_common::types::key::Span) -> Result<(), String> {
-        if let Some(name) = self.known.keys().find(|name| !span.contains(&name.key)) {
-            return Err(format!("a token of a key outside the range: {name:?}"));
+        if let Some(scoped_key) = self
+            .records
+            .keys()
+            .find(|scoped_key| !span.contains(&scoped_key.key))
+        {
+            return Err(format!(
+                "idempotency key for a user key outside the range: {scoped_key:?}"
+            ));
         }
-        if self.by_end.len() != self.known.len() {
-            return Err("tokens are miscounted".into());
+        if self.by_expiry.len() != self.records.len() {
+            return Err("the expiry index does not match the idempotency keys".into());
         }
-        let mut fresh = Clients::default();
-        for (name, remembered) in &self.known {
-            fresh.insert(name, remembered.done);
+        let mut expected = ClientFloors::default();
+        for (scoped_key, record) in &self.records {
+            expected.insert(scoped_key, record.done_below);
         }
-        if fresh != self.clients {
-            return Err("what clients are done with is miscounted".into());
+        if expected != self.clients {
+            return Err("client floors do not match the idempotency keys".into());
         }
         Ok(())
     }
 
-    fn of(known: BTreeMap<Name, Remembered>) -> Self {
-        let mut tokens = Self::default();
-        for (name, remembered) in known {
-            tokens.insert(name, remembered);
+    fn from_records(records: BTreeMap<ScopedKey, IdempotencyRecord>) -> Self {
+        let mut table = Self::default();
+        for (scoped_key, record) in records {
+            table.insert(scoped_key, record);
         }
-        tokens
+        table
     }
 
-    /// In place of one of the same name, if there is one.
-    fn insert(&mut self, name: Name, remembered: Remembered) {
-        self.take(&name);
-        self.by_end.insert((remembered.until_ms, name.clone()));
-        self.clients.insert(&name, remembered.done);
-        self.bytes += name.cost();
-        self.known.insert(name, remembered);
+    /// Inserts a record, replacing any with the same key.
+    fn insert(&mut self, scoped_key: ScopedKey, record: IdempotencyRecord) {
+        self.remove(&scoped_key);
+        self.by_expiry
+            .insert((record.expires_ms, scoped_key.clone()));
+        self.clients.insert(&scoped_key, record.done_below);
+        self.bytes += scoped_key.memory_size();
+        self.records.insert(scoped_key, record);
     }
 
-    /// Whether it was known.
-    fn take(&mut self, name: &Name) -> bool {
-        let Some(known) = self.known.remove(name) else {
+    /// Removes a record from memory. Returns true if it existed.
+    fn remove(&mut self, scoped_key: &ScopedKey) -> bool {
+        let Some(record) = self.records.remove(scoped_key) else {
             return false;
         };
-        self.by_end.remove(&(known.until_ms, name.clone()));
-        self.clients.remove(name, known.done);
-        self.bytes -= name.cost();
+        self.by_expiry
+            .remove(&(record.expires_ms, scoped_key.clone()));
+        self.clients.remove(scoped_key, record.done_below);
+        self.bytes -= scoped_key.memory_size();
         true
     }
 
-    fn forget_first(&mut self, rows: &mut Batch) {
-        if let Some((_, name)) = self.by_end.first().cloned() {
-            self.forget(&name, rows);
+    fn evict_first(&mut self, rows: &mut WriteBatch) {
+        if let Some((_, scoped_key)) = self.by_expiry.first().cloned() {
+            self.evict(&scoped_key, rows);
         }
     }
 
-    fn forget(&mut self, name: &Name, rows: &mut Batch) {
-        if self.take(name) {
-            rows.delete(name.row());
+    fn evict(&mut self, scoped_key: &ScopedKey, rows: &mut WriteBatch) {
+        if self.remove(scoped_key) {
+            rows.delete(scoped_key.row_key());
         }
     }
 }
 
-/// A copy: the bytes given are part of a whole entry.
-fn name(key: &[u8], token: &[u8]) -> Name {
-    Name {
+/// Copies the bytes, so that the table does not pin the log entry that they came from.
+fn scoped_key(key: &[u8], id: &[u8]) -> ScopedKey {
+    ScopedKey {
         key: Bytes::copy_from_slice(key),
-        token: Bytes::copy_from_slice(token),
+        id: Bytes::copy_from_slice(id),
     }
 }
 
-fn encode(remembered: &Remembered) -> Bytes {
-    let (kind, revision) = outcome_code(&remembered.outcome);
+fn encode(record: &IdempotencyRecord) -> Bytes {
+    let (kind, revision) = encode_outcome(&record.outcome);
     let mut row = BytesMut::with_capacity(50);
     row.put_u8(ROW_VERSION);
-    row.put_u128_le(remembered.fingerprint);
-    row.put_u64_le(remembered.since_ms);
-    row.put_u64_le(remembered.until_ms);
+    row.put_u128_le(record.fingerprint);
+    row.put_u64_le(record.applied_ms);
+    row.put_u64_le(record.expires_ms);
     row.put_u8(kind);
     row.put_u64_le(revision.0);
-    row.put_u64_le(remembered.done);
+    row.put_u64_le(record.done_below);
     row.freeze()
 }
 
-fn decode(row: Bytes) -> Result<Remembered, Damage> {
-    let mut reader = Reader::new(row, WHAT);
+fn decode(row: Bytes) -> Result<IdempotencyRecord, Corruption> {
+    let mut reader = Reader::new(row, CONTEXT);
     let version = reader.u8()?;
     if version != ROW_VERSION {
-        return Err(reader.damage(format!("version {version}, this build reads {ROW_VERSION}")));
+        return Err(reader.corruption(format!(
+            "unsupported version {version}, expected {ROW_VERSION}"
+        )));
     }
     let (low, high) = (reader.u64()?, reader.u64()?);
-    let (since_ms, until_ms) = (reader.u64()?, reader.u64()?);
+    let (applied_ms, expires_ms) = (reader.u64()?, reader.u64()?);
     let (kind, revision) = (
         reader.u8()?,
         holdfast_common::types::revision::Revision(reader.u64()?),
     );
-    let outcome = outcome_of(kind, revision).ok_or_else(|| reader.damage(format!("outcome {kind}")))?;
-    let done = reader.u64()?;
-    reader.end()?;
-    Ok(Remembered {
-        done,
+    let outcome = decode_outcome(kind, revision)
+        .ok_or_else(|| reader.corruption(format!("unknown outcome kind {kind}")))?;
+    let done_below = reader.u64()?;
+    reader.finish()?;
+    Ok(IdempotencyRecord {
+        done_below,
         fingerprint: u128::from(high) << 64 | u128::from(low),
-        since_ms,
-        until_ms,
+        applied_ms,
+        expires_ms,
         outcome,
     })
 }

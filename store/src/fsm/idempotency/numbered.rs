@@ -1,37 +1,45 @@
-//! Names that their clients number, so that they need not be remembered for long.
+//! Numbered idempotency keys, which a range can evict as soon as the client has finished with them.
 //!
-//! Such a name is a prefix, which the client made up, a slash and a number. With a write the client says below which number all
-//! of its writes are *done*: answered, or given up, and in any case never sent again. The range forgets the names of those, and
-//! remembers the bound, its *floor*: a copy of such a write that arrives late is refused, since nobody waits for it and its
-//! outcome is forgotten. This is what [`crate::fsm::sessions`] does for routers, without a bound on the number of clients.
+//! A numbered key is a prefix chosen by the client, a slash and a number. With each write, the
+//! client sends the number below which all its writes are *done*: acknowledged or abandoned, and
+//! never sent again. The range evicts those keys and keeps only this watermark, the client's
+//! *floor*. A late duplicate below the floor is rejected, since no client is waiting for it and its
+//! outcome is gone. [`crate::fsm::sessions`] does the same for routers, but here the number of
+//! clients is unlimited.
 //!
-//! A floor has no row of its own: it is the largest that stands in the rows of the client's names, the newest of which carries
-//! the newest bound. Only a split has to see to it that both parts know it ([`Clients::floors`]).
+//! A floor has no row of its own. It is the highest `done_below` value in the client's idempotency
+//! rows, and the newest row carries the newest value. Only a split must take care that both halves
+//! keep it ([`ClientFloors::floors`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::Name;
+use super::ScopedKey;
 
-/// What sets a part of a request apart from the others ([`holdfast_common::proto::kv::Once`]); clients can't send it.
-const PART: u8 = 0;
+/// Separates a key from the suffix that identifies one part of a request
+/// ([`holdfast_common::proto::kv::IdempotencyKey`]). Clients cannot send this byte.
+const PART_SEPARATOR: u8 = 0;
 
-/// The names of all clients. Most have one or two in a range, and there may be tens of thousands of them: trees of their own would take
-/// several times as much.
+/// The numbered keys and floors of all clients. There may be tens of thousands of clients with one
+/// or two keys each, so they share two trees. A tree per client would use several times as much
+/// memory.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Clients {
-    /// By prefix and number.
-    numbers: BTreeSet<(Bytes, u64, Name)>,
-    /// The bounds that came with them, by prefix, and how often each did.
-    bounds: BTreeMap<(Bytes, u64), usize>,
+pub(super) struct ClientFloors {
+    /// Keys ordered by prefix and number.
+    keys: BTreeSet<(Bytes, u64, ScopedKey)>,
+    /// Reference count of each (prefix, `done_below`) pair among those keys.
+    floor_counts: BTreeMap<(Bytes, u64), usize>,
 }
 
-/// The prefix and the number of a token that has them.
-fn parse(token: &[u8]) -> Option<(usize, u64)> {
-    let whole = token.iter().position(|byte| *byte == PART).unwrap_or(token.len());
-    let slash = token[..whole].iter().rposition(|byte| *byte == b'/')?;
-    let digits = &token[slash + 1..whole];
+/// Returns the prefix length and the number of a numbered key, or `None` for any other key.
+fn parse(id: &[u8]) -> Option<(usize, u64)> {
+    let end = id
+        .iter()
+        .position(|byte| *byte == PART_SEPARATOR)
+        .unwrap_or(id.len());
+    let slash = id[..end].iter().rposition(|byte| *byte == b'/')?;
+    let digits = &id[slash + 1..end];
     if slash == 0 || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
@@ -39,87 +47,98 @@ fn parse(token: &[u8]) -> Option<(usize, u64)> {
     Some((slash, number))
 }
 
-/// The number of a token that has one.
-pub(super) fn number(token: &[u8]) -> Option<u64> {
-    parse(token).map(|(_, number)| number)
+/// Returns the number of a numbered key.
+pub(super) fn number(id: &[u8]) -> Option<u64> {
+    parse(id).map(|(_, number)| number)
 }
 
-/// A token of a client that nobody sends, under the number below `floor`.
-pub(super) fn marker(prefix: &[u8], floor: u64) -> Bytes {
+/// Returns a synthetic key that holds a client's floor. It has the number `floor - 1`, and no
+/// client can send it.
+pub(super) fn floor_marker(prefix: &[u8], floor: u64) -> Bytes {
     let number = floor.saturating_sub(1).to_string();
-    [prefix, b"/", number.as_bytes(), &[PART], b"floor"]
+    [prefix, b"/", number.as_bytes(), &[PART_SEPARATOR], b"floor"]
         .concat()
         .into()
 }
 
-impl Clients {
-    /// Takes a name in that came with a bound; one without does not count.
-    pub(super) fn insert(&mut self, name: &Name, done: u64) {
-        let Some((prefix, number)) = parse(&name.token).filter(|_| done > 0) else {
+impl ClientFloors {
+    /// Adds a key that was sent with the watermark `done_below`. Ignores unnumbered keys and keys
+    /// without a watermark.
+    pub(super) fn insert(&mut self, scoped_key: &ScopedKey, done_below: u64) {
+        let Some((prefix, number)) = parse(&scoped_key.id).filter(|_| done_below > 0) else {
             return;
         };
-        let prefix = name.token.slice(..prefix);
-        self.numbers.insert((prefix.clone(), number, name.clone()));
-        *self.bounds.entry((prefix, done)).or_default() += 1;
+        let prefix = scoped_key.id.slice(..prefix);
+        self.keys
+            .insert((prefix.clone(), number, scoped_key.clone()));
+        *self.floor_counts.entry((prefix, done_below)).or_default() += 1;
     }
 
-    /// Forgets a name that came with a bound.
-    pub(super) fn remove(&mut self, name: &Name, done: u64) {
-        let Some((prefix, number)) = parse(&name.token).filter(|_| done > 0) else {
+    /// Removes a key that was added with the watermark `done_below`.
+    pub(super) fn remove(&mut self, scoped_key: &ScopedKey, done_below: u64) {
+        let Some((prefix, number)) = parse(&scoped_key.id).filter(|_| done_below > 0) else {
             return;
         };
-        let prefix = name.token.slice(..prefix);
-        self.numbers.remove(&(prefix.clone(), number, name.clone()));
-        let bound = (prefix, done);
-        if let Some(times) = self.bounds.get_mut(&bound) {
-            *times -= 1;
-            if *times == 0 {
-                self.bounds.remove(&bound);
+        let prefix = scoped_key.id.slice(..prefix);
+        self.keys
+            .remove(&(prefix.clone(), number, scoped_key.clone()));
+        let floor_key = (prefix, done_below);
+        if let Some(count) = self.floor_counts.get_mut(&floor_key) {
+            *count -= 1;
+            if *count == 0 {
+                self.floor_counts.remove(&floor_key);
             }
         }
     }
 
-    /// Whether the client of this token has said that it will not send it again.
-    pub(super) fn is_done(&self, token: &[u8]) -> bool {
-        parse(token).is_some_and(|(prefix, number)| number < self.floor(&token[..prefix]))
+    /// Returns true if the key is below its client's floor.
+    pub(super) fn is_done(&self, id: &[u8]) -> bool {
+        parse(id).is_some_and(|(prefix, number)| number < self.floor(&id[..prefix]))
     }
 
-    /// Below which number everything is done.
+    /// Returns the floor of the client with this prefix, or 0 if there is none.
     pub(super) fn floor(&self, prefix: &[u8]) -> u64 {
         let prefix = Bytes::copy_from_slice(prefix);
-        let own = (prefix.clone(), 0)..=(prefix, u64::MAX);
-        let last = self.bounds.range(own).next_back();
+        let client_range = (prefix.clone(), 0)..=(prefix, u64::MAX);
+        let last = self.floor_counts.range(client_range).next_back();
         last.map_or(0, |((_, floor), _)| *floor)
     }
 
-    /// The first name of the client of `token` whose number is below `done`.
-    pub(super) fn first_below(&self, token: &[u8], done: u64) -> Option<&Name> {
-        let (prefix, _) = parse(token)?;
-        let prefix = Bytes::copy_from_slice(&token[..prefix]);
-        let below = (prefix.clone(), 0, Name::default())..(prefix, done, Name::default());
-        self.numbers.range(below).next().map(|(_, _, name)| name)
+    /// Returns the lowest key numbered below `done_below` that belongs to the same client as `id`.
+    pub(super) fn first_below(&self, id: &[u8], done_below: u64) -> Option<&ScopedKey> {
+        let (prefix, _) = parse(id)?;
+        let prefix = Bytes::copy_from_slice(&id[..prefix]);
+        let below =
+            (prefix.clone(), 0, ScopedKey::default())..(prefix, done_below, ScopedKey::default());
+        self.keys
+            .range(below)
+            .next()
+            .map(|(_, _, scoped_key)| scoped_key)
     }
 
-    /// Every client's floor, and the names that it might stand on.
-    pub(super) fn floors(&self) -> impl Iterator<Item = (&Bytes, u64, impl Iterator<Item = &Name>)> {
-        let mut bounds = self.bounds.keys().peekable();
+    /// Returns each client's prefix, its floor and the keys that may carry that floor.
+    pub(super) fn floors(
+        &self,
+    ) -> impl Iterator<Item = (&Bytes, u64, impl Iterator<Item = &ScopedKey>)> {
+        let mut floor_counts = self.floor_counts.keys().peekable();
         let floors = std::iter::from_fn(move || {
             loop {
-                let (prefix, bound) = bounds.next()?;
-                // The last of a client's is the largest.
-                if bounds.peek().is_none_or(|(next, _)| next != prefix) {
-                    return Some((prefix, *bound));
+                let (prefix, floor) = floor_counts.next()?;
+                // A client's last watermark is its highest.
+                if floor_counts.peek().is_none_or(|(next, _)| next != prefix) {
+                    return Some((prefix, *floor));
                 }
             }
         });
-        floors.map(move |(prefix, floor)| (prefix, floor, self.names(prefix)))
+        floors.map(move |(prefix, floor)| (prefix, floor, self.keys_of(prefix)))
     }
 
-    fn names<'a>(&'a self, prefix: &'a Bytes) -> impl Iterator<Item = &'a Name> {
-        let first = (prefix.clone(), 0_u64, Name::default());
-        let own = self.numbers.range(first..);
-        own.take_while(move |(of, ..)| of == prefix)
-            .map(|(_, _, name)| name)
+    fn keys_of<'a>(&'a self, prefix: &'a Bytes) -> impl Iterator<Item = &'a ScopedKey> {
+        let first = (prefix.clone(), 0_u64, ScopedKey::default());
+        let client_range = self.keys.range(first..);
+        client_range
+            .take_while(move |(key_prefix, ..)| key_prefix == prefix)
+            .map(|(_, _, scoped_key)| scoped_key)
     }
 }
 
@@ -128,13 +147,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_numbered_token_is_a_prefix_a_slash_and_a_number() {
+    fn numbered_key_is_prefix_slash_number() {
         let parts =
-            |token: &'static str| parse(token.as_bytes()).map(|(end, number)| (&token[..end], number));
+            |id: &'static str| parse(id.as_bytes()).map(|(end, number)| (&id[..end], number));
         assert_eq!(parts("a/7"), Some(("a", 7)));
-        assert_eq!(parts("a/b/7\x0012"), Some(("a/b", 7)), "a part of a request");
+        assert_eq!(
+            parts("a/b/7\x0012"),
+            Some(("a/b", 7)),
+            "a part of a request"
+        );
         assert_eq!(parts("a/18446744073709551615"), Some(("a", u64::MAX)));
-        for none in [
+        for invalid in [
             "",
             "7",
             "/7",
@@ -144,8 +167,8 @@ mod tests {
             "a/7x",
             "a/18446744073709551616",
         ] {
-            assert_eq!(parts(none), None, "{none}");
+            assert_eq!(parts(invalid), None, "{invalid}");
         }
-        assert_eq!(number(&marker(b"a", 8)), Some(7));
+        assert_eq!(number(&floor_marker(b"a", 8)), Some(7));
     }
 }

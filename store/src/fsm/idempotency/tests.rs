@@ -1,53 +1,82 @@
-use holdfast_common::proto::kv::Committed;
+use holdfast_common::proto::kv::CommittedTxn;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use proptest::prelude::*;
 
 use super::*;
 
-/// The table, its rows on disk, and what a restart would make of them.
+/// An idempotency table and its on-disk rows, for checking recovery after each write.
 #[derive(Default)]
-struct Table {
-    tokens: Tokens,
+struct Fixture {
+    keys: IdempotencyTable,
     rows: BTreeMap<Bytes, Bytes>,
 }
 
-impl Table {
-    fn write(&mut self, now_ms: u64, key: &str, token: &str, window_ms: u64, fingerprint: u128) -> Admission {
-        let once = Once {
-            token: token.to_owned().into(),
+impl Fixture {
+    fn write(
+        &mut self,
+        now_ms: u64,
+        key: &str,
+        id: &str,
+        window_ms: u64,
+        fingerprint: u128,
+    ) -> IdempotencyAdmission {
+        let idempotency_key = IdempotencyKey {
+            bytes: id.to_owned().into(),
             window_ms,
-            done: 0,
+            done_below: 0,
         };
-        self.write_once(now_ms, key, &once, fingerprint)
+        self.write_with_key(now_ms, key, &idempotency_key, fingerprint)
     }
 
-    /// Number `number` of a client that is done with those below `done`.
-    fn number(&mut self, now_ms: u64, key: &str, number: u64, done: u64) -> Admission {
-        let once = Once {
-            token: format!("client/{number}").into(),
+    /// Sends write `number` of a client that has finished all its writes below `done`.
+    fn write_numbered(
+        &mut self,
+        now_ms: u64,
+        key: &str,
+        write_numbered: u64,
+        done: u64,
+    ) -> IdempotencyAdmission {
+        let idempotency_key = IdempotencyKey {
+            bytes: format!("client/{write_numbered}").into(),
             window_ms: 100,
-            done,
+            done_below: done,
         };
-        self.write_once(now_ms, key, &once, 7)
+        self.write_with_key(now_ms, key, &idempotency_key, 7)
     }
 
-    fn write_once(&mut self, now_ms: u64, key: &str, once: &Once, fingerprint: u128) -> Admission {
-        let mut rows = Batch::default();
-        self.tokens.expire(now_ms, &mut rows);
-        let admission = self
-            .tokens
-            .admit(key.as_bytes(), once, fingerprint, now_ms, &mut rows);
-        if admission == Admission::New {
+    fn write_with_key(
+        &mut self,
+        now_ms: u64,
+        key: &str,
+        idempotency_key: &IdempotencyKey,
+        fingerprint: u128,
+    ) -> IdempotencyAdmission {
+        let mut rows = WriteBatch::default();
+        self.keys.expire(now_ms, &mut rows);
+        let admission = self.keys.admit(
+            key.as_bytes(),
+            idempotency_key,
+            fingerprint,
+            now_ms,
+            &mut rows,
+        );
+        if admission == IdempotencyAdmission::New {
             let outcome = WriteOutcome::Created(Revision(now_ms));
-            self.tokens
-                .remember(key.as_bytes(), once, fingerprint, now_ms, &outcome, &mut rows);
+            self.keys.record(
+                key.as_bytes(),
+                idempotency_key,
+                fingerprint,
+                now_ms,
+                &outcome,
+                &mut rows,
+            );
         }
-        self.keep(&rows);
+        self.persist(&rows);
         admission
     }
 
-    fn keep(&mut self, rows: &Batch) {
+    fn persist(&mut self, rows: &WriteBatch) {
         for row in rows.rows() {
             match &row.value {
                 Some(value) => drop(
@@ -57,209 +86,302 @@ impl Table {
                 None => drop(self.rows.remove(&row.key[..])),
             }
         }
-        self.tokens.validate(&Span::everything()).unwrap();
-        assert_eq!(Tokens::rebuild(self.rows.clone()).unwrap(), self.tokens);
+        self.keys.validate(&Span::everything()).unwrap();
+        assert_eq!(
+            IdempotencyTable::rebuild(self.rows.clone()).unwrap(),
+            self.keys
+        );
     }
 }
 
-fn repeated(ms: u64) -> Admission {
-    Admission::Repeated(WriteOutcome::Created(Revision(ms)))
+fn duplicate(ms: u64) -> IdempotencyAdmission {
+    IdempotencyAdmission::Duplicate(WriteOutcome::Created(Revision(ms)))
 }
 
 #[test]
-fn a_token_stands_for_the_first_write_of_its_key() {
-    let mut table = Table::default();
-    assert_eq!(table.write(1, "k", "t", 100, 7), Admission::New);
-    assert_eq!(table.write(2, "k", "t", 100, 7), repeated(1));
-    assert_eq!(table.write(3, "k", "t", 100, 8), Admission::Reused);
-    assert_eq!(table.write(4, "k", "u", 100, 8), Admission::New);
-    assert_eq!(table.write(5, "l", "t", 100, 8), Admission::New);
-    assert_eq!(table.write(6, "k", "t", 100, 7), repeated(1));
-}
-
-#[test]
-fn after_its_window_a_token_is_new_again() {
-    let mut table = Table::default();
-    assert_eq!(table.write(1_000, "k", "t", 50, 7), Admission::New);
-    assert_eq!(table.write(1_049, "k", "t", 50, 7), repeated(1_000));
-    assert_eq!(table.write(1_050, "k", "t", 50, 8), Admission::New);
-    assert_eq!(table.write(1_051, "k", "t", 50, 8), repeated(1_050));
-    assert_eq!(table.write(2_000, "other", "t", 50, 8), Admission::New);
+fn idempotency_key_is_bound_to_its_first_write() {
+    let mut table = Fixture::default();
+    assert_eq!(table.write(1, "k", "t", 100, 7), IdempotencyAdmission::New);
+    assert_eq!(table.write(2, "k", "t", 100, 7), duplicate(1));
     assert_eq!(
-        table.rows.len(),
-        1,
-        "what is over is forgotten when another comes"
+        table.write(3, "k", "t", 100, 8),
+        IdempotencyAdmission::Reused
     );
+    assert_eq!(table.write(4, "k", "u", 100, 8), IdempotencyAdmission::New);
+    assert_eq!(table.write(5, "l", "t", 100, 8), IdempotencyAdmission::New);
+    assert_eq!(table.write(6, "k", "t", 100, 7), duplicate(1));
 }
 
 #[test]
-fn a_full_table_forgets_what_is_old_enough_and_else_turns_away() {
-    let mut table = Tokens::default();
-    let mut rows = Batch::default();
-    let mut write = |now_ms: u64, token: usize| {
-        let once = Once {
-            token: token.to_string().into(),
-            window_ms: 10 * LEAST_MS,
-            done: 0,
+fn idempotency_key_can_be_reused_after_its_window() {
+    let mut table = Fixture::default();
+    assert_eq!(
+        table.write(1_000, "k", "t", 50, 7),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(table.write(1_049, "k", "t", 50, 7), duplicate(1_000));
+    assert_eq!(
+        table.write(1_050, "k", "t", 50, 8),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(table.write(1_051, "k", "t", 50, 8), duplicate(1_050));
+    assert_eq!(
+        table.write(2_000, "other", "t", 50, 8),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(table.rows.len(), 1, "a later write evicts expired keys");
+}
+
+#[test]
+fn full_table_evicts_old_keys_or_rejects_the_write() {
+    let mut table = IdempotencyTable::default();
+    let mut rows = WriteBatch::default();
+    let mut write = |now_ms: u64, id: usize| {
+        let idempotency_key = IdempotencyKey {
+            bytes: id.to_string().into(),
+            window_ms: 10 * MIN_RETENTION_MS,
+            done_below: 0,
         };
-        let admission = table.admit(b"k", &once, 0, now_ms, &mut rows);
-        if admission == Admission::New {
-            table.remember(b"k", &once, 0, now_ms, &WriteOutcome::WasAbsent, &mut rows);
+        let admission = table.admit(b"k", &idempotency_key, 0, now_ms, &mut rows);
+        if admission == IdempotencyAdmission::New {
+            table.record(
+                b"k",
+                &idempotency_key,
+                0,
+                now_ms,
+                &WriteOutcome::WasAbsent,
+                &mut rows,
+            );
         }
-        assert!(table.known.len() <= MAX_TOKENS && table.bytes <= MAX_BYTES);
+        assert!(table.records.len() <= MAX_IDEMPOTENCY_KEYS && table.bytes <= MAX_BYTES);
         admission
     };
-    for token in 0..MAX_TOKENS {
-        assert_eq!(write(1_000 + token as u64 / 1_000, token), Admission::New);
+    for id in 0..MAX_IDEMPOTENCY_KEYS {
+        assert_eq!(
+            write(1_000 + id as u64 / 1_000, id),
+            IdempotencyAdmission::New
+        );
     }
-    assert_eq!(write(2_000, MAX_TOKENS), Admission::Full);
-    assert_eq!(write(2_000, 0), Admission::Repeated(WriteOutcome::WasAbsent));
     assert_eq!(
-        write(1_000 + LEAST_MS, MAX_TOKENS),
-        Admission::New,
-        "the oldest went"
+        write(2_000, MAX_IDEMPOTENCY_KEYS),
+        IdempotencyAdmission::Full
     );
-    assert_eq!(write(1_000 + LEAST_MS, MAX_TOKENS + 1), Admission::New);
+    assert_eq!(
+        write(2_000, 0),
+        IdempotencyAdmission::Duplicate(WriteOutcome::WasAbsent)
+    );
+    assert_eq!(
+        write(1_000 + MIN_RETENTION_MS, MAX_IDEMPOTENCY_KEYS),
+        IdempotencyAdmission::New,
+        "the oldest key is evicted"
+    );
+    assert_eq!(
+        write(1_000 + MIN_RETENTION_MS, MAX_IDEMPOTENCY_KEYS + 1),
+        IdempotencyAdmission::New
+    );
 }
 
 #[test]
-fn bytes_are_bounded_too() {
-    let mut table = Tokens::default();
-    let mut rows = Batch::default();
+fn memory_usage_is_bounded() {
+    let mut table = IdempotencyTable::default();
+    let mut rows = WriteBatch::default();
     let key = vec![b'k'; 4_096];
-    let mut turned_away = 0;
-    for token in 0..5_000u32 {
-        let once = Once {
-            token: token.to_string().into(),
-            window_ms: LEAST_MS,
-            done: 0,
+    let mut rejected = 0;
+    for id in 0..5_000u32 {
+        let idempotency_key = IdempotencyKey {
+            bytes: id.to_string().into(),
+            window_ms: MIN_RETENTION_MS,
+            done_below: 0,
         };
-        match table.admit(&key, &once, 0, 1, &mut rows) {
-            Admission::New => table.remember(&key, &once, 0, 1, &WriteOutcome::WasAbsent, &mut rows),
+        match table.admit(&key, &idempotency_key, 0, 1, &mut rows) {
+            IdempotencyAdmission::New => table.record(
+                &key,
+                &idempotency_key,
+                0,
+                1,
+                &WriteOutcome::WasAbsent,
+                &mut rows,
+            ),
             other => {
-                assert_eq!(other, Admission::Full);
-                turned_away += 1;
+                assert_eq!(other, IdempotencyAdmission::Full);
+                rejected += 1;
             }
         }
     }
-    assert!(table.bytes <= MAX_BYTES && turned_away > 0);
+    assert!(table.bytes <= MAX_BYTES && rejected > 0);
 }
 
 #[test]
-fn a_split_and_a_merge_keep_every_token_with_its_key() {
-    let mut table = Table::default();
+fn idempotency_keys_follow_user_keys_in_split_and_merge() {
+    let mut table = Fixture::default();
     for key in ["a", "b", "c", "d"] {
-        assert_eq!(table.write(1, key, "t", 100, 7), Admission::New);
+        assert_eq!(table.write(1, key, "t", 100, 7), IdempotencyAdmission::New);
     }
-    let whole = table.tokens.clone();
-    let mut rows = Batch::default();
-    let right = table.tokens.split_off(b"", b"c", &mut rows);
+    let original = table.keys.clone();
+    let mut rows = WriteBatch::default();
+    let right = table.keys.split_off(b"", b"c", &mut rows);
     assert!(rows.rows().is_empty(), "no row moves");
-    table.tokens.validate(&Span::new("", "c").unwrap()).unwrap();
+    table.keys.validate(&Span::new("", "c").unwrap()).unwrap();
     right.validate(&Span::new("c", "").unwrap()).unwrap();
-    assert_eq!((table.tokens.known.len(), right.known.len()), (2, 2));
-    table.tokens.absorb(right);
-    assert_eq!(table.tokens, whole);
-    table.tokens.validate(&Span::everything()).unwrap();
-    assert_eq!(table.write(2, "d", "t", 100, 7), repeated(1));
+    assert_eq!((table.keys.records.len(), right.records.len()), (2, 2));
+    table.keys.merge(right);
+    assert_eq!(table.keys, original);
+    table.keys.validate(&Span::everything()).unwrap();
+    assert_eq!(table.write(2, "d", "t", 100, 7), duplicate(1));
 }
 
 #[test]
-fn what_a_client_is_done_with_is_forgotten_and_refused_when_it_comes_late() {
-    let mut table = Table::default();
+fn finished_keys_are_evicted_and_late_duplicates_rejected() {
+    let mut table = Fixture::default();
     for number in 1..=10 {
-        assert_eq!(table.number(1, "k", number, 1), Admission::New);
+        assert_eq!(
+            table.write_numbered(1, "k", number, 1),
+            IdempotencyAdmission::New
+        );
     }
-    assert_eq!(table.number(2, "k", 4, 1), repeated(1), "it is not done yet");
-    assert_eq!(table.number(3, "l", 11, 9), Admission::New);
+    assert_eq!(
+        table.write_numbered(2, "k", 4, 1),
+        duplicate(1),
+        "write 4 is not finished yet"
+    );
+    assert_eq!(
+        table.write_numbered(3, "l", 11, 9),
+        IdempotencyAdmission::New
+    );
     assert_eq!(
         table.rows.len(),
         3,
-        "9, 10 and 11 may be sent again, under whatever key"
+        "9, 10 and 11 can still be retried, whatever their user key"
     );
-    assert_eq!(table.number(4, "k", 4, 1), Admission::Reused, "a late copy");
-    assert_eq!(table.number(4, "k", 8, 8), Admission::Reused);
-    assert_eq!(table.number(4, "k", 9, 1), repeated(1));
     assert_eq!(
-        table.number(5, "k", 12, 10),
-        Admission::New,
+        table.write_numbered(4, "k", 4, 1),
+        IdempotencyAdmission::Reused,
+        "late duplicate"
+    );
+    assert_eq!(
+        table.write_numbered(4, "k", 8, 8),
+        IdempotencyAdmission::Reused
+    );
+    assert_eq!(table.write_numbered(4, "k", 9, 1), duplicate(1));
+    assert_eq!(
+        table.write_numbered(5, "k", 12, 10),
+        IdempotencyAdmission::New,
         "numbers finish in any order"
     );
-    // Another client, and a token that is no number, are not concerned.
-    assert_eq!(table.write(6, "k", "other/4", 100, 7), Admission::New);
-    assert_eq!(table.write(6, "k", "client", 100, 7), Admission::New);
-    // Nobody can be done with the write that says so.
-    assert_eq!(table.number(7, "k", 13, 1_000), Admission::New);
-    assert_eq!(table.number(7, "k", 13, 1_000), repeated(7));
-    assert_eq!(table.number(8, "k", 14, 14), Admission::New);
+    // Other clients and unnumbered keys are unaffected.
+    assert_eq!(
+        table.write(6, "k", "other/4", 100, 7),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(
+        table.write(6, "k", "client", 100, 7),
+        IdempotencyAdmission::New
+    );
+    // A write cannot declare itself finished.
+    assert_eq!(
+        table.write_numbered(7, "k", 13, 1_000),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(table.write_numbered(7, "k", 13, 1_000), duplicate(7));
+    assert_eq!(
+        table.write_numbered(8, "k", 14, 14),
+        IdempotencyAdmission::New
+    );
 }
 
 #[test]
-fn a_client_that_writes_without_end_is_not_turned_away() {
-    let mut table = Tokens::default();
-    let mut rows = Batch::default();
-    for number in 1..3 * MAX_TOKENS as u64 {
-        let once = Once {
-            token: format!("client/{number}").into(),
-            window_ms: 10 * LEAST_MS,
-            done: number.saturating_sub(50).max(1),
+fn numbered_keys_never_fill_the_table() {
+    let mut table = IdempotencyTable::default();
+    let mut rows = WriteBatch::default();
+    for number in 1..3 * MAX_IDEMPOTENCY_KEYS as u64 {
+        let idempotency_key = IdempotencyKey {
+            bytes: format!("client/{number}").into(),
+            window_ms: 10 * MIN_RETENTION_MS,
+            done_below: number.saturating_sub(50).max(1),
         };
-        assert_eq!(table.admit(b"k", &once, 0, 1, &mut rows), Admission::New);
-        table.remember(b"k", &once, 0, 1, &WriteOutcome::WasAbsent, &mut rows);
-        rows = Batch::default();
+        assert_eq!(
+            table.admit(b"k", &idempotency_key, 0, 1, &mut rows),
+            IdempotencyAdmission::New
+        );
+        table.record(
+            b"k",
+            &idempotency_key,
+            0,
+            1,
+            &WriteOutcome::WasAbsent,
+            &mut rows,
+        );
+        rows = WriteBatch::default();
     }
-    assert_eq!(table.known.len(), 51);
+    assert_eq!(table.records.len(), 51);
 }
 
 #[test]
-fn both_parts_of_a_split_know_what_clients_are_done_with() {
-    let mut table = Table::default();
+fn both_halves_of_a_split_keep_client_floors() {
+    let mut table = Fixture::default();
     for number in 1..=6 {
-        assert_eq!(table.number(1, "a", number, 1), Admission::New);
+        assert_eq!(
+            table.write_numbered(1, "a", number, 1),
+            IdempotencyAdmission::New
+        );
     }
     assert_eq!(
-        table.number(2, "x", 7, 6),
-        Admission::New,
-        "its row lies right of the cut"
+        table.write_numbered(2, "x", 7, 6),
+        IdempotencyAdmission::New,
+        "this row is right of the split key"
     );
-    let mut rows = Batch::default();
-    let right = table.tokens.split_off(b"", b"m", &mut rows);
+    let mut rows = WriteBatch::default();
+    let right = table.keys.split_off(b"", b"m", &mut rows);
     right.validate(&Span::new("m", "").unwrap()).unwrap();
     table
         .rows
-        .retain(|key, _| keys::token_of_row(key).unwrap().0 < "m");
-    table.keep(&rows);
-    assert_eq!(table.number(3, "a", 3, 1), Admission::Reused, "a late copy");
+        .retain(|key, _| keys::decode_idempotency_key(key).unwrap().0 < "m");
+    table.persist(&rows);
     assert_eq!(
-        table.number(3, "a", 6, 1),
-        repeated(1),
-        "number 6 may still be sent again"
+        table.write_numbered(3, "a", 3, 1),
+        IdempotencyAdmission::Reused,
+        "late duplicate"
     );
-    // Together again they know it once.
-    table.tokens.absorb(right);
-    let x = keys::token(b"x", b"client/7");
-    table
-        .rows
-        .insert(x, encode(&table.tokens.known[&name(b"x", b"client/7")]));
-    assert_eq!(table.number(4, "x", 8, 8), Admission::New);
-    assert_eq!(table.tokens.known.len(), 1);
-    assert_eq!(table.number(5, "b", 5, 1), Admission::Reused);
+    assert_eq!(
+        table.write_numbered(3, "a", 6, 1),
+        duplicate(1),
+        "write 6 can still be retried"
+    );
+    // After the merge, the floor markers are evicted like any other finished key.
+    table.keys.merge(right);
+    let x = keys::idempotency_key(b"x", b"client/7");
+    table.rows.insert(
+        x,
+        encode(&table.keys.records[&scoped_key(b"x", b"client/7")]),
+    );
+    assert_eq!(
+        table.write_numbered(4, "x", 8, 8),
+        IdempotencyAdmission::New
+    );
+    assert_eq!(table.keys.records.len(), 1);
+    assert_eq!(
+        table.write_numbered(5, "b", 5, 1),
+        IdempotencyAdmission::Reused
+    );
 }
 
-/// With many clients, a split at a key of 4 KiB took a hundred megabytes.
+/// With many clients, one copy of a 4 KiB split key per floor marker would take about 100 MB.
 #[test]
-fn the_key_at_which_a_part_begins_is_in_memory_once() {
-    let mut table = Table::default();
+fn floor_markers_share_one_copy_of_the_start_key() {
+    let mut table = Fixture::default();
     for client in ["a", "b", "c"] {
-        let once = Once {
-            token: format!("{client}/2").into(),
+        let idempotency_key = IdempotencyKey {
+            bytes: format!("{client}/2").into(),
             window_ms: 100,
-            done: 1,
+            done_below: 1,
         };
-        assert_eq!(table.write_once(1, "k", &once, 7), Admission::New);
+        assert_eq!(
+            table.write_with_key(1, "k", &idempotency_key, 7),
+            IdempotencyAdmission::New
+        );
     }
-    let mut rows = Batch::default();
-    let right = table.tokens.split_off(b"", b"m", &mut rows);
+    let mut rows = WriteBatch::default();
+    let right = table.keys.split_off(b"", b"m", &mut rows);
     let written = rows.rows().iter();
     let written = written.map(|row| {
         (
@@ -267,59 +389,61 @@ fn the_key_at_which_a_part_begins_is_in_memory_once() {
             row.value.clone().unwrap(),
         )
     });
-    let read_back = Tokens::rebuild(written).unwrap();
-    assert_eq!(read_back, right);
-    for part in [right, read_back] {
-        let copies: BTreeSet<_> = part.known.keys().map(|name| name.key.as_ptr()).collect();
-        assert_eq!((part.known.len(), copies.len()), (3, 1));
+    let rebuilt = IdempotencyTable::rebuild(written).unwrap();
+    assert_eq!(rebuilt, right);
+    for part in [right, rebuilt] {
+        let copies: BTreeSet<_> = part.records.keys().map(|name| name.key.as_ptr()).collect();
+        assert_eq!((part.records.len(), copies.len()), (3, 1));
     }
 }
 
 #[test]
-fn of_a_transaction_is_remembered_what_the_row_holds() {
-    let mut table = Table::default();
-    let once = Once {
-        token: "t".into(),
+fn cached_txn_outcome_matches_its_row() {
+    let mut table = Fixture::default();
+    let idempotency_key = IdempotencyKey {
+        bytes: "t".into(),
         window_ms: 100,
-        done: 0,
+        done_below: 0,
     };
-    let outcome = WriteOutcome::Committed(Box::new(Committed {
-        held: true,
+    let outcome = WriteOutcome::Committed(Box::new(CommittedTxn {
+        conditions_met: true,
         revision: Revision(5),
         reads: vec![None],
     }));
-    let mut rows = Batch::default();
-    table.tokens.remember(b"k", &once, 7, 1, &outcome, &mut rows);
-    table.keep(&rows);
+    let mut rows = WriteBatch::default();
+    table
+        .keys
+        .record(b"k", &idempotency_key, 7, 1, &outcome, &mut rows);
+    table.persist(&rows);
 }
 
 #[test]
-fn damage_is_told() {
-    let mut table = Table::default();
+fn corrupt_rows_are_rejected() {
+    let mut table = Fixture::default();
     table.write(1, "k", "t", 100, 7);
     let (key, row) = table.rows.pop_first().unwrap();
-    for cut in 0..row.len() {
+    for len in 0..row.len() {
         assert!(
-            Tokens::rebuild([(key.clone(), row.slice(..cut))]).is_err(),
-            "{cut}"
+            IdempotencyTable::rebuild([(key.clone(), row.slice(..len))]).is_err(),
+            "{len}"
         );
     }
-    assert!(Tokens::rebuild([(key.slice(1..), row.clone())]).is_err());
+    assert!(IdempotencyTable::rebuild([(key.slice(1..), row.clone())]).is_err());
     let other_version = [&[3], &row[1..]].concat();
-    assert!(Tokens::rebuild([(key, other_version.into())]).is_err());
+    assert!(IdempotencyTable::rebuild([(key, other_version.into())]).is_err());
 }
 
 proptest! {
-    /// What a restart reads equals what was in memory, at every step.
+    /// After every step, the table rebuilt from its rows equals the one in memory.
     #[test]
     fn memory_and_rows_agree(steps in prop::collection::vec((0u64..40, 0u8..4, 0u8..4, 1u64..60, 0u128..2, 0u64..9), 0..60)) {
-        let mut table = Table::default();
+        let mut table = Fixture::default();
         let (mut now_ms, mut number) = (0, 0);
-        for (wait, key, token, window_ms, fingerprint, open) in steps {
+        for (wait, key, id, window_ms, fingerprint, in_flight) in steps {
             now_ms += wait;
-            table.write(now_ms, &key.to_string(), &token.to_string(), window_ms, fingerprint);
+            table.write(now_ms, &key.to_string(), &id.to_string(), window_ms, fingerprint);
             number += 1;
-            table.number(now_ms, &key.to_string(), number, (number + 1).saturating_sub(open));
+            table.write_numbered(now_ms, &key.to_string(), number, (number + 1).saturating_sub(in_flight));
         }
     }
 }

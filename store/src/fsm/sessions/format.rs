@@ -1,27 +1,27 @@
-//! Outcomes and floors on disk (`docs/internals/disk-format.md`).
+//! On-disk format of outcome rows and session metadata (`docs/internals/disk-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::proto::kv::{Committed, WriteOutcome};
+use holdfast_common::proto::kv::{CommittedTxn, WriteOutcome};
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::revision::Revision;
 
-use super::{Floor, MAX_SESSIONS};
+use super::{MAX_SESSIONS, SessionMeta};
 use crate::storage::codec::Reader;
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 
 const ROW_VERSION: u8 = 1;
 const OUTCOME_BYTES: usize = 25;
-const FLOOR_BYTES: usize = 32;
+const SESSION_META_BYTES: usize = 32;
 
-/// Encodes the outcomes of an entry; `most` is how many there may be.
+/// Encodes an entry's outcome row. `max_count` is an upper bound on the number of outcomes.
 pub(super) fn encode_row(
-    most: usize,
+    max_count: usize,
     outcomes: impl Iterator<Item = (SessionId, u64, WriteOutcome)>,
 ) -> Bytes {
-    let mut row = BytesMut::with_capacity(1 + OUTCOME_BYTES * most);
+    let mut row = BytesMut::with_capacity(1 + OUTCOME_BYTES * max_count);
     row.put_u8(ROW_VERSION);
     for (session, sequence, outcome) in outcomes {
-        let (kind, revision) = outcome_code(&outcome);
+        let (kind, revision) = encode_outcome(&outcome);
         row.put_u64_le(session.0);
         row.put_u64_le(sequence);
         row.put_u8(kind);
@@ -30,13 +30,13 @@ pub(super) fn encode_row(
     row.freeze()
 }
 
-/// Decodes the outcomes of an entry.
-pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome)>, Damage> {
+/// Decodes an entry's outcome row.
+pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome)>, Corruption> {
     let mut outcomes = Vec::with_capacity(row.len() / OUTCOME_BYTES);
     let mut reader = Reader::new(row, "outcome row");
     let version = reader.u8()?;
     if version != ROW_VERSION {
-        return Err(reader.damage(format!("version {version}")));
+        return Err(reader.corruption(format!("unsupported version {version}")));
     }
     while !reader.is_empty() {
         let (session, sequence, kind, revision) = (
@@ -46,34 +46,42 @@ pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome
             Revision(reader.u64()?),
         );
         if sequence == u64::MAX {
-            // None was ever admitted, since no floor could pass it.
-            return Err(reader.damage("a write without a number"));
+            // This sequence number is never admitted, since no floor could exceed it.
+            return Err(reader.corruption("invalid sequence number u64::MAX"));
         }
-        let outcome = outcome_of(kind, revision).ok_or_else(|| reader.damage(format!("outcome {kind}")))?;
+        let outcome = decode_outcome(kind, revision)
+            .ok_or_else(|| reader.corruption(format!("unknown outcome kind {kind}")))?;
         outcomes.push((session, sequence, outcome));
     }
     Ok(outcomes)
 }
 
-/// How an outcome is written down. Of a transaction the branch and the revision are kept, not what it read.
-pub(crate) fn outcome_code(outcome: &WriteOutcome) -> (u8, Revision) {
+/// Encodes an outcome as a kind and a revision. For a transaction, this keeps the branch taken and
+/// the revision, but not the reads.
+pub(crate) fn encode_outcome(outcome: &WriteOutcome) -> (u8, Revision) {
     match outcome {
         WriteOutcome::Created(revision) => (1, *revision),
         WriteOutcome::Replaced(revision) => (2, *revision),
         WriteOutcome::Deleted(revision) => (3, *revision),
-        // The last two are never remembered: whoever asks for them has no name.
-        WriteOutcome::WasAbsent | WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => (4, Revision::ZERO),
+        // `Locked` and `Decided` are never cached: those requests have no session or idempotency
+        // key.
+        WriteOutcome::WasAbsent | WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => {
+            (4, Revision::ZERO)
+        }
         WriteOutcome::ConditionFailed(None) => (5, Revision::ZERO),
         WriteOutcome::ConditionFailed(Some(revision)) => (6, *revision),
-        WriteOutcome::Committed(committed) => (if committed.held { 7 } else { 8 }, committed.revision),
+        WriteOutcome::Committed(committed) => (
+            if committed.conditions_met { 7 } else { 8 },
+            committed.revision,
+        ),
     }
 }
 
-/// The outcome that was written down so, if it is one.
-pub(crate) fn outcome_of(kind: u8, revision: Revision) -> Option<WriteOutcome> {
-    let committed = |held| {
-        WriteOutcome::Committed(Box::new(Committed {
-            held,
+/// The inverse of [`encode_outcome`]. Returns `None` for an unknown kind.
+pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcome> {
+    let committed = |conditions_met| {
+        WriteOutcome::Committed(Box::new(CommittedTxn {
+            conditions_met,
             revision,
             reads: Vec::new(),
         }))
@@ -91,52 +99,57 @@ pub(crate) fn outcome_of(kind: u8, revision: Revision) -> Option<WriteOutcome> {
     })
 }
 
-/// Bytes that so many sessions take in a range's row.
-pub(crate) fn floors_len(count: usize) -> usize {
-    2 + FLOOR_BYTES * count
+/// Returns the encoded size of `count` sessions in the range row.
+pub(crate) fn session_metas_len(count: usize) -> usize {
+    2 + SESSION_META_BYTES * count
 }
 
-/// Appends the sessions to a range's row.
-pub(crate) fn put_floors(buffer: &mut BytesMut, floors: impl ExactSizeIterator<Item = Floor>) {
-    debug_assert!(floors.len() <= MAX_SESSIONS);
-    buffer.put_u16_le(floors.len() as u16);
-    for Floor {
+/// Appends the session metadata to a range row.
+pub(crate) fn put_session_metas(
+    buffer: &mut BytesMut,
+    metas: impl ExactSizeIterator<Item = SessionMeta>,
+) {
+    debug_assert!(metas.len() <= MAX_SESSIONS);
+    buffer.put_u16_le(metas.len() as u16);
+    for SessionMeta {
         session,
         floor,
-        since,
-        used_ms,
-    } in floors
+        first_index,
+        last_used_ms,
+    } in metas
     {
         buffer.put_u64_le(session.0);
         buffer.put_u64_le(floor);
-        buffer.put_u64_le(since);
-        buffer.put_u64_le(used_ms);
+        buffer.put_u64_le(first_index);
+        buffer.put_u64_le(last_used_ms);
     }
 }
 
-/// Reads the sessions of a range's row.
-pub(crate) fn read_floors(reader: &mut Reader) -> Result<Vec<Floor>, Damage> {
+/// Reads the session metadata from a range row.
+pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>, Corruption> {
     let count = reader.u16()? as usize;
     if count > MAX_SESSIONS {
-        return Err(reader.damage(format!("{count} sessions, at most {MAX_SESSIONS} are kept")));
+        return Err(reader.corruption(format!(
+            "too many sessions: {count}, the limit is {MAX_SESSIONS}"
+        )));
     }
-    let mut floors = Vec::with_capacity(reader.capacity(count, FLOOR_BYTES));
+    let mut metas = Vec::with_capacity(reader.capacity(count, SESSION_META_BYTES));
     for _ in 0..count {
-        let (session, floor, since, used_ms) = (
+        let (session, floor, first_index, last_used_ms) = (
             SessionId(reader.u64()?),
             reader.u64()?,
             reader.u64()?,
             reader.u64()?,
         );
         if !session.is_some() {
-            return Err(reader.damage("a session without a number"));
+            return Err(reader.corruption("invalid session id 0"));
         }
-        floors.push(Floor {
+        metas.push(SessionMeta {
             session,
             floor,
-            since,
-            used_ms,
+            first_index,
+            last_used_ms,
         });
     }
-    Ok(floors)
+    Ok(metas)
 }

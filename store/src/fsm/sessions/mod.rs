@@ -1,17 +1,25 @@
-//! At most once: the outcomes of recent writes, remembered in the replicated state.
+//! Session table: at-most-once writes, by caching their outcomes in the replicated state (RIFL, Lee
+//! et al., SOSP 2015; Raft thesis, section 6.3).
 //!
-//! A write is named by its session and sequence number. Its first application is remembered; a second one gets the same
-//! outcome and changes nothing. The session says below which number all its writes are finished, and their outcomes are
-//! forgotten; a late copy of one is refused ([`Admission::Retired`]), never applied (RIFL, Lee et al., SOSP 2015).
+//! A write is identified by its session and sequence number. The outcome of its first application
+//! is cached; a duplicate gets the same outcome and changes nothing. Each write also carries the
+//! session's *floor*, the sequence number below which all its writes are finished. Outcomes below
+//! the floor are evicted, and a late duplicate of such a write is rejected
+//! ([`SessionAdmission::Retired`]), never applied.
 //!
-//! Outcomes are kept on disk as one row for each entry, deleted once all of them are forgotten; floors are kept in the
-//! range's row. Every decision here derives from entries alone, so that all replicas remember the same; what is rebuilt
-//! from disk equals what was in memory.
+//! On disk, each log entry has one outcome row, which is deleted once all its outcomes are evicted.
+//! Floors are stored in the range row. Every decision depends only on log entries, so all replicas
+//! hold the same table, and the table rebuilt from disk equals the one in memory.
 //!
-//! Bounds: [`MAX_OUTCOMES`] outcomes, beyond which the oldest entry's are forgotten and their sessions' floors raised;
-//! [`MAX_SESSIONS`] sessions, beyond which those idle for [`SESSION_IDLE_MS`], else the one idle longest, are forgotten
-//! whole. The latter opens a door for a copy of a write that outlives its session by so much; a router's deadlines end
-//! it an hour earlier. To transactions over several ranges it stays closed ([`crate::fsm::transactions::Mark`]).
+//! # Limits
+//!
+//! Beyond [`MAX_OUTCOMES`] outcomes, those of the oldest entry are evicted and their sessions'
+//! floors are raised. Beyond [`MAX_SESSIONS`] sessions, all sessions idle for [`SESSION_IDLE_MS`]
+//! are evicted or, if there are none, the least recently used one.
+//!
+//! A duplicate that arrives after its session was evicted would be applied again. Router deadlines
+//! end a write about an hour before its session counts as idle. Cross-range commits are protected
+//! even after an eviction ([`crate::fsm::transactions::Mark`]).
 
 mod format;
 mod outcome_index;
@@ -19,223 +27,237 @@ mod outcome_index;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub(crate) use format::{
+    decode_outcome, encode_outcome, put_session_metas, read_session_metas, session_metas_len,
+};
 use format::{decode_row, encode_row};
-pub(crate) use format::{floors_len, outcome_code, outcome_of, put_floors, read_floors};
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::types::ids::SessionId;
-use outcome_index::Entries;
+use outcome_index::OutcomeIndex;
 
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 
-/// Most outcomes remembered for a range.
+/// Maximum number of cached outcomes per range.
 pub const MAX_OUTCOMES: usize = 16_384;
-/// Most sessions remembered for a range.
+/// Maximum number of sessions per range.
 pub const MAX_SESSIONS: usize = 256;
-/// A session that wrote nothing for so long, by the range's revisions, makes room for others; milliseconds.
+/// Time without writes after which a session is evicted from a full table, in milliseconds of the
+/// range's revision clock.
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 
-/// See the module.
+/// A range's sessions and their cached write outcomes.
 #[derive(Clone, Debug, Default)]
-pub struct Sessions {
+pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
-    entries: Entries,
+    entries: OutcomeIndex,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct Session {
     floor: u64,
-    /// The entry that made this session known. Outcomes of earlier entries belong to a session of the same name that was
-    /// forgotten.
-    since: u64,
-    /// When it last wrote, milliseconds, by the range's revisions.
-    used_ms: u64,
-    /// By sequence number.
-    outcomes: BTreeMap<u64, Remembered>,
+    /// Log index of the entry that created the session. Outcomes in earlier entries belong to an
+    /// evicted session with the same ID.
+    first_index: u64,
+    /// Time of the last write, in milliseconds of the range's revision clock.
+    last_used_ms: u64,
+    /// Cached outcomes by sequence number.
+    outcomes: BTreeMap<u64, CachedOutcome>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Remembered {
+struct CachedOutcome {
     index: u64,
     outcome: WriteOutcome,
 }
 
-/// What may be done with a write.
+/// The result of checking a write against the session table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// It is new: apply it and remember the outcome.
+pub enum SessionAdmission {
+    /// The write is new: apply it and record its outcome.
     New,
-    /// It was applied, with this outcome.
-    Repeated(WriteOutcome),
-    /// Its session declared it finished.
+    /// The write was already applied, with this outcome.
+    Duplicate(WriteOutcome),
+    /// The write is below its session's floor and must not be applied.
     Retired,
 }
 
-/// A session as the range's row holds it.
+/// The part of a session that is stored in the range row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Floor {
-    /// The session.
+pub struct SessionMeta {
+    /// The session ID.
     pub session: SessionId,
-    /// Every write below is finished.
+    /// All writes with a lower sequence number are finished.
     pub floor: u64,
-    /// The entry that made the session known.
-    pub since: u64,
-    /// When it last wrote, milliseconds.
-    pub used_ms: u64,
+    /// Log index of the entry that created the session.
+    pub first_index: u64,
+    /// Time of the last write, in milliseconds.
+    pub last_used_ms: u64,
 }
 
-impl PartialEq for Sessions {
-    /// The rest is derived from the sessions.
+impl PartialEq for SessionTable {
+    /// Compares only the sessions; the index is derived from them.
     fn eq(&self, other: &Self) -> bool {
         self.sessions == other.sessions
     }
 }
 
-impl Sessions {
-    /// Whether a write of this session makes the range forget others whole: there is no room for one more.
-    pub fn are_full_for(&self, session: SessionId) -> bool {
-        session.is_some() && self.sessions.len() >= MAX_SESSIONS && !self.sessions.contains_key(&session)
+impl SessionTable {
+    /// Returns true if admitting a write of `session` would evict other sessions.
+    pub fn is_full_for(&self, session: SessionId) -> bool {
+        session.is_some()
+            && self.sessions.len() >= MAX_SESSIONS
+            && !self.sessions.contains_key(&session)
     }
 
-    /// Decides about a write of the entry at `index`. `forgotten` receives the entries that have no live outcome left.
+    /// Checks whether a write in the entry at `index` is a duplicate, and advances its session's
+    /// floor. Appends the indexes of entries with no live outcomes left to `released`.
     ///
-    /// A session cannot declare the very write that carries the declaration finished.
+    /// A write cannot declare itself finished.
     pub fn admit(
         &mut self,
-        write: WriteName,
+        write: WriteId,
         index: u64,
         now_ms: u64,
-        forgotten: &mut Vec<u64>,
-    ) -> Admission {
+        released: &mut Vec<u64>,
+    ) -> SessionAdmission {
         if !write.session.is_some() {
-            return Admission::New;
+            return SessionAdmission::New;
         }
         if write.sequence == u64::MAX {
-            return Admission::Retired; // No floor could ever pass it.
+            return SessionAdmission::Retired; // No floor could ever exceed it.
         }
-        if self.are_full_for(write.session) {
-            self.make_room_for_session(now_ms, forgotten);
+        if self.is_full_for(write.session) {
+            self.evict_for_new_session(now_ms, released);
         }
         let session = self
             .sessions
             .entry(write.session)
             .or_insert_with(|| Session::new(index, now_ms));
-        session.used_ms = session.used_ms.max(now_ms);
+        session.last_used_ms = session.last_used_ms.max(now_ms);
         let floor = write.finished_below.min(write.sequence);
-        session.finish_below(floor, &mut self.entries, forgotten);
+        session.advance_floor(floor, &mut self.entries, released);
         match session.outcomes.get(&write.sequence) {
-            Some(remembered) => Admission::Repeated(remembered.outcome.clone()),
-            None if write.sequence < session.floor => Admission::Retired,
-            None => Admission::New,
+            Some(cached) => SessionAdmission::Duplicate(cached.outcome.clone()),
+            None if write.sequence < session.floor => SessionAdmission::Retired,
+            None => SessionAdmission::New,
         }
     }
 
-    /// Remembers the outcome of a write that [`Self::admit`] found new; of a transaction not what it read.
-    pub fn remember(
+    /// Caches the outcome of a write that [`Self::admit`] reported as new. A transaction's outcome
+    /// must not include its reads.
+    pub fn record(
         &mut self,
-        write: WriteName,
+        write: WriteId,
         index: u64,
         outcome: WriteOutcome,
-        forgotten: &mut Vec<u64>,
+        released: &mut Vec<u64>,
     ) {
         let Some(session) = self.sessions.get_mut(&write.session) else {
             return;
         };
         session
             .outcomes
-            .insert(write.sequence, Remembered { index, outcome });
+            .insert(write.sequence, CachedOutcome { index, outcome });
         self.entries.add(index, write.session, write.sequence);
-        while self.entries.live() > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
+        while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
     }
 
-    /// The row of the entry at `index`, if it has live outcomes.
+    /// Encodes the outcome row of the entry at `index`, if it has live outcomes.
     pub fn row(&self, index: u64) -> Option<Bytes> {
         let writes = self.entries.writes(index)?;
         let outcomes = writes.iter().filter_map(|(id, sequence)| {
-            let remembered = self.sessions.get(id)?.outcomes.get(sequence)?;
-            (remembered.index == index).then(|| (*id, *sequence, remembered.outcome.clone()))
+            let cached = self.sessions.get(id)?.outcomes.get(sequence)?;
+            (cached.index == index).then(|| (*id, *sequence, cached.outcome.clone()))
         });
         Some(encode_row(writes.len(), outcomes))
     }
 
-    /// Every live outcome in one row: how a range born of a split takes them over.
-    pub fn whole_row(&self) -> Option<Bytes> {
+    /// Encodes all live outcomes in one row, for the child of a split to inherit.
+    pub fn combined_row(&self) -> Option<Bytes> {
         let all = self.sessions.iter().flat_map(|(id, session)| {
             let outcomes = session.outcomes.iter();
-            outcomes.map(move |(sequence, remembered)| (*id, *sequence, remembered.outcome.clone()))
+            outcomes.map(move |(sequence, cached)| (*id, *sequence, cached.outcome.clone()))
         });
         let live = self.entries.live();
         (live > 0).then(|| encode_row(live, all))
     }
 
-    /// The same sessions and outcomes, as if the entry at `index` had made them all.
-    pub fn reborn(&self, index: u64) -> Self {
-        let (mut sessions, mut entries) = (self.sessions.clone(), Entries::default());
+    /// Returns a copy of the table with all outcomes attributed to the entry at `index`.
+    pub fn clone_for_split(&self, index: u64) -> Self {
+        let (mut sessions, mut entries) = (self.sessions.clone(), OutcomeIndex::default());
         for (&id, session) in &mut sessions {
-            session.since = session.since.min(index);
-            for (&sequence, remembered) in &mut session.outcomes {
-                remembered.index = index;
+            session.first_index = session.first_index.min(index);
+            for (&sequence, cached) in &mut session.outcomes {
+                cached.index = index;
                 entries.add(index, id, sequence);
             }
         }
         Self { sessions, entries }
     }
 
-    /// The entries that have live outcomes: each has a row.
-    pub fn entries(&self) -> impl Iterator<Item = u64> + '_ {
+    /// Returns the indexes of the entries with live outcomes. Each has an outcome row.
+    pub fn live_entries(&self) -> impl Iterator<Item = u64> + '_ {
         self.entries.iter().map(|(index, _)| index)
     }
 
-    /// Takes over what another range remembers, as if the entry at `index` had made it all. What both remember of a write is one outcome,
-    /// inherited from a common parent. `forgotten` receives the entries that have no live outcome left. True if sessions had to be
-    /// forgotten whole.
-    pub fn absorb(&mut self, other: &Self, index: u64, forgotten: &mut Vec<u64>) -> bool {
-        for (&id, theirs) in &other.sessions {
-            let ours = self.sessions.entry(id).or_insert_with(|| Session::new(index, 0));
-            ours.used_ms = ours.used_ms.max(theirs.used_ms);
-            ours.finish_below(theirs.floor, &mut self.entries, forgotten);
-            for (&sequence, remembered) in &theirs.outcomes {
-                if sequence < ours.floor || ours.outcomes.contains_key(&sequence) {
+    /// Merges in another range's table, attributing its outcomes to the entry at `index`. A write
+    /// in both tables was inherited from a common parent and is kept once.
+    ///
+    /// Appends the indexes of entries with no live outcomes left to `released`. Returns true if any
+    /// session was evicted.
+    pub fn merge(&mut self, other: &Self, index: u64, released: &mut Vec<u64>) -> bool {
+        for (&id, source) in &other.sessions {
+            let target = self
+                .sessions
+                .entry(id)
+                .or_insert_with(|| Session::new(index, 0));
+            target.last_used_ms = target.last_used_ms.max(source.last_used_ms);
+            target.advance_floor(source.floor, &mut self.entries, released);
+            for (&sequence, cached) in &source.outcomes {
+                if sequence < target.floor || target.outcomes.contains_key(&sequence) {
                     continue;
                 }
-                let outcome = remembered.outcome.clone();
-                ours.outcomes.insert(sequence, Remembered { index, outcome });
+                let outcome = cached.outcome.clone();
+                target
+                    .outcomes
+                    .insert(sequence, CachedOutcome { index, outcome });
                 self.entries.add(index, id, sequence);
             }
         }
-        let are_too_many = self.sessions.len() > MAX_SESSIONS;
-        while self.sessions.len() > MAX_SESSIONS && self.forget_idlest(forgotten) {}
-        while self.entries.live() > MAX_OUTCOMES && self.forget_oldest(index, forgotten) {}
-        are_too_many
+        let over_limit = self.sessions.len() > MAX_SESSIONS;
+        while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(released) {}
+        while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
+        over_limit
     }
 
-    /// The sessions for the range's row, ordered by id.
-    pub fn floors(&self) -> impl ExactSizeIterator<Item = Floor> + '_ {
-        self.sessions.iter().map(|(id, session)| Floor {
+    /// Returns the session metadata for the range row, ordered by session ID.
+    pub fn metas(&self) -> impl ExactSizeIterator<Item = SessionMeta> + '_ {
+        self.sessions.iter().map(|(id, session)| SessionMeta {
             session: *id,
             floor: session.floor,
-            since: session.since,
-            used_ms: session.used_ms,
+            first_index: session.first_index,
+            last_used_ms: session.last_used_ms,
         })
     }
 
-    /// Rebuilds the state from the floors and from the outcome rows, each with its index.
+    /// Rebuilds the table from the session metadata and the outcome rows, each with its log index.
     pub fn rebuild(
-        floors: impl IntoIterator<Item = Floor>,
+        metas: impl IntoIterator<Item = SessionMeta>,
         rows: impl IntoIterator<Item = (u64, Bytes)>,
-    ) -> Result<Self, Damage> {
+    ) -> Result<Self, Corruption> {
         let mut sessions = Self::default();
-        for Floor {
+        for SessionMeta {
             session,
             floor,
-            since,
-            used_ms,
-        } in floors
+            first_index,
+            last_used_ms,
+        } in metas
         {
-            let known = Session {
+            let restored = Session {
                 floor,
-                ..Session::new(since, used_ms)
+                ..Session::new(first_index, last_used_ms)
             };
-            sessions.sessions.insert(session, known);
+            sessions.sessions.insert(session, restored);
         }
         for (index, row) in rows {
             sessions.load_row(index, row)?;
@@ -243,115 +265,119 @@ impl Sessions {
         Ok(sessions)
     }
 
-    fn load_row(&mut self, index: u64, row: Bytes) -> Result<(), Damage> {
+    fn load_row(&mut self, index: u64, row: Bytes) -> Result<(), Corruption> {
         for (id, sequence, outcome) in decode_row(row)? {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            if sequence < session.floor || index < session.since {
+            if sequence < session.floor || index < session.first_index {
                 continue;
             }
-            let remembered = Remembered { index, outcome };
+            let cached = CachedOutcome { index, outcome };
             match session.outcomes.get(&sequence) {
                 None => {}
-                // An entry of very many sessions forgot this one, and then had the same write of it again: its row names that twice.
-                Some(known) if *known == remembered => continue,
+                // An entry with very many sessions can evict this one and then apply the same write
+                // again. Its row then lists the write twice.
+                Some(existing) if *existing == cached => continue,
                 Some(_) => {
-                    let why = format!("session {id} has two outcomes of its write {sequence}");
-                    return Err(Damage::new("outcome row", why));
+                    let reason = format!("session {id} has two outcomes for write {sequence}");
+                    return Err(Corruption::new("outcome row", reason));
                 }
             }
-            session.outcomes.insert(sequence, remembered);
+            session.outcomes.insert(sequence, cached);
             self.entries.add(index, id, sequence);
         }
         Ok(())
     }
 
-    /// Forgets the oldest entry's outcomes, unless it is the present one. Its sessions can't repeat those writes any more.
-    fn forget_oldest(&mut self, present: u64, forgotten: &mut Vec<u64>) -> bool {
+    /// Evicts the outcomes of the oldest entry by raising their sessions' floors, so those writes
+    /// can no longer be retried. Returns false if the current entry is the oldest, or if there is
+    /// none.
+    fn evict_oldest_entry(&mut self, current_index: u64, released: &mut Vec<u64>) -> bool {
         let Some((oldest, writes)) = self.entries.oldest() else {
             return false;
         };
-        if oldest == present {
+        if oldest == current_index {
             return false;
         }
         for (id, sequence) in writes.clone() {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
-            let remembered = session.outcomes.get(&sequence);
-            if remembered.is_some_and(|remembered| remembered.index == oldest) {
-                session.finish_below(sequence + 1, &mut self.entries, forgotten);
+            let cached = session.outcomes.get(&sequence);
+            if cached.is_some_and(|cached| cached.index == oldest) {
+                session.advance_floor(sequence + 1, &mut self.entries, released);
             }
         }
         true
     }
 
-    /// There are too many sessions for one more.
-    fn make_room_for_session(&mut self, now_ms: u64, forgotten: &mut Vec<u64>) {
+    /// Evicts all idle sessions or, if there are none, the least recently used one.
+    fn evict_for_new_session(&mut self, now_ms: u64, released: &mut Vec<u64>) {
         let idle = self
             .sessions
             .iter()
-            .filter(|(_, session)| session.used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
-        let leaving: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
-        if leaving.is_empty() {
-            self.forget_idlest(forgotten);
+            .filter(|(_, session)| session.last_used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
+        let expired: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
+        if expired.is_empty() {
+            self.evict_lru_session(released);
         }
-        for id in leaving {
-            self.forget_session(id, forgotten);
+        for id in expired {
+            self.evict_session(id, released);
         }
     }
 
-    /// Forgets the session that has been idle longest.
-    fn forget_idlest(&mut self, forgotten: &mut Vec<u64>) -> bool {
+    /// Evicts the least recently used session. Returns false if the table is empty.
+    fn evict_lru_session(&mut self, released: &mut Vec<u64>) -> bool {
         let sessions = self.sessions.iter();
-        let Some((&id, _)) = sessions.min_by_key(|(id, session)| (session.used_ms, **id)) else {
+        let Some((&id, _)) = sessions.min_by_key(|(id, session)| (session.last_used_ms, **id))
+        else {
             return false;
         };
-        self.forget_session(id, forgotten);
+        self.evict_session(id, released);
         true
     }
 
-    fn forget_session(&mut self, id: SessionId, forgotten: &mut Vec<u64>) {
+    fn evict_session(&mut self, id: SessionId, released: &mut Vec<u64>) {
         if let Some(mut session) = self.sessions.remove(&id) {
-            session.finish_below(u64::MAX, &mut self.entries, forgotten);
+            session.advance_floor(u64::MAX, &mut self.entries, released);
         }
     }
 
-    /// What holds of every table.
+    /// Checks the table's invariants.
     pub fn validate(&self) -> Result<(), String> {
         let mut live: BTreeMap<u64, usize> = BTreeMap::new();
         for (id, session) in &self.sessions {
-            for (&sequence, remembered) in &session.outcomes {
-                if sequence < session.floor || remembered.index < session.since {
+            for (&sequence, cached) in &session.outcomes {
+                if sequence < session.floor || cached.index < session.first_index {
                     return Err(format!(
-                        "session {id}: outcome {sequence} should have been forgotten"
+                        "session {id}: outcome {sequence} should have been evicted"
                     ));
                 }
-                *live.entry(remembered.index).or_default() += 1;
+                *live.entry(cached.index).or_default() += 1;
             }
         }
         let counted: BTreeMap<u64, usize> = self.entries.iter().collect();
         if live != counted || live.values().sum::<usize>() != self.entries.live() {
-            return Err("outcomes are miscounted".into());
+            return Err("outcome counts do not match the sessions".into());
         }
         Ok(())
     }
 }
 
 impl Session {
-    /// One that the entry at `since` makes known.
-    fn new(since: u64, used_ms: u64) -> Self {
+    /// Creates a session first seen in the entry at `first_index`.
+    fn new(first_index: u64, last_used_ms: u64) -> Self {
         Self {
             floor: 0,
-            since,
-            used_ms,
+            first_index,
+            last_used_ms,
             outcomes: BTreeMap::new(),
         }
     }
 
-    /// All writes below `floor` are finished: their outcomes are forgotten.
-    fn finish_below(&mut self, floor: u64, entries: &mut Entries, forgotten: &mut Vec<u64>) {
+    /// Raises the floor to `floor` and evicts the outcomes below it.
+    fn advance_floor(&mut self, floor: u64, entries: &mut OutcomeIndex, released: &mut Vec<u64>) {
         if floor <= self.floor {
             return;
         }
@@ -359,19 +385,19 @@ impl Session {
         while let Some(first) = self.outcomes.first_entry()
             && *first.key() < floor
         {
-            entries.release(first.remove().index, forgotten);
+            entries.release(first.remove().index, released);
         }
     }
 }
 
-/// The name of a write, and what its session says with it.
+/// A write's identity, and the floor that its session sent with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriteName {
-    /// The session; none for a write that is not remembered.
+pub struct WriteId {
+    /// The session, or [`SessionId::NONE`] if the write is not deduplicated.
     pub session: SessionId,
-    /// Its number.
+    /// The sequence number in the session.
     pub sequence: u64,
-    /// Every write of the session below is finished.
+    /// All of the session's writes with a lower sequence number are finished.
     pub finished_below: u64,
 }
 

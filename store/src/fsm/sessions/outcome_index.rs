@@ -1,50 +1,54 @@
-//! Which entries have live outcomes: each has a row on disk, which goes with the last of them.
+//! Index of live outcomes by log entry. Each such entry has an outcome row on disk, which is
+//! deleted with its last outcome.
 
 use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::SessionId;
 use smallvec::SmallVec;
 
-/// The names of an entry's writes, in the order of its row; may name some whose outcomes are forgotten.
-pub(super) type Writes = SmallVec<[(SessionId, u64); 2]>;
+/// The session and sequence number of an entry's writes, in row order. May include writes whose
+/// outcomes were evicted.
+pub(super) type WriteIds = SmallVec<[(SessionId, u64); 2]>;
 
-/// How many outcomes are live, by the entries that made them.
+/// Counts live outcomes by the log entry that produced them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entries {
+pub(super) struct OutcomeIndex {
     /// Every entry in the map has at least one live outcome.
-    by_index: BTreeMap<u64, Entry>,
+    by_index: BTreeMap<u64, EntryOutcomes>,
     live: usize,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Entry {
+struct EntryOutcomes {
     live: usize,
-    writes: Writes,
+    writes: WriteIds,
 }
 
-impl Entries {
-    /// Live outcomes of all entries together.
+impl OutcomeIndex {
+    /// Returns the total number of live outcomes.
     pub(super) fn live(&self) -> usize {
         self.live
     }
 
-    /// The entries with live outcomes by index, and how many each has.
+    /// Returns each entry's log index and number of live outcomes, in log order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, usize)> {
-        self.by_index.iter().map(|(index, entry)| (*index, entry.live))
+        self.by_index
+            .iter()
+            .map(|(index, entry)| (*index, entry.live))
     }
 
-    /// The first entry with live outcomes.
-    pub(super) fn oldest(&self) -> Option<(u64, &Writes)> {
+    /// Returns the oldest entry with live outcomes.
+    pub(super) fn oldest(&self) -> Option<(u64, &WriteIds)> {
         let (index, entry) = self.by_index.first_key_value()?;
         Some((*index, &entry.writes))
     }
 
-    /// The writes of the entry at `index`, if it has live outcomes.
-    pub(super) fn writes(&self, index: u64) -> Option<&Writes> {
+    /// Returns the writes of the entry at `index`, if it has live outcomes.
+    pub(super) fn writes(&self, index: u64) -> Option<&WriteIds> {
         self.by_index.get(&index).map(|entry| &entry.writes)
     }
 
-    /// The entry at `index` has the outcome of one more write.
+    /// Adds an outcome to the entry at `index`.
     pub(super) fn add(&mut self, index: u64, session: SessionId, sequence: u64) {
         let entry = self.by_index.entry(index).or_default();
         entry.live += 1;
@@ -52,8 +56,9 @@ impl Entries {
         self.live += 1;
     }
 
-    /// An outcome of the entry at `index` is forgotten. `forgotten` receives the entry if that was its last one.
-    pub(super) fn release(&mut self, index: u64, forgotten: &mut Vec<u64>) {
+    /// Removes an outcome from the entry at `index`. If it was the last, appends `index` to
+    /// `released`.
+    pub(super) fn release(&mut self, index: u64, released: &mut Vec<u64>) {
         let Some(entry) = self.by_index.get_mut(&index) else {
             return;
         };
@@ -61,7 +66,7 @@ impl Entries {
         self.live -= 1;
         if entry.live == 0 {
             self.by_index.remove(&index);
-            forgotten.push(index);
+            released.push(index);
         }
     }
 }
@@ -71,30 +76,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_session_holds_up_keeps_no_entries_of_others() {
+    fn stuck_session_does_not_retain_other_entries() {
         let (stuck, other) = (SessionId(1), SessionId(2));
-        let (mut entries, mut forgotten) = (Entries::default(), Vec::new());
+        let (mut entries, mut released) = (OutcomeIndex::default(), Vec::new());
         for index in 0..10 {
             entries.add(index, stuck, index);
         }
         for index in 10..10_000 {
             entries.add(index, other, index);
-            entries.release(index, &mut forgotten);
+            entries.release(index, &mut released);
         }
-        assert!(forgotten.into_iter().eq(10u64..10_000));
+        assert!(released.into_iter().eq(10u64..10_000));
         assert!(entries.iter().eq((0..10).map(|index| (index, 1))));
         assert_eq!(entries.writes(9_999), None);
     }
 
     #[test]
-    fn an_entry_that_has_forgotten_all_begins_anew() {
-        let (mut entries, mut forgotten) = (Entries::default(), Vec::new());
+    fn fully_released_entry_starts_empty_when_reused() {
+        let (mut entries, mut released) = (OutcomeIndex::default(), Vec::new());
         entries.add(1, SessionId(1), 1);
         entries.add(2, SessionId(1), 2);
-        entries.release(2, &mut forgotten);
+        entries.release(2, &mut released);
         entries.add(2, SessionId(1), 3);
         assert_eq!(entries.writes(2).unwrap()[..], [(SessionId(1), 3)]);
-        assert_eq!((entries.live(), forgotten), (2, vec![2]));
+        assert_eq!((entries.live(), released), (2, vec![2]));
         entries.release(1, &mut Vec::new());
         assert_eq!(entries.oldest().unwrap().0, 2);
     }

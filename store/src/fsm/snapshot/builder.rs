@@ -1,4 +1,4 @@
-//! Taking snapshots, as openraft asks for them.
+//! Takes Raft snapshots on request from openraft.
 
 use std::io;
 use std::sync::Arc;
@@ -9,39 +9,41 @@ use holdfast_common::testing::failpoint::Step;
 use holdfast_common::types::ids::RangeId;
 use openraft::storage::RaftSnapshotBuilder;
 
-use super::spool::ViewSpool;
+use super::spool::SnapshotSpooler;
 use crate::fsm::range_row::RangeRow;
 use crate::storage::engine::Engine;
 use crate::storage::keys;
 
-/// Builds the snapshots that let openraft purge the log.
-pub struct SnapshotTaker {
+/// Builds the snapshots that allow openraft to purge the log.
+pub struct RangeSnapshotBuilder {
     engine: Engine,
     range: RangeId,
 }
 
-impl SnapshotTaker {
+impl RangeSnapshotBuilder {
     pub(crate) fn new(engine: Engine, range: RangeId) -> Self {
         Self { engine, range }
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotTaker {
+impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
-    /// Nothing is copied: the data itself is the snapshot. But it must be on disk before the log behind it may go, and
-    /// that the sync is for.
+    /// Copies nothing: the engine's data is the snapshot. Syncs the engine, because the data must
+    /// be durable before the log up to this point is purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshot = take(&self.engine, self.range).await?;
         failpoint::reached(Step::SnapshotTaken);
         self.engine.persist().await?;
-        snapshot.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "nothing has been applied yet"))
+        snapshot
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "nothing has been applied yet"))
     }
 }
 
-/// The range as of now. Position and content come from the same view, so they agree.
+/// Takes a snapshot of the range, or returns `None` if it has applied nothing. The applied index
+/// and the data come from one engine snapshot, so they are consistent.
 pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<Snapshot>> {
-    let view = engine.view().await?;
+    let view = engine.snapshot().await?;
     let Some(stored) = view.get(&keys::range_row(range))? else {
         return Ok(None);
     };
@@ -53,7 +55,7 @@ pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<S
         last_log_id: row.applied,
         last_membership: row.membership.clone(),
     };
-    let spool = ViewSpool::new(view, range, stored, row.span);
+    let spool = SnapshotSpooler::new(view, range, stored, row.span);
     Ok(Some(Snapshot {
         meta,
         snapshot: SnapshotData::Local(Arc::new(spool)),

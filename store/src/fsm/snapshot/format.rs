@@ -1,17 +1,18 @@
-//! The snapshot file.
+//! The Raft snapshot file format.
 //!
 //! ```text
 //! magic "HOLDSNAP" | format version u32 = 1
 //! block*:  length u32 | kind u8 | checksum u64 | payload
 //!   kind 1, header (first, once):  range u64 | range row
-//!   kind 2, rows:                  (key u16 + bytes, value u32 + bytes)*, stored keys in ascending order:
-//!                                  records, then outcome rows, token rows, locks, decisions
+//!   kind 2, rows:                  (key u16 + bytes, value u32 + bytes)*, by ascending engine key:
+//!                                  records, outcome rows, idempotency rows, locks, decisions
 //!   kind 3, end (last, once):      rows u64 | bytes of keys and values u64
 //! ```
 //!
-//! The checksum is XXH3 (64 bits) of the payload, seeded with the block's number and kind, so that a block lost, repeated
-//! or moved is as plain as a flipped bit; a file without its end block is a cut one. A block holds about
-//! [`BLOCK_BYTES`], or one larger row, and reading holds one block in memory.
+//! The checksum is the 64-bit XXH3 of the payload, seeded with the block's number and kind, so it
+//! detects missing, duplicated and reordered blocks as well as bit flips. A file without an end
+//! block is truncated. A block holds about [`BLOCK_BYTES`], or more if it ends with a large row.
+//! The reader keeps one block in memory at a time.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -24,73 +25,74 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fsm::range_row::RangeRow;
 use crate::storage::codec;
-use crate::storage::codec::{put_long, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{put_bytes_u16, put_bytes_u32};
+use crate::storage::corruption::Corruption;
 
 const MAGIC: &[u8; 8] = b"HOLDSNAP";
 const VERSION: u32 = 1;
-const WHAT: &str = "snapshot";
+const CONTEXT: &str = "snapshot";
 
 const HEADER: u8 = 1;
 const ROWS: u8 = 2;
 const END: u8 = 3;
 
-/// Size that blocks of rows are filled to, bytes.
+/// Target size of a row block, in bytes.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Largest block: a full one and the largest row on top.
+/// Maximum block size: a full block plus the largest possible row.
 const MAX_BLOCK_BYTES: usize = BLOCK_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES + (1 << 20);
 
-/// A stored key and its value.
-pub type Row = (Bytes, Bytes);
+/// An engine key and its value.
+pub type SnapshotRow = (Bytes, Bytes);
 
-/// Why a snapshot can't be written or read.
+/// An error reading or writing a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file.
+    /// File I/O failed.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
-    /// Its content.
+    /// The file's contents are corrupt.
     #[error(transparent)]
-    Damaged(#[from] Damage),
+    Corrupt(#[from] Corruption),
 }
 
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         match error {
             Error::Io(error) => error,
-            Error::Damaged(damage) => damage.into(),
+            Error::Corrupt(corruption) => corruption.into(),
         }
     }
 }
 
-/// What the first block says.
+/// The contents of the header block.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Header {
-    /// The range.
+pub struct SnapshotHeader {
+    /// The range ID.
     pub range: RangeId,
-    /// The range row of the replica that wrote the snapshot: position, membership, bounds, sessions.
+    /// The range row of the replica that wrote the snapshot: applied index, membership, bounds and
+    /// sessions.
     pub row: RangeRow,
 }
 
-/// What the last block says.
+/// The contents of the end block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
-    /// Rows in the file.
+pub struct SnapshotTotals {
+    /// Number of rows in the file.
     pub rows: u64,
-    /// Bytes of their keys and values.
+    /// Total size of their keys and values, in bytes.
     pub bytes: u64,
 }
 
 /// Writes a snapshot file.
-pub struct Writer {
+pub struct SnapshotWriter {
     file: BufWriter<File>,
     block: BytesMut,
     blocks: u64,
-    totals: Totals,
+    totals: SnapshotTotals,
     length: u64,
 }
 
-impl Writer {
+impl SnapshotWriter {
     /// Creates the file, which must not exist, and writes the header.
     pub fn create(path: &Path, range: RangeId, range_row: &[u8]) -> Result<Self, Error> {
         let file = BufWriter::with_capacity(256 << 10, File::create_new(path)?);
@@ -99,7 +101,7 @@ impl Writer {
             file,
             block,
             blocks: 0,
-            totals: Totals::default(),
+            totals: SnapshotTotals::default(),
             length: 12,
         };
         writer.file.write_all(MAGIC)?;
@@ -110,10 +112,10 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Appends a row; rows come in ascending order of their keys.
-    pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        put_short(&mut self.block, key);
-        put_long(&mut self.block, value);
+    /// Appends a row. Rows must be appended in ascending key order.
+    pub fn append_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
+        put_bytes_u16(&mut self.block, key);
+        put_bytes_u32(&mut self.block, value);
         self.totals.rows += 1;
         self.totals.bytes += (key.len() + value.len()) as u64;
         if self.block.len() >= BLOCK_BYTES {
@@ -123,7 +125,8 @@ impl Writer {
         }
     }
 
-    /// Writes what is left and syncs the file. Returns its length in bytes.
+    /// Writes the remaining rows and the end block, and syncs the file. Returns its length in
+    /// bytes.
     pub fn finish(mut self) -> Result<u64, Error> {
         if !self.block.is_empty() {
             self.end_block(ROWS)?;
@@ -153,22 +156,23 @@ impl Writer {
     }
 }
 
-/// Reads a snapshot file, a block at a time. As an iterator it gives the rows, and after an error nothing more.
-pub struct Reader {
+/// Reads a snapshot file one block at a time. Iterates over the rows and stops after the first
+/// error.
+pub struct SnapshotReader {
     file: BufReader<File>,
     blocks: u64,
     block: codec::Reader,
-    seen: Totals,
+    seen: SnapshotTotals,
     last_key: Bytes,
     done: bool,
 }
 
-impl Reader {
+impl SnapshotReader {
     /// Opens the file and reads its header.
-    pub fn open(path: &Path) -> Result<(Header, Self), Error> {
+    pub fn open(path: &Path) -> Result<(SnapshotHeader, Self), Error> {
         let file = BufReader::with_capacity(256 << 10, File::open(path)?);
-        let block = codec::Reader::new(Bytes::new(), WHAT);
-        let (seen, last_key) = (Totals::default(), Bytes::new());
+        let block = codec::Reader::new(Bytes::new(), CONTEXT);
+        let (seen, last_key) = (SnapshotTotals::default(), Bytes::new());
         let mut reader = Self {
             file,
             blocks: 0,
@@ -180,19 +184,19 @@ impl Reader {
         let mut start = [0; 12];
         read_exact(&mut reader.file, &mut start)?;
         if start[..8] != *MAGIC || start[8..] != VERSION.to_le_bytes() {
-            return Err(Damage::new(WHAT, "not a snapshot of a version that this build reads").into());
+            return Err(Corruption::new(CONTEXT, "bad magic number or unsupported version").into());
         }
         let header = reader.read_header()?;
         Ok((header, reader))
     }
 
-    fn read_header(&mut self) -> Result<Header, Error> {
+    fn read_header(&mut self) -> Result<SnapshotHeader, Error> {
         let (HEADER, payload) = self.read_block()? else {
-            return Err(Damage::new(WHAT, "it does not begin with its header").into());
+            return Err(Corruption::new(CONTEXT, "the first block is not a header").into());
         };
-        let mut reader = codec::Reader::new(payload.clone(), WHAT);
+        let mut reader = codec::Reader::new(payload.clone(), CONTEXT);
         let range = RangeId(reader.u64()?);
-        Ok(Header {
+        Ok(SnapshotHeader {
             range,
             row: RangeRow::decode(payload.slice(8..))?,
         })
@@ -201,38 +205,51 @@ impl Reader {
     fn read_block(&mut self) -> Result<(u8, Bytes), Error> {
         let mut head = [0; 13];
         read_exact(&mut self.file, &mut head)?;
-        let [l0, l1, l2, l3, kind, sum @ ..] = head;
-        let (length, sum) = (
+        let [l0, l1, l2, l3, kind, expected_checksum @ ..] = head;
+        let (length, expected_checksum) = (
             u32::from_le_bytes([l0, l1, l2, l3]) as usize,
-            u64::from_le_bytes(sum),
+            u64::from_le_bytes(expected_checksum),
         );
         if length > MAX_BLOCK_BYTES {
-            return Err(Damage::new(WHAT, format!("a block of {length} bytes")).into());
+            return Err(
+                Corruption::new(CONTEXT, format!("block too large: {length} bytes")).into(),
+            );
         }
-        // The length is but a claim, and nothing is made ready for more than there is.
+        // The length is not verified yet, so the buffer grows only as data is read.
         let mut payload = Vec::with_capacity(length.min(BLOCK_BYTES));
-        self.file.by_ref().take(length as u64).read_to_end(&mut payload)?;
+        self.file
+            .by_ref()
+            .take(length as u64)
+            .read_to_end(&mut payload)?;
         if payload.len() < length {
-            return Err(Damage::truncated(WHAT).into());
+            return Err(Corruption::truncated(CONTEXT).into());
         }
-        if checksum(self.blocks, kind, &payload) != sum {
-            return Err(Damage::new(WHAT, format!("block {} fails its checksum", self.blocks)).into());
+        if checksum(self.blocks, kind, &payload) != expected_checksum {
+            return Err(Corruption::new(
+                CONTEXT,
+                format!("checksum mismatch in block {}", self.blocks),
+            )
+            .into());
         }
         self.blocks += 1;
         Ok((kind, Bytes::from(payload)))
     }
 
-    fn read_row(&mut self) -> Result<Option<Row>, Error> {
+    fn read_row(&mut self) -> Result<Option<SnapshotRow>, Error> {
         while self.block.is_empty() {
             match self.read_block()? {
-                (ROWS, payload) => self.block = codec::Reader::new(payload, WHAT),
+                (ROWS, payload) => self.block = codec::Reader::new(payload, CONTEXT),
                 (END, payload) => return self.read_end(payload).map(|()| None),
-                (kind, _) => return Err(Damage::new(WHAT, format!("a block of kind {kind}")).into()),
+                (kind, _) => {
+                    return Err(
+                        Corruption::new(CONTEXT, format!("unexpected block kind {kind}")).into(),
+                    );
+                }
             }
         }
-        let (key, value) = (self.block.short()?, self.block.long()?);
+        let (key, value) = (self.block.bytes_u16()?, self.block.bytes_u32()?);
         if key <= self.last_key {
-            return Err(Damage::new(WHAT, "its rows are not ascending").into());
+            return Err(Corruption::new(CONTEXT, "rows are not in ascending key order").into());
         }
         self.last_key = key.clone();
         self.seen.rows += 1;
@@ -241,24 +258,26 @@ impl Reader {
     }
 
     fn read_end(&mut self, payload: Bytes) -> Result<(), Error> {
-        let mut reader = codec::Reader::new(payload, WHAT);
-        let totals = Totals {
+        let mut reader = codec::Reader::new(payload, CONTEXT);
+        let totals = SnapshotTotals {
             rows: reader.u64()?,
             bytes: reader.u64()?,
         };
-        reader.end()?;
+        reader.finish()?;
         if totals != self.seen {
-            return Err(Damage::new(WHAT, "its totals are not those of its rows").into());
+            return Err(
+                Corruption::new(CONTEXT, "totals in the end block do not match the rows").into(),
+            );
         }
         if self.file.read(&mut [0])? != 0 {
-            return Err(Damage::new(WHAT, "bytes follow its end").into());
+            return Err(Corruption::new(CONTEXT, "trailing bytes after the end block").into());
         }
         Ok(())
     }
 }
 
-impl Iterator for Reader {
-    type Item = Result<Row, Error>;
+impl Iterator for SnapshotReader {
+    type Item = Result<SnapshotRow, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.done {
@@ -270,14 +289,14 @@ impl Iterator for Reader {
     }
 }
 
-/// Reads the header alone: enough to decide whether the snapshot fits on this store.
-pub fn read_header(path: &Path) -> Result<Header, Error> {
-    Reader::open(path).map(|(header, _)| header)
+/// Reads only the header, which is enough to decide whether this store can accept the snapshot.
+pub fn read_header(path: &Path) -> Result<SnapshotHeader, Error> {
+    SnapshotReader::open(path).map(|(header, _)| header)
 }
 
-/// Reads all of a file and checks it. Blocks: call it where blocking is allowed.
-pub fn verify(path: &Path) -> Result<(Header, Totals), Error> {
-    let (header, mut reader) = Reader::open(path)?;
+/// Reads and verifies the whole file. Performs blocking I/O.
+pub fn verify(path: &Path) -> Result<(SnapshotHeader, SnapshotTotals), Error> {
+    let (header, mut reader) = SnapshotReader::open(path)?;
     for row in &mut reader {
         row?;
     }
@@ -290,7 +309,7 @@ fn checksum(number: u64, kind: u8, payload: &[u8]) -> u64 {
 
 fn read_exact(file: &mut impl Read, buffer: &mut [u8]) -> Result<(), Error> {
     file.read_exact(buffer).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => Damage::truncated(WHAT).into(),
+        io::ErrorKind::UnexpectedEof => Corruption::truncated(CONTEXT).into(),
         _ => error.into(),
     })
 }
@@ -305,7 +324,7 @@ mod tests {
 
     use super::*;
     use crate::fsm::range_row::RangeRow;
-    use crate::fsm::state::Merge;
+    use crate::fsm::state::MergeState;
     use crate::storage::keys;
 
     fn range_row() -> RangeRow {
@@ -318,13 +337,13 @@ mod tests {
             last_revision: Revision(99),
             size_bytes: 1_000,
             keys: 10,
-            floors: Vec::new(),
-            merge: Merge::No,
-            given_up: Default::default(),
+            session_floors: Vec::new(),
+            merge: MergeState::Normal,
+            txn_watermarks: Default::default(),
         }
     }
 
-    fn rows() -> Vec<Row> {
+    fn rows() -> Vec<SnapshotRow> {
         let row = |at: usize| {
             let length = if at == 70 { 300_000 } else { at * 10 };
             let key = keys::RecordKey::new(format!("{at:05}").as_bytes())
@@ -336,23 +355,23 @@ mod tests {
     }
 
     fn write(path: &Path) -> u64 {
-        let mut writer = Writer::create(path, RangeId(5), &range_row().encode()).unwrap();
+        let mut writer = SnapshotWriter::create(path, RangeId(5), &range_row().encode()).unwrap();
         for (key, value) in rows() {
-            writer.row(&key, &value).unwrap();
+            writer.append_row(&key, &value).unwrap();
         }
         writer.finish().unwrap()
     }
 
     #[test]
-    fn a_snapshot_reads_back() {
+    fn snapshot_round_trips() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("snapshot");
         let length = write(&path);
         assert_eq!(std::fs::metadata(&path).unwrap().len(), length);
-        let (header, reader) = Reader::open(&path).unwrap();
+        let (header, reader) = SnapshotReader::open(&path).unwrap();
         assert_eq!(
             header,
-            Header {
+            SnapshotHeader {
                 range: RangeId(5),
                 row: range_row()
             }
@@ -360,41 +379,44 @@ mod tests {
         assert_eq!(reader.collect::<Result<Vec<_>, _>>().unwrap(), rows());
         assert_eq!(verify(&path).unwrap().1.rows, 200);
         assert!(
-            Writer::create(&path, RangeId(5), &[]).is_err(),
+            SnapshotWriter::create(&path, RangeId(5), &[]).is_err(),
             "an existing file is never overwritten"
         );
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_found() {
+    fn bit_flips_and_truncation_are_detected() {
         let dir = TempDir::new().unwrap();
         let (path, bad) = (dir.path().join("snapshot"), dir.path().join("bad"));
         write(&path);
-        let whole = std::fs::read(&path).unwrap();
-        for at in (0..whole.len())
-            .step_by(whole.len() / 300)
-            .chain(whole.len() - 40..whole.len())
+        let original = std::fs::read(&path).unwrap();
+        for at in (0..original.len())
+            .step_by(original.len() / 300)
+            .chain(original.len() - 40..original.len())
             .chain(0..120)
         {
-            let mut flipped = whole.clone();
+            let mut flipped = original.clone();
             flipped[at] ^= 1 << (at % 8);
             std::fs::write(&bad, flipped).unwrap();
             assert!(verify(&bad).is_err(), "a bit flipped in byte {at}");
-            std::fs::write(&bad, &whole[..at]).unwrap();
-            assert!(matches!(verify(&bad), Err(Error::Damaged(_))), "cut to {at}");
+            std::fs::write(&bad, &original[..at]).unwrap();
+            assert!(
+                matches!(verify(&bad), Err(Error::Corrupt(_))),
+                "truncated to {at} bytes"
+            );
         }
-        std::fs::write(&bad, [&whole[..], &[0]].concat()).unwrap();
-        assert!(verify(&bad).is_err(), "bytes behind the end");
+        std::fs::write(&bad, [&original[..], &[0]].concat()).unwrap();
+        assert!(verify(&bad).is_err(), "trailing bytes");
     }
 
     #[test]
-    fn lost_and_repeated_blocks_are_found() {
+    fn missing_and_duplicated_blocks_are_detected() {
         let dir = TempDir::new().unwrap();
         let (path, bad) = (dir.path().join("snapshot"), dir.path().join("bad"));
         write(&path);
-        let whole = std::fs::read(&path).unwrap();
+        let original = std::fs::read(&path).unwrap();
         let mut blocks = vec![12];
-        while let Some(length) = whole
+        while let Some(length) = original
             .get(blocks[blocks.len() - 1]..)
             .and_then(|rest| rest.first_chunk::<4>())
         {
@@ -403,21 +425,21 @@ mod tests {
         assert!(blocks.len() > 5);
         for pair in blocks.windows(2) {
             let (start, end) = (pair[0], pair[1]);
-            std::fs::write(&bad, [&whole[..start], &whole[end..]].concat()).unwrap();
+            std::fs::write(&bad, [&original[..start], &original[end..]].concat()).unwrap();
             assert!(verify(&bad).is_err(), "the block at {start} is missing");
-            std::fs::write(&bad, [&whole[..end], &whole[start..]].concat()).unwrap();
-            assert!(verify(&bad).is_err(), "the block at {start} comes twice");
+            std::fs::write(&bad, [&original[..end], &original[start..]].concat()).unwrap();
+            assert!(verify(&bad).is_err(), "the block at {start} is duplicated");
         }
     }
 
     #[test]
-    fn unordered_rows_are_found() {
+    fn unordered_rows_are_detected() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("snapshot");
-        let mut writer = Writer::create(&path, RangeId(5), &range_row().encode()).unwrap();
-        writer.row(b"\x02b", b"").unwrap();
-        writer.row(b"\x02a", b"").unwrap();
+        let mut writer = SnapshotWriter::create(&path, RangeId(5), &range_row().encode()).unwrap();
+        writer.append_row(b"\x02b", b"").unwrap();
+        writer.append_row(b"\x02a", b"").unwrap();
         writer.finish().unwrap();
-        assert!(matches!(verify(&path), Err(Error::Damaged(_))));
+        assert!(matches!(verify(&path), Err(Error::Corrupt(_))));
     }
 }

@@ -1,12 +1,15 @@
-//! Putting a received snapshot in place of a replica's data.
+//! Installs a received Raft snapshot in place of a replica's data.
 //!
-//! The rows of the old and of the new span (records, tokens, locks, decisions), the range's row and its outcome rows change in one atomic,
-//! synced step ([`Engine::replace`]). A crash before it leaves the replica as it was, and the leader sends again; a crash after it
-//! leaves a replica that has applied the snapshot, and openraft brings the log in line when it starts, by purging it up to
-//! there. So no intent is recorded: there is no state in between to recover from.
+//! One atomic, synced operation ([`Engine::replace`]) replaces the range row, the outcome rows, and
+//! all rows in the old and new spans (records, idempotency keys, locks and decisions). After a
+//! crash before it, the replica is unchanged and the leader sends the snapshot again. After a crash
+//! following it, the snapshot is applied, and openraft purges the log up to it at startup. There is
+//! no intermediate state, so no intent is recorded.
 //!
-//! What replicas hold of ranges that were merged into this one goes in the same step: until then this replica may still have to take them
-//! over, should the next leader have the log that the last one lacked. Their burial is what [takeovers](crate::lifecycle::subsume) leave to be done.
+//! The same operation deletes the local data of ranges that were merged into this one. It must not
+//! be deleted earlier: this replica may still have to apply those merges, if the next leader has
+//! log entries that the previous one lacked. [Merge cleanup](crate::lifecycle::subsume) then
+//! tombstones their replicas.
 
 use std::path::Path;
 use std::{io, iter};
@@ -18,120 +21,139 @@ use holdfast_common::testing::failpoint::Step;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 
-use super::format::{self, Header, Reader};
+use super::format::{self, SnapshotHeader, SnapshotReader};
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::Identity;
+use crate::fsm::state::ReplicaIdentity;
 use crate::fsm::state_machine::RangeHost;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::{Engine, Error, Replacement};
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{Engine, Error, IngestRequest};
 use crate::storage::keys;
 use crate::storage::keys::Interval;
 
-/// Installs the snapshot in the file at `path`, and removes the file.
+/// Installs the snapshot file at `path`, then removes the file.
 ///
-/// Refused with [`io::ErrorKind::ResourceBusy`] when another replica on this store holds part of its span: the receiver
-/// checks that before it hands a snapshot to openraft, for which any error here is the end of the group.
+/// Fails with [`io::ErrorKind::ResourceBusy`] if another replica on this store overlaps the
+/// snapshot's span. The receiver checks this before it passes a snapshot to openraft, because any
+/// error here stops the Raft group.
 pub(crate) async fn install(
     engine: &Engine,
     host: &dyn RangeHost,
-    me: Identity,
+    identity: ReplicaIdentity,
     meta: &SnapshotMeta,
     path: &Path,
-    old: Option<Span>,
+    old_span: Option<Span>,
 ) -> io::Result<()> {
-    let opened = path.to_owned();
-    let (header, rows) = blocking(move || Reader::open(&opened)).await??;
-    check(&header, me, meta)?;
+    let owned_path = path.to_owned();
+    let (header, rows) = blocking(move || SnapshotReader::open(&owned_path)).await??;
+    check_header(&header, identity, meta)?;
     failpoint::reached(Step::SnapshotReceived);
-    let displaced = host.displace(me.replica, &header.row).await?;
-    if let Some(other) = host.overlaps(me.replica, &header.row.span) {
-        let why = format!(
-            "range {other} still holds part of {} on this store",
+    let merged_sources = host
+        .stop_merged_sources(identity.replica, &header.row)
+        .await?;
+    if let Some(other) = host.find_overlap(identity.replica, &header.row.span) {
+        let reason = format!(
+            "range {other} still overlaps {} on this store",
             header.row.span
         );
-        return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+        return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
     }
-    let replacement = replacement(me, header, rows, old, &displaced);
-    engine.replace(replacement).await?;
+    let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
+    engine.ingest(replacement).await?;
     failpoint::reached(Step::SnapshotInstalled);
-    for (range, _) in displaced {
-        host.taken_over(range);
+    for (range, _) in merged_sources {
+        host.after_merge(range);
     }
-    // It has served its purpose. What stays behind here, or after a crash, is for the next start to remove.
+    // The file is no longer needed. If removal fails or the store crashes first, the next startup
+    // removes it.
     let staged = path.to_owned();
     if let Err(error) = blocking(move || std::fs::remove_file(staged)).await? {
-        tracing::warn!(%error, path = %path.display(), "an installed snapshot could not be removed");
+        tracing::warn!(%error, path = %path.display(), "failed to remove the installed snapshot \
+            file");
     }
     Ok(())
 }
 
-/// The snapshot must be of this range and be what its meta says.
-fn check(header: &Header, me: Identity, meta: &SnapshotMeta) -> Result<(), Damage> {
-    if header.range != me.range {
-        let why = format!("it is of range {}, expected {}", header.range, me.range);
-        return Err(Damage::new("snapshot", why));
+/// Checks that the snapshot belongs to this range and matches its Raft metadata.
+fn check_header(
+    header: &SnapshotHeader,
+    identity: ReplicaIdentity,
+    meta: &SnapshotMeta,
+) -> Result<(), Corruption> {
+    if header.range != identity.range {
+        let reason = format!(
+            "belongs to range {}, expected {}",
+            header.range, identity.range
+        );
+        return Err(Corruption::new("snapshot", reason));
     }
     if header.row.applied != meta.last_log_id || header.row.membership != meta.last_membership {
-        return Err(Damage::new(
+        return Err(Corruption::new(
             "snapshot",
-            "its position or membership is not what was announced",
+            "applied index or membership does not match the snapshot metadata",
         ));
     }
     Ok(())
 }
 
-fn replacement(
-    me: Identity,
-    header: Header,
-    rows: Reader,
-    old: Option<Span>,
-    displaced: &[(RangeId, Span)],
-) -> Replacement {
-    let their_ranges = displaced.iter().map(|(range, _)| *range);
-    let ranges: Vec<_> = their_ranges.chain([me.range]).collect();
-    let their_spans = displaced.iter().map(|(_, span)| span);
-    let spans: Vec<_> = their_spans.chain([&header.row.span]).chain(&old).collect();
-    let all = |lie: fn(&Span) -> Interval| union(spans.iter().copied().map(lie));
+fn build_replacement(
+    identity: ReplicaIdentity,
+    header: SnapshotHeader,
+    rows: SnapshotReader,
+    old_span: Option<Span>,
+    merged_sources: &[(RangeId, Span)],
+) -> IngestRequest {
+    let source_ranges = merged_sources.iter().map(|(range, _)| *range);
+    let ranges: Vec<_> = source_ranges.chain([identity.range]).collect();
+    let source_spans = merged_sources.iter().map(|(_, span)| span);
+    let spans: Vec<_> = source_spans
+        .chain([&header.row.span])
+        .chain(&old_span)
+        .collect();
+    let intervals_of =
+        |to_interval: fn(&Span) -> Interval| union(spans.iter().copied().map(to_interval));
     let intervals = [
         union(ranges.iter().copied().map(keys::range_row_interval)),
-        all(keys::records),
+        intervals_of(keys::records),
         union(ranges.iter().copied().map(keys::all_outcomes)),
-        all(keys::tokens),
-        all(keys::locks),
-        all(keys::decisions),
+        intervals_of(keys::idempotency_keys),
+        intervals_of(keys::locks),
+        intervals_of(keys::decisions),
     ]
     .concat();
 
     let row = RangeRow {
-        replica: me.replica,
+        replica: identity.replica,
         ..header.row
     };
-    let first = (Bytes::copy_from_slice(&keys::range_row(me.range)), row.encode());
+    let range_row = (
+        Bytes::copy_from_slice(&keys::range_row(identity.range)),
+        row.encode(),
+    );
     let rows = rows.map(|row| {
         row.map_err(|error| match error {
-            format::Error::Damaged(damage) => Error::Damaged(damage),
+            format::Error::Corrupt(corruption) => Error::Corrupt(corruption),
             format::Error::Io(error) => Error::File {
-                what: "reading a snapshot".into(),
+                context: "reading a snapshot".into(),
                 error: error.into(),
             },
         })
     });
-    Replacement {
+    IngestRequest {
         intervals,
-        rows: Box::new(iter::once(Ok(first)).chain(rows)),
+        rows: Box::new(iter::once(Ok(range_row)).chain(rows)),
     }
 }
 
-/// The same keys as these intervals have, ascending and disjoint.
+/// Merges intervals into a sorted, disjoint list that covers the same keys.
 fn union(intervals: impl Iterator<Item = Interval>) -> Vec<Interval> {
     let mut intervals: Vec<_> = intervals.collect();
     intervals.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-    intervals.dedup_by(|next, before| {
-        let touches = next.start <= before.end;
-        if touches && next.end > before.end {
-            before.end = next.end.clone();
+    intervals.dedup_by(|next, previous| {
+        let adjoins = next.start <= previous.end;
+        if adjoins && next.end > previous.end {
+            previous.end = next.end.clone();
         }
-        touches
+        adjoins
     });
     intervals
 }
@@ -149,12 +171,16 @@ mod tests {
     }
 
     #[test]
-    fn the_union_is_ascending_and_disjoint() {
+    fn union_is_sorted_and_disjoint() {
         let records = |start, end| keys::records(&span(start, end));
-        for (new, old, expected) in [
+        for (new, old_span, expected) in [
             (span("b", "d"), None, vec![records("b", "d")]),
             (span("b", "d"), Some(span("b", "")), vec![records("b", "")]),
-            (span("b", "d"), Some(span("d", "e")), vec![records("b", "e")]),
+            (
+                span("b", "d"),
+                Some(span("d", "e")),
+                vec![records("b", "e")],
+            ),
             (
                 span("x", ""),
                 Some(span("a", "c")),
@@ -162,8 +188,8 @@ mod tests {
             ),
             (span("", ""), Some(span("a", "c")), vec![records("", "")]),
         ] {
-            let both = iter::once(&new).chain(&old).map(keys::records);
-            assert_eq!(union(both), expected, "{new} and {old:?}");
+            let both = iter::once(&new).chain(&old_span).map(keys::records);
+            assert_eq!(union(both), expected, "{new} and {old_span:?}");
         }
     }
 }

@@ -1,12 +1,16 @@
-//! Snapshots: a range's rows in a file, from a leader to a replica that is too far behind for the log.
+//! Raft snapshots: a file with a range's rows, which the leader sends to a replica that is too far
+//! behind to catch up from the log.
 
 mod builder;
 mod format;
 mod install;
 mod spool;
 
-pub use builder::SnapshotTaker;
+pub use builder::RangeSnapshotBuilder;
 pub(crate) use builder::take;
-pub use format::{Error, Header, Reader, Row, Totals, Writer, read_header, verify};
+pub use format::{
+    Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, SnapshotWriter,
+    read_header, verify,
+};
 pub(crate) use install::install;
-pub use spool::ViewSpool;
+pub use spool::SnapshotSpooler;

@@ -1,11 +1,14 @@
-//! Runs: small entries of writes that follow each other and become one batch. Pure.
+//! Apply batching: combines consecutive small write entries into one engine write batch. Performs
+//! no I/O.
 //!
-//! Where there are more ranges than writers, an entry has one write, and the range's notes of it (its row, the outcome, the removal of the
-//! last outcome) cost more than the record. A follower is told of several such entries at once. In a run they share the range's row, and
-//! outcomes that are forgotten within it are never written.
+//! With more ranges than writers, each entry holds a single write, and its metadata (the range row,
+//! the outcome row and the deletion of the previous outcome row) costs more than the record. A
+//! follower learns of several committed entries together. In a batch they share one range row, and
+//! outcomes that are evicted within the batch are never written.
 //!
-//! Each entry is still decided by itself and sees those before it, so replicas end up the same wherever their runs begin and end. Readers, and
-//! whoever looks after a crash, find all of a run or none, as they do of an entry with many writes.
+//! Each entry is still evaluated on its own and sees the ones before it, so replicas reach the same
+//! state regardless of batch boundaries. A batch is atomic for readers and crash recovery, like an
+//! entry with many writes.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::Mutation;
@@ -14,40 +17,46 @@ use holdfast_common::raft::types::LogId;
 use holdfast_common::types::key::Key;
 use smallvec::SmallVec;
 
-use crate::fsm::apply::Reads;
+use crate::fsm::apply::RowReader;
 use crate::fsm::command::{Command, Write};
 use crate::storage::engine;
-use crate::storage::engine::Batch;
+use crate::storage::engine::WriteBatch;
 
-/// Most keys that a run of several entries names: each is looked for among the rows of those before it, one by one.
+/// Maximum number of keys in a batch of several entries. Each lookup scans the batch's earlier rows
+/// linearly.
 const MAX_KEYS: usize = 32;
 
-/// Most bytes of such a run. The engine is asked for room once for all of it.
+/// Maximum size of a batch of several entries, in bytes. The engine applies backpressure only once
+/// per batch.
 const MAX_BYTES: usize = 32 << 10;
 
-/// Entries that have yet to be applied.
+/// Consecutive write entries that are waiting to be applied together.
 #[derive(Default)]
-pub(super) struct Run {
+pub(super) struct ApplyBatch {
     entries: SmallVec<[(LogId, Command); 1]>,
     keys: usize,
     bytes: usize,
 }
 
-impl Run {
-    /// Whether an entry of so many bytes may join it. One for which an empty run has no room is a run by itself.
-    pub(super) fn has_room_for(&self, command: &Command, bytes: usize) -> bool {
-        !self.ends_in_locks() && self.bytes + bytes <= MAX_BYTES && self.keys + keys_of(command) <= MAX_KEYS
+impl ApplyBatch {
+    /// Returns true if an entry of `bytes` bytes can join the batch. An entry that does not fit in
+    /// an empty batch forms a batch of its own.
+    pub(super) fn can_add(&self, command: &Command, bytes: usize) -> bool {
+        !self.ends_with_lock()
+            && self.bytes + bytes <= MAX_BYTES
+            && self.keys + key_count(command) <= MAX_KEYS
     }
 
-    /// Locks are made known before what follows them is written: a [scan](crate::replica::read::scan) that finds part of a transaction counts on having
-    /// heard of those on the rest.
-    fn ends_in_locks(&self) -> bool {
-        let locks = |write: &Write| matches!(write.mutation, Mutation::Step(TxnStep::Lock(_)));
-        matches!(self.entries.last(), Some((_, Command::Writes { writes, .. })) if writes.iter().any(locks))
+    /// Returns true if the last entry acquires locks. Locks must be published before later entries
+    /// are written: a [scan](crate::replica::read::scan) that sees part of a transaction relies on
+    /// seeing the locks on the rest.
+    fn ends_with_lock(&self) -> bool {
+        let is_lock = |write: &Write| matches!(write.mutation, Mutation::Step(TxnStep::Lock(_)));
+        matches!(self.entries.last(), Some((_, Command::Writes { writes, .. })) if writes.iter().any(is_lock))
     }
 
     pub(super) fn push(&mut self, log_id: LogId, command: Command, bytes: usize) {
-        self.keys += keys_of(&command);
+        self.keys += key_count(&command);
         self.bytes += bytes;
         self.entries.push((log_id, command));
     }
@@ -70,38 +79,38 @@ impl Run {
     }
 }
 
-/// How many keys an entry counts for: one at least, and no more are counted than it takes to be too many.
-fn keys_of(command: &Command) -> usize {
+/// Returns the number of keys that an entry counts for: at least 1 and at most `MAX_KEYS + 1`.
+fn key_count(command: &Command) -> usize {
     command.keys().take(MAX_KEYS + 1).count().max(1)
 }
 
-/// The rows of a run's entries so far, over those that are written.
-pub(super) struct Unwritten<'a, R> {
-    rows: Batch,
-    written: &'a R,
+/// The rows of a batch's entries so far, overlaid on the rows in the engine.
+pub(super) struct PendingRows<'a, R> {
+    rows: WriteBatch,
+    base: &'a R,
 }
 
-impl<'a, R> Unwritten<'a, R> {
-    pub(super) fn over(written: &'a R) -> Self {
-        let rows = Batch::default();
-        Self { rows, written }
+impl<'a, R> PendingRows<'a, R> {
+    pub(super) fn new(base: &'a R) -> Self {
+        let rows = WriteBatch::default();
+        Self { rows, base }
     }
 
     /// Adds the rows of the next entry.
-    pub(super) fn add(&mut self, rows: Batch) {
-        self.rows.follow_with(rows);
+    pub(super) fn add(&mut self, rows: WriteBatch) {
+        self.rows.append_coalescing(rows);
     }
 
-    pub(super) fn into_batch(self) -> Batch {
+    pub(super) fn into_batch(self) -> WriteBatch {
         self.rows
     }
 }
 
-impl<R: Reads> Reads for Unwritten<'_, R> {
+impl<R: RowReader> RowReader for PendingRows<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         match self.rows.rows().iter().rfind(|row| *row.key == *key) {
             Some(row) => Ok(row.value.clone()),
-            None => self.written.get(key),
+            None => self.base.get(key),
         }
     }
 }

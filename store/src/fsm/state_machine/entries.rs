@@ -1,4 +1,5 @@
-//! Committed entries, one after the other: writes in [runs](super::apply_batch), all else by itself.
+//! The apply loop. Write entries are grouped into [apply batches](super::apply_batch); all other
+//! entries are applied individually.
 
 use std::io;
 use std::sync::Arc;
@@ -7,193 +8,237 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::raft::types::{self, LogId, Membership, Payload, StoredMembership, Told, TypeConfig};
+use holdfast_common::raft::types::{
+    self, ApplyResult, LogId, Membership, Payload, StoredMembership, TypeConfig,
+};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
 use holdfast_common::types::range::Descriptor;
 use openraft::storage::EntryResponder;
 
-use super::apply_batch::{Run, Unwritten};
-use super::{RangeMachine, uninitialised};
-use crate::fsm::apply::{Answer, Effect};
+use super::apply_batch::{ApplyBatch, PendingRows};
+use super::{RangeStateMachine, uninitialized_error};
+use crate::fsm::apply::{ApplyEffect, CommandResult};
 use crate::fsm::command::Command;
 use crate::fsm::{apply, range_row};
 use crate::metrics;
-use crate::storage::engine::Batch;
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 use crate::worker::ttl_gc;
 
-/// What an entry asks for.
-enum Work {
-    /// Writes, and the bytes that they take in the log.
+/// A decoded log entry.
+enum DecodedEntry {
+    /// A write command and its encoded size in bytes.
     Writes(Command, usize),
-    Alone(Alone),
+    Unbatched(UnbatchedEntry),
 }
 
-/// What is part of no run.
-enum Alone {
+/// An entry that is never part of an apply batch.
+enum UnbatchedEntry {
     Blank,
     Membership(Membership),
     Command(Command),
 }
 
-/// An entry, or a run, that was applied.
+/// The result and duration of applying an entry or batch.
 #[derive(Default)]
-struct Done {
-    /// To the last entry's proposer.
-    answer: Option<Answer>,
-    took: Duration,
+struct ApplyCompletion {
+    /// The result for the proposer of the last entry.
+    result: Option<CommandResult>,
+    elapsed: Duration,
 }
 
-impl Done {
-    fn since(begun: Instant, answer: Option<Answer>) -> Self {
+impl ApplyCompletion {
+    fn record(started: Instant, result: Option<CommandResult>) -> Self {
         failpoint::reached(Step::EntryApplied);
-        let took = begun.elapsed();
-        metrics::applied(took);
-        Self { answer, took }
+        let elapsed = started.elapsed();
+        metrics::record_apply_duration(elapsed);
+        Self { result, elapsed }
     }
 }
 
-impl RangeMachine {
-    /// Applies them all, and answers those who wait.
+impl RangeStateMachine {
+    /// Applies all entries and responds to the waiting proposers.
     pub(super) async fn apply_entries(
         &mut self,
         mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
-        let mut run = Run::default();
+        let mut batch = ApplyBatch::default();
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let done = match self.work_of(entry.payload)? {
-                Work::Writes(command, bytes) => {
-                    if !run.has_room_for(&command, bytes) {
-                        self.apply_run(&mut run).await?;
+            let completion = match self.decode_entry(entry.payload)? {
+                DecodedEntry::Writes(command, bytes) => {
+                    if !batch.can_add(&command, bytes) {
+                        self.apply_batch(&mut batch).await?;
                     }
-                    run.push(entry.log_id, command, bytes);
-                    // Proposers and watchers are told of a run's last entry alone.
-                    if responder.is_none() && !self.shared.feed().is_kept() {
+                    batch.push(entry.log_id, command, bytes);
+                    // Only a batch's last entry is reported to its proposer and to watchers, so an
+                    // entry that has either ends the batch.
+                    if responder.is_none() && !self.shared.feed().is_enabled() {
                         continue;
                     }
-                    self.apply_run(&mut run).await?
+                    self.apply_batch(&mut batch).await?
                 }
-                Work::Alone(work) => {
-                    self.apply_run(&mut run).await?;
-                    // A place of its own, so that writes need not carry it.
-                    Box::pin(self.apply_alone(entry.log_id, work)).await?
+                DecodedEntry::Unbatched(unbatched) => {
+                    self.apply_batch(&mut batch).await?;
+                    // Boxed, so that this large future does not add to the size of the write path's
+                    // future.
+                    Box::pin(self.apply_unbatched(entry.log_id, unbatched)).await?
                 }
             };
             if let Some(responder) = responder {
-                let told = done.answer.map_or_else(Told::default, |answer| answer.told());
-                responder.send(types::Answer(told, done.took));
+                let result = completion
+                    .result
+                    .map_or_else(ApplyResult::default, |result| result.into_apply_result());
+                responder.send(types::TimedApplyResult(result, completion.elapsed));
             }
         }
-        self.apply_run(&mut run).await.map(drop)
+        self.apply_batch(&mut batch).await.map(drop)
     }
 
-    fn work_of(&self, payload: Payload) -> io::Result<Work> {
+    fn decode_entry(&self, payload: Payload) -> io::Result<DecodedEntry> {
         Ok(match payload {
-            Payload::Blank => Work::Alone(Alone::Blank),
-            Payload::Membership(membership) => Work::Alone(Alone::Membership(membership)),
+            Payload::Blank => DecodedEntry::Unbatched(UnbatchedEntry::Blank),
+            Payload::Membership(membership) => {
+                DecodedEntry::Unbatched(UnbatchedEntry::Membership(membership))
+            }
             Payload::Normal(types::Command(encoded)) => {
-                self.shared.count_log_bytes(encoded.len());
+                self.shared.add_log_bytes(encoded.len());
                 match Command::decode(&encoded)? {
-                    writes @ Command::Writes { .. } => Work::Writes(writes, encoded.len()),
-                    other => Work::Alone(Alone::Command(other)),
+                    writes @ Command::Writes { .. } => DecodedEntry::Writes(writes, encoded.len()),
+                    other => DecodedEntry::Unbatched(UnbatchedEntry::Command(other)),
                 }
             }
         })
     }
 
-    /// Applies what a run has, which may be nothing, and leaves it empty.
-    async fn apply_run(&mut self, run: &mut Run) -> io::Result<Done> {
-        let Some(&(last, _)) = run.entries().last() else {
-            return Ok(Done::default());
+    /// Applies the batch, which may be empty, and clears it.
+    async fn apply_batch(&mut self, batch: &mut ApplyBatch) -> io::Result<ApplyCompletion> {
+        let Some(&(last, _)) = batch.entries().last() else {
+            return Ok(ApplyCompletion::default());
         };
-        let begun = clock::now();
+        let started = clock::now();
         self.engine.admit().await;
-        // What has expired was read by the leader just now, and by nobody else for long: however fast searches have been, these may all go
-        // to the disk.
-        if self.engine.is_slow() || run.commands().any(ttl_gc::is_removal) {
-            let keys = run.keys().map(|key| keys::record(key.as_bytes())).collect();
-            self.engine.fetch(keys).await;
+        // Always prefetch for TTL GC. Only the leader has read the expired records recently, so
+        // these lookups may all hit the disk, however fast recent reads were.
+        if self.engine.is_slow() || batch.commands().any(ttl_gc::is_ttl_gc_command) {
+            let keys = batch
+                .keys()
+                .map(|key| keys::record(key.as_bytes()))
+                .collect();
+            self.engine.prefetch(keys).await;
         }
-        let answer = self.write(run, last)?;
-        run.clear();
-        Ok(Done::since(begun, answer))
+        let result = self.write_batch(batch, last)?;
+        batch.clear();
+        Ok(ApplyCompletion::record(started, result))
     }
 
-    /// Makes one batch of a run that ends with the entry `last`, and tells that one's answer. Nothing is waited for while the state is ahead
-    /// of the rows.
-    fn write(&mut self, run: &Run, last: LogId) -> io::Result<Option<Answer>> {
-        let state = self.state.as_mut().ok_or_else(|| uninitialised(self.identity))?;
-        let mut rows = Unwritten::over(&self.engine);
-        let (mut answer, mut changed, mut first_expiry_ms) = (None, None, None);
-        for (log_id, command) in run.entries() {
+    /// Applies `batch`, whose last entry is `last`, as one engine write and returns that entry's
+    /// result. Synchronous, so that nothing is awaited while the in-memory state is ahead of the
+    /// rows.
+    fn write_batch(
+        &mut self,
+        batch: &ApplyBatch,
+        last: LogId,
+    ) -> io::Result<Option<CommandResult>> {
+        let state = self
+            .state
+            .as_mut()
+            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let mut rows = PendingRows::new(&self.engine);
+        let (mut result, mut changes, mut first_expiry_ms) = (None, None, None);
+        for (log_id, command) in batch.entries() {
             let before = state.last_revision;
-            let applied = apply::apply(state, log_id.index, command, &rows).map_err(io::Error::other)?;
+            let applied =
+                apply::apply(state, log_id.index, command, &rows).map_err(io::Error::other)?;
             let after = state.last_revision;
             if let Some(ttl_ms) = ttl_gc::shortest_ttl(command) {
                 let at_ms = after.millis().saturating_add(ttl_ms);
                 first_expiry_ms = Some(first_expiry_ms.unwrap_or(at_ms).min(at_ms));
             }
             if *log_id == last {
-                changed = self.shared.feed().changed_by(before, command, &applied, after);
-                answer = Some(applied.answer);
+                changes = self
+                    .shared
+                    .feed()
+                    .extract_changes(before, command, &applied, after);
+                result = Some(applied.result);
             }
             rows.add(applied.rows);
         }
-        self.finish(last, rows.into_batch())?;
-        if let Some(changed) = changed {
-            self.shared.feed().append(changed);
+        self.write_and_publish(last, rows.into_batch())?;
+        if let Some(changes) = changes {
+            self.shared.feed().append(changes);
         }
         if let Some(at_ms) = first_expiry_ms {
-            self.shared.first_expiry().note(at_ms);
+            self.shared.first_expiry().record(at_ms);
         }
-        Ok(answer)
+        Ok(result)
     }
 
-    async fn apply_alone(&mut self, log_id: LogId, work: Alone) -> io::Result<Done> {
-        let begun = clock::now();
+    async fn apply_unbatched(
+        &mut self,
+        log_id: LogId,
+        entry: UnbatchedEntry,
+    ) -> io::Result<ApplyCompletion> {
+        let started = clock::now();
         self.engine.admit().await;
-        let mut answer = None;
-        match work {
-            Alone::Blank => self.finish(log_id, Batch::with_capacity(1))?,
-            Alone::Membership(membership) => self.apply_membership(log_id, membership)?,
-            Alone::Command(command) => answer = Some(self.apply_command(log_id, &command).await?),
-        }
-        Ok(Done::since(begun, answer))
-    }
-
-    /// Applies a command that concerns the range itself, and none of its keys.
-    async fn apply_command(&mut self, log_id: LogId, command: &Command) -> io::Result<Answer> {
-        let state = self.state.as_mut().ok_or_else(|| uninitialised(self.identity))?;
-        let applied = apply::apply(state, log_id.index, command, &self.engine).map_err(io::Error::other)?;
-        match applied.effects.into_iter().next() {
-            None => self.finish(log_id, applied.rows)?,
-            Some(Effect::Split(child)) => self.split(log_id, applied.rows, *child).await?,
-            Some(Effect::Absorb(absorb)) => self.absorb(log_id, &absorb).await?,
-            Some(Effect::Check(check)) => {
-                self.host.check_begins(self.identity, check);
-                self.finish(log_id, applied.rows)?;
-                self.host.check(self.identity, check).await;
+        let mut result = None;
+        match entry {
+            UnbatchedEntry::Blank => {
+                self.write_and_publish(log_id, WriteBatch::with_capacity(1))?
+            }
+            UnbatchedEntry::Membership(membership) => self.apply_membership(log_id, membership)?,
+            UnbatchedEntry::Command(command) => {
+                result = Some(self.apply_command(log_id, &command).await?)
             }
         }
-        if matches!(applied.answer, Answer::Merge(Ok(()))) {
-            failpoint::reached(Step::MergeApplied);
-            self.host.changed(self.identity.range);
+        Ok(ApplyCompletion::record(started, result))
+    }
+
+    /// Applies an admin command: a split, a merge command or a consistency check.
+    async fn apply_command(
+        &mut self,
+        log_id: LogId,
+        command: &Command,
+    ) -> io::Result<CommandResult> {
+        let state = self
+            .state
+            .as_mut()
+            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let applied =
+            apply::apply(state, log_id.index, command, &self.engine).map_err(io::Error::other)?;
+        match applied.effects.into_iter().next() {
+            None => self.write_and_publish(log_id, applied.rows)?,
+            Some(ApplyEffect::Split(child)) => self.split(log_id, applied.rows, *child).await?,
+            Some(ApplyEffect::CommitMerge(commit)) => self.commit_merge(log_id, &commit).await?,
+            Some(ApplyEffect::ConsistencyCheck(check_id)) => {
+                self.host.before_consistency_check(self.identity, check_id);
+                self.write_and_publish(log_id, applied.rows)?;
+                self.host
+                    .run_consistency_check(self.identity, check_id)
+                    .await;
+            }
         }
-        Ok(applied.answer)
+        if matches!(applied.result, CommandResult::Merge(Ok(()))) {
+            failpoint::reached(Step::MergeApplied);
+            self.host.descriptor_changed(self.identity.range);
+        }
+        Ok(applied.result)
     }
 
     fn apply_membership(&mut self, log_id: LogId, membership: Membership) -> io::Result<()> {
-        let state = self.state.as_mut().ok_or_else(|| uninitialised(self.identity))?;
+        let state = self
+            .state
+            .as_mut()
+            .ok_or_else(|| uninitialized_error(self.identity))?;
         let mut descriptor = Descriptor::clone(&state.descriptor);
         descriptor.replicas = range_row::replicas(&membership);
         descriptor.epoch.membership = log_id.index;
         state.descriptor = Arc::new(descriptor);
         self.membership = StoredMembership::new(Some(log_id), membership).into();
-        self.finish(log_id, Batch::with_capacity(1))?;
-        failpoint::reached(Step::MembersApplied);
-        self.host.changed(self.identity.range);
+        self.write_and_publish(log_id, WriteBatch::with_capacity(1))?;
+        failpoint::reached(Step::ConfChangeApplied);
+        self.host.descriptor_changed(self.identity.range);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! What a range's machine asks of its store: whatever concerns more than one replica.
+//! Callbacks from a range's state machine to its store, for anything that involves other replicas.
 
 use std::io;
 
@@ -6,64 +6,77 @@ use futures::future::BoxFuture;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 
-use crate::feed::Kept;
-use crate::fsm::apply::ChildSeed;
-use crate::fsm::command::Absorb;
+use crate::feed::FeedBuffer;
+use crate::fsm::apply::SplitChild;
+use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state::{Identity, RangeState};
+use crate::fsm::state::{RangeState, ReplicaIdentity};
 
-/// What a replica needs from the store that it lives on.
+/// The operations that a replica's state machine needs from its store.
 pub trait RangeHost: Send + Sync + 'static {
-    /// Called before the child's rows are written: stops an uninitialised replica of that id, if one runs, so that it
-    /// can be started anew from them. When this returns no Raft task of it is left. False when the child must not be born
-    /// here: the range has moved on, and a later replica of it was created on this store.
-    fn before_split<'a>(&'a self, child: &'a ChildSeed) -> BoxFuture<'a, io::Result<bool>>;
+    /// Called before the child's rows are written. Stops any uninitialized replica with the child's
+    /// ID, so that it can be restarted from those rows. None of its Raft tasks remain on return.
+    ///
+    /// Returns false if the child must not be created, because this store already has a newer
+    /// replica of that range.
+    fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>>;
 
-    /// Called when the child's rows are visible: starts it. Must not block.
-    fn after_split(&self, child: ChildSeed);
+    /// Called once the child's rows are visible. Starts the child. Must not block.
+    fn after_split(&self, child: SplitChild);
 
-    /// Called before a neighbour is taken over: ends its replica on this store, and tells what it was when it froze. When
-    /// this returns no Raft task of it is left, and its state is durable.
-    fn take_over<'a>(&'a self, absorb: &'a Absorb) -> BoxFuture<'a, io::Result<RangeState>>;
+    /// Called before a merge is committed. Stops the source's local replica and returns its state
+    /// as of the freeze. On return, none of its Raft tasks remain and its state is durable.
+    fn before_merge<'a>(&'a self, commit: &'a CommitMerge)
+    -> BoxFuture<'a, io::Result<RangeState>>;
 
-    /// Called before a snapshot of the replica `me` is installed: ends the replicas on this store of ranges that were merged away and have part of
-    /// its keys, and tells their ranges and what they hold. That is to go in the same step as the snapshot's rows come; then
-    /// [`taken_over`](Self::taken_over) is called for each. When this returns no Raft task of them is left, and their state is durable.
-    fn displace<'a>(
+    /// Called before a replica installs a snapshot. Stops the local replicas of merged-away ranges
+    /// that overlap the snapshot, and returns their range IDs and spans. On return, none of their
+    /// Raft tasks remain and their state is durable.
+    ///
+    /// The caller deletes their rows atomically with the install, then calls
+    /// [`after_merge`](Self::after_merge) for each.
+    fn stop_merged_sources<'a>(
         &'a self,
-        _me: ReplicaId,
+        _identity: ReplicaId,
         _snapshot: &'a RangeRow,
     ) -> BoxFuture<'a, io::Result<Vec<(RangeId, Span)>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// Called when the neighbour's rows are this range's: buries its replica. Must not block.
-    fn taken_over(&self, source: RangeId);
+    /// Called once the source's rows belong to this range. Tombstones the source's replica. Must
+    /// not block.
+    fn after_merge(&self, source: RangeId);
 
-    /// Whether this replica was destroyed on this store and must never come back.
-    fn buried(&self, replica: ReplicaId) -> bool;
+    /// Returns true if the replica was destroyed on this store and must never be recreated.
+    fn is_tombstoned(&self, replica: ReplicaId) -> bool;
 
-    /// Another initialised replica on this store, or one whose rows are still being deleted, that holds part of `span`; none that was
-    /// [displaced](Self::displace).
-    fn overlaps(&self, me: ReplicaId, span: &Span) -> Option<RangeId>;
+    /// Returns the range of another local replica that overlaps `span` and is initialized or still
+    /// being deleted. Ignores replicas stopped by
+    /// [`stop_merged_sources`](Self::stop_merged_sources).
+    fn find_overlap(&self, identity: ReplicaId, span: &Span) -> Option<RangeId>;
 
-    /// Called after the range's bounds or members have changed. Must not block.
-    fn changed(&self, range: RangeId);
+    /// Called after the range's bounds or membership change. Must not block.
+    fn descriptor_changed(&self, range: RangeId);
 
-    /// Keeps what a range remembers of its changes until it is [asked](Self::take_feed) for: by the range's next machine on this
-    /// store, or by that of the range that takes it over.
-    fn leave_feed(&self, _range: RangeId, _feed: Kept) {}
+    /// Holds a range's change feed until it is [taken](Self::take_feed) by the range's next state
+    /// machine on this store, or by the merge target's.
+    fn stash_feed(&self, _range: RangeId, _feed: FeedBuffer) {}
 
-    /// What was [left](Self::leave_feed) of a range, if anything.
-    fn take_feed(&self, _range: RangeId) -> Option<Kept> {
+    /// Takes the range's [stashed](Self::stash_feed) change feed, if any.
+    fn take_feed(&self, _range: RangeId) -> Option<FeedBuffer> {
         None
     }
 
-    /// Called before the entry of a check shows as applied. Must not block.
-    fn check_begins(&self, _me: Identity, _check: u64) {}
+    /// Called before a consistency check entry is published as applied. Must not block.
+    fn before_consistency_check(&self, _identity: ReplicaIdentity, _check_id: u64) {}
 
-    /// Called when exactly the entries up to that of a check have been applied: the time to look at what they have made.
-    fn check<'a>(&'a self, _me: Identity, _check: u64) -> BoxFuture<'a, ()> {
+    /// Called when exactly the entries up to a consistency check have been applied, so that the
+    /// host can capture the data to checksum.
+    fn run_consistency_check<'a>(
+        &'a self,
+        _identity: ReplicaIdentity,
+        _check_id: u64,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
 }

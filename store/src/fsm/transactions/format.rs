@@ -1,8 +1,10 @@
-//! Locks and decisions on disk (`docs/internals/disk-format.md`).
+//! On-disk format of locks and commit decisions (`docs/internals/disk-format.md`).
 //!
 //! ```text
-//! lock:     version u8 = 1 | begun u64 | router u64 | hides u8 | anchor (u16 + bytes)
-//! decision: version u8 = 1 | held u8 | revision u64 | left u16 × action, as in a command; a get lets its key go
+//! lock:     version u8 = 1 | start timestamp u64 | router u64 | blocks reads u8
+//!           | anchor (u16 + bytes)
+//! decision: version u8 = 1 | conditions met u8 | revision u64
+//!           | remaining u16 × action, as in a command; a get only unlocks its key
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,83 +13,94 @@ use holdfast_common::proto::txn::TxnId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
-use super::{Decision, Lock};
+use super::{Lock, TxnDecision};
 use crate::fsm::command::txn::{branch_len, put_branch, read_branch};
-use crate::storage::codec::{Reader, put_short};
-use crate::storage::corruption::Damage;
+use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 1;
-/// What a lock's row is called when it is damaged.
+/// Name of a lock row in corruption errors.
 pub(super) const LOCK: &str = "lock";
-/// The same of a decision's.
+/// Name of a decision row in corruption errors.
 pub(super) const DECISION: &str = "decision";
 
 pub(super) fn encode_lock(lock: &Lock) -> Bytes {
     let anchor = lock.anchor.as_bytes();
     let mut row = BytesMut::with_capacity(20 + anchor.len());
     row.put_u8(VERSION);
-    row.put_u64_le(lock.txn.begun.0);
+    row.put_u64_le(lock.txn.started_at.0);
     row.put_u64_le(lock.txn.router);
-    row.put_u8(u8::from(lock.hides));
-    put_short(&mut row, anchor);
+    row.put_u8(u8::from(lock.blocks_reads));
+    put_bytes_u16(&mut row, anchor);
     row.freeze()
 }
 
-/// Decodes a lock; its anchor shares the memory of `row`.
-pub(crate) fn read_lock(row: Bytes) -> Result<Lock, Damage> {
-    let mut reader = begin(row, LOCK)?;
+/// Decodes a lock. Its anchor is a slice of `row`.
+pub(crate) fn read_lock(row: Bytes) -> Result<Lock, Corruption> {
+    let mut reader = open_row(row, LOCK)?;
     let txn = TxnId {
-        begun: Revision(reader.u64()?),
+        started_at: Revision(reader.u64()?),
         router: reader.u64()?,
     };
-    let hides = read_bool(&mut reader)?;
-    let anchor = Key::new(reader.short()?).map_err(|error| reader.damage(error.to_string()))?;
-    reader.end()?;
-    Ok(Lock { txn, anchor, hides })
+    let blocks_reads = read_bool(&mut reader)?;
+    let anchor =
+        Key::new(reader.bytes_u16()?).map_err(|error| reader.corruption(error.to_string()))?;
+    reader.finish()?;
+    Ok(Lock {
+        txn,
+        anchor,
+        blocks_reads,
+    })
 }
 
-/// How long the row of a decision is that leaves so much to do, bytes.
-pub(super) fn decision_len(left: &[Action]) -> usize {
-    10 + branch_len(left)
+/// Returns the size of a decision row with these remaining actions, in bytes.
+pub(super) fn decision_len(remaining: &[Action]) -> usize {
+    10 + branch_len(remaining)
 }
 
-pub(super) fn encode_decision(held: bool, revision: Revision, left: &[Action]) -> Bytes {
-    let length = decision_len(left);
+pub(super) fn encode_decision(
+    conditions_met: bool,
+    revision: Revision,
+    remaining: &[Action],
+) -> Bytes {
+    let length = decision_len(remaining);
     let mut row = BytesMut::with_capacity(length);
     row.put_u8(VERSION);
-    row.put_u8(u8::from(held));
+    row.put_u8(u8::from(conditions_met));
     row.put_u64_le(revision.0);
-    put_branch(&mut row, left);
+    put_branch(&mut row, remaining);
     debug_assert_eq!(row.len(), length);
     row.freeze()
 }
 
-/// Decodes a decision, and what is left to do.
-pub(crate) fn read_decision(row: Bytes) -> Result<(Decision, Vec<Action>), Damage> {
+/// Decodes a decision and its remaining actions.
+pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<Action>), Corruption> {
     let bytes = row.len();
-    let mut reader = begin(row, DECISION)?;
-    let decision = Decision {
-        held: read_bool(&mut reader)?,
+    let mut reader = open_row(row, DECISION)?;
+    let decision = TxnDecision {
+        conditions_met: read_bool(&mut reader)?,
         revision: Revision(reader.u64()?),
         bytes,
     };
-    let left = read_branch(&mut reader)?;
-    reader.end()?;
-    Ok((decision, left))
+    let remaining = read_branch(&mut reader)?;
+    reader.finish()?;
+    Ok((decision, remaining))
 }
 
-fn begin(row: Bytes, what: &'static str) -> Result<Reader, Damage> {
-    let mut reader = Reader::new(row, what);
+fn open_row(row: Bytes, context: &'static str) -> Result<Reader, Corruption> {
+    let mut reader = Reader::new(row, context);
     match reader.u8()? {
         VERSION => Ok(reader),
-        version => Err(reader.damage(format!("version {version}, this build reads {VERSION}"))),
+        version => {
+            Err(reader.corruption(format!("unsupported version {version}, expected {VERSION}")))
+        }
     }
 }
 
-fn read_bool(reader: &mut Reader) -> Result<bool, Damage> {
+fn read_bool(reader: &mut Reader) -> Result<bool, Corruption> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),
-        other => Err(reader.damage(format!("{other} for yes or no"))),
+        other => Err(reader.corruption(format!("invalid boolean {other}"))),
     }
 }

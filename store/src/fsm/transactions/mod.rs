@@ -1,13 +1,19 @@
-//! Transactions whose keys lie in several ranges (`docs/internals/transactions.md`): which keys of this one are locked, what was decided here and
-//! is not done, and which transactions are never to commit here.
+//! A range's state for cross-range transactions (2PC, `docs/internals/transactions.md`): locks,
+//! commit decisions of unfinished transactions, and the abort floor.
 //!
-//! Locks and decisions have a row each, in the order of user keys ([`keys::lock`], [`keys::decision`]), so a split or a merge moves none.
-//! The third is one number, in the range's row: its *floor*. No transaction that began by then commits here any more, so that nothing need
-//! be remembered of those that were given up, nor of those that have committed and whose session was forgotten ([`Mark`]). Every decision
-//! derives from entries alone; what is rebuilt from the rows equals what was in memory.
+//! Each lock and decision has its own row, ordered by user key ([`keys::lock`],
+//! [`keys::decision`]), so splits and merges move no rows. The *abort floor* is one timestamp in
+//! the range row: no transaction that started at or before it can commit here. The range therefore
+//! needs no record of aborted transactions, nor of committed ones whose session was evicted
+//! ([`TxnWatermarks`]). All changes depend only on log entries, and the state rebuilt from the rows
+//! equals the one in memory.
 //!
-//! Bounds, for each range: [`MAX_LOCK_BYTES`], [`MAX_DECISION_BYTES`] and [`MAX_ANCHOR_BYTES`]. Whoever finds no room is told of one of the
-//! transactions that take it, as if he had met its lock: so routers clear up what was abandoned.
+//! # Limits
+//!
+//! Each range is limited by [`MAX_LOCK_BYTES`], [`MAX_DECISION_DISK_BYTES`] and
+//! [`MAX_DECISION_MEMORY_BYTES`]. A request that would exceed a limit gets a `Locked` error naming
+//! one of the transactions that use the space. Routers then clean up abandoned transactions through
+//! normal lock resolution.
 
 pub(crate) mod format;
 mod lock_table;
@@ -16,153 +22,171 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, Action};
-use holdfast_common::proto::txn::{Holder, TxnId};
+use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
-pub use lock_table::{Lock, Locks};
+pub use lock_table::{Lock, LockTable};
 
-use crate::storage::corruption::Damage;
-use crate::storage::engine::Batch;
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
-/// Most bytes that a range's locks take in memory, about. The locks of one request fit always where there are no others.
+/// Approximate memory limit for a range's locks, in bytes. A request is always accepted if there
+/// are no other locks.
 pub const MAX_LOCK_BYTES: usize = 4 << 20;
-/// Most bytes of what a range's decisions have left to do, on disk. One fits always.
-pub const MAX_DECISION_BYTES: usize = 64 << 20;
-/// Most bytes that a range's decisions take in memory, about.
-pub const MAX_ANCHOR_BYTES: usize = 4 << 20;
+/// Limit on the on-disk size of a range's decisions and their remaining actions, in bytes. A single
+/// decision is always accepted.
+pub const MAX_DECISION_DISK_BYTES: usize = 64 << 20;
+/// Approximate memory limit for a range's decisions, in bytes.
+pub const MAX_DECISION_MEMORY_BYTES: usize = 4 << 20;
 
-/// What a lock takes beside its key and its anchor, and a decision beside its anchor.
+/// Memory overhead per lock or decision, excluding the key and anchor bytes.
 const OVERHEAD_BYTES: usize = 100;
 
-/// Before every other transaction.
-const FIRST: TxnId = TxnId {
-    begun: Revision::ZERO,
+/// The lowest possible transaction ID.
+const MIN_TXN_ID: TxnId = TxnId {
+    started_at: Revision::ZERO,
     router: 0,
 };
 
-/// See the module.
+/// A range's locks, commit decisions and transaction watermarks.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Transactions {
-    locks: Locks,
-    /// By anchor.
-    decisions: BTreeMap<(Key, TxnId), Decision>,
-    mark: Mark,
-    sizes: Sizes,
+pub struct TxnTable {
+    locks: LockTable,
+    /// Decisions by anchor key and transaction ID.
+    decisions: BTreeMap<(Key, TxnId), TxnDecision>,
+    watermarks: TxnWatermarks,
+    sizes: TxnTableSizes,
 }
 
-/// What a range's row says of its transactions.
+/// The transaction state that is stored in the range row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
-    /// No transaction that began by then commits any more.
-    pub floor: Revision,
-    /// When the latest one began that has committed. Once a session is forgotten, the floor is raised to it: nothing else tells a copy of a
-    /// commit of that session, which may come late, from a new one.
-    pub committed: Revision,
+pub struct TxnWatermarks {
+    /// Transactions that started at or before this timestamp can no longer commit.
+    pub abort_floor: Revision,
+    /// The highest start timestamp of any transaction that committed here. When a session is
+    /// evicted, the abort floor is raised to it, because nothing else distinguishes a late
+    /// duplicate of that session's commit from a new one.
+    pub max_committed: Revision,
 }
 
-/// What there is of both, bytes.
+/// Space used by locks and decisions, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sizes {
+struct TxnTableSizes {
     locks: usize,
-    /// Of decisions, in memory.
-    anchors: usize,
-    /// Of decisions, on disk.
-    left: usize,
+    /// In-memory size of the decisions.
+    decision_memory: usize,
+    /// On-disk size of the decisions.
+    decision_disk: usize,
 }
 
-/// A transaction that has committed here, and has keys elsewhere that are not finished.
+/// The commit record of a transaction that committed here and still has unfinished keys in other
+/// ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Decision {
-    /// Whether its conditions held.
-    pub held: bool,
-    /// Of what it wrote here.
+pub struct TxnDecision {
+    /// True if the transaction's conditions held.
+    pub conditions_met: bool,
+    /// The revision of its writes in this range.
     pub revision: Revision,
-    /// Of its row's value.
+    /// Size of the decision row's value, in bytes.
     pub bytes: usize,
 }
 
-fn lock_cost(key: &Key, anchor: &Key) -> usize {
+fn lock_memory_size(key: &Key, anchor: &Key) -> usize {
     key.as_bytes().len() + anchor.as_bytes().len() + OVERHEAD_BYTES
 }
 
-fn decision_cost(anchor: &Key) -> usize {
+fn decision_memory_size(anchor: &Key) -> usize {
     anchor.as_bytes().len() + OVERHEAD_BYTES
 }
 
-impl Transactions {
-    /// Those of a range that begins: none yet, and none that began by `floor` will commit there.
-    pub fn given_up_until(floor: Revision) -> Self {
+impl TxnTable {
+    /// Returns the empty table of a new range, in which no transaction that started at or before
+    /// `floor` can commit.
+    pub fn with_abort_floor(floor: Revision) -> Self {
         let committed = Revision::ZERO;
         Self {
-            mark: Mark { floor, committed },
+            watermarks: TxnWatermarks {
+                abort_floor: floor,
+                max_committed: committed,
+            },
             ..Self::default()
         }
     }
 
-    /// The lock on a key, if there is one.
-    pub fn on(&self, key: &[u8]) -> Option<&Lock> {
-        self.locks.on(key)
+    /// Returns the lock on `key`, if any.
+    pub fn lock_on(&self, key: &[u8]) -> Option<&Lock> {
+        self.locks.get(key)
     }
 
-    /// All locks.
-    pub fn locks(&self) -> &Locks {
+    /// Returns the lock table.
+    pub fn locks(&self) -> &LockTable {
         &self.locks
     }
 
-    /// Whether a transaction may commit.
+    /// Checks that a transaction may still commit.
     ///
     /// # Errors
-    /// It was given up.
-    pub fn admit(&self, txn: TxnId) -> Result<(), kv::Error> {
-        if txn.begun > self.mark.floor {
+    /// Fails if it started at or before the abort floor.
+    pub fn check_not_aborted(&self, txn: TxnId) -> Result<(), kv::Error> {
+        if txn.started_at > self.watermarks.abort_floor {
             Ok(())
         } else {
-            Err(self.given_up())
+            Err(self.aborted_error())
         }
     }
 
-    /// What the router of a transaction is told that has to begin anew.
-    pub fn given_up(&self) -> kv::Error {
-        let floor = self.mark.floor;
-        kv::Error::GivenUp { floor }
+    /// Returns the error that makes a router restart its transaction above the abort floor.
+    pub fn aborted_error(&self) -> kv::Error {
+        let floor = self.watermarks.abort_floor;
+        kv::Error::TxnAborted { floor }
     }
 
-    /// Whether these keys may be locked for a transaction with this anchor.
+    /// Checks that there is capacity to lock `keys` for a transaction with this anchor.
     ///
     /// # Errors
-    /// Too much is locked: as if the first lock at or behind `near` had been met.
-    pub fn room_for_locks<'a>(
+    /// If the lock table is full, returns `Locked` for the first lock at or after `near`, wrapping
+    /// around.
+    pub fn check_lock_capacity<'a>(
         &self,
         near: &Key,
         anchor: &Key,
         keys: impl IntoIterator<Item = &'a Key>,
     ) -> Result<(), kv::Error> {
-        let costs = keys.into_iter().map(|key| lock_cost(key, anchor));
-        if self.sizes.locks + costs.sum::<usize>() <= MAX_LOCK_BYTES {
+        let sizes = keys.into_iter().map(|key| lock_memory_size(key, anchor));
+        if self.sizes.locks + sizes.sum::<usize>() <= MAX_LOCK_BYTES {
             return Ok(());
         }
-        match self.locks.near(near) {
-            Some((key, lock)) => Err(lock.met(key)),
+        match self.locks.next_wrapping(near) {
+            Some((key, lock)) => Err(lock.conflict_error(key)),
             None => Ok(()),
         }
     }
 
-    /// Whether it can be remembered what a transaction has left to do.
+    /// Checks that there is capacity to store a decision with these remaining actions.
     ///
     /// # Errors
-    /// Too much is remembered: as if the first anchor at or behind this one had been met, and were locked.
-    pub fn room_for_decision(&self, anchor: &Key, left: &[Action]) -> Result<(), kv::Error> {
+    /// If a limit would be exceeded, returns `Locked` for the first decision at or after `anchor`,
+    /// wrapping around.
+    pub fn check_decision_capacity(
+        &self,
+        anchor: &Key,
+        remaining: &[Action],
+    ) -> Result<(), kv::Error> {
         let fits = || {
-            self.sizes.left + format::decision_len(left) <= MAX_DECISION_BYTES
-                && self.sizes.anchors + decision_cost(anchor) <= MAX_ANCHOR_BYTES
+            self.sizes.decision_disk + format::decision_len(remaining) <= MAX_DECISION_DISK_BYTES
+                && self.sizes.decision_memory + decision_memory_size(anchor)
+                    <= MAX_DECISION_MEMORY_BYTES
         };
-        if !writes(left) || fits() {
+        if !has_writes(remaining) || fits() {
             return Ok(());
         }
-        let mut behind = self.decisions.range((anchor.clone(), FIRST)..);
-        match behind.next().or_else(|| self.decisions.first_key_value()) {
-            Some(((anchor, txn), _)) => Err(kv::Error::Locked(Box::new(Holder {
+        let mut following = self.decisions.range((anchor.clone(), MIN_TXN_ID)..);
+        match following
+            .next()
+            .or_else(|| self.decisions.first_key_value())
+        {
+            Some(((anchor, txn), _)) => Err(kv::Error::Locked(Box::new(LockInfo {
                 key: anchor.clone(),
                 txn: *txn,
                 anchor: anchor.clone(),
@@ -171,170 +195,185 @@ impl Transactions {
         }
     }
 
-    /// Locks a key that is not locked.
-    pub fn lock(&mut self, key: &Key, lock: Lock, rows: &mut Batch) {
-        // If there was a lock on this key before, its row was deleted.
-        rows.put_first(keys::lock(key.as_bytes()), format::encode_lock(&lock));
-        self.sizes.locks += lock_cost(key, &lock.anchor);
+    /// Locks a key, which must be unlocked.
+    pub fn lock(&mut self, key: &Key, lock: Lock, rows: &mut WriteBatch) {
+        // The row does not exist: any earlier lock's row was deleted.
+        rows.put_new(keys::lock(key.as_bytes()), format::encode_lock(&lock));
+        self.sizes.locks += lock_memory_size(key, &lock.anchor);
         self.locks.insert(key.copied(), lock);
     }
 
     /// Unlocks a key, if it is locked.
-    pub fn unlock(&mut self, key: &Key, rows: &mut Batch) {
+    pub fn unlock(&mut self, key: &Key, rows: &mut WriteBatch) {
         if let Some(lock) = self.locks.remove(key) {
-            self.sizes.locks -= lock_cost(key, &lock.anchor);
+            self.sizes.locks -= lock_memory_size(key, &lock.anchor);
             rows.delete(keys::lock(key.as_bytes()));
         }
     }
 
-    /// What was decided of a transaction that is not done.
-    pub fn decided(&self, anchor: &Key, txn: TxnId) -> Option<Decision> {
+    /// Returns the decision of a committed transaction that is not finished yet.
+    pub fn decision(&self, anchor: &Key, txn: TxnId) -> Option<TxnDecision> {
         self.decisions.get(&(anchor.clone(), txn)).copied()
     }
 
-    /// Takes note of a transaction that commits, and remembers it if something is left to be written.
-    pub fn decide(
+    /// Records a commit. Stores a decision only if writes remain in other ranges.
+    pub fn record_commit(
         &mut self,
         anchor: &Key,
         txn: TxnId,
-        held: bool,
+        conditions_met: bool,
         revision: Revision,
-        left: &[Action],
-        rows: &mut Batch,
+        remaining: &[Action],
+        rows: &mut WriteBatch,
     ) {
-        self.mark.committed = self.mark.committed.max(txn.begun);
-        if !writes(left) {
+        self.watermarks.max_committed = self.watermarks.max_committed.max(txn.started_at);
+        if !has_writes(remaining) {
             return;
         }
-        let row = format::encode_decision(held, revision, left);
+        let row = format::encode_decision(conditions_met, revision, remaining);
         let bytes = row.len();
-        // What has a row is not decided again.
-        rows.put_first(keys::decision(anchor.as_bytes(), txn), row);
-        self.sizes.left += bytes;
-        self.sizes.anchors += decision_cost(anchor);
-        let decision = Decision {
-            held,
+        // The row does not exist: a transaction with a decision is never committed again.
+        rows.put_new(keys::decision(anchor.as_bytes(), txn), row);
+        self.sizes.decision_disk += bytes;
+        self.sizes.decision_memory += decision_memory_size(anchor);
+        let decision = TxnDecision {
+            conditions_met,
             revision,
             bytes,
         };
         self.decisions.insert((anchor.copied(), txn), decision);
     }
 
-    /// Sees to it that a transaction never commits here.
-    pub fn give_up(&mut self, txn: TxnId) {
-        self.mark.floor = self.mark.floor.max(txn.begun);
+    /// Raises the abort floor so that `txn` can never commit here.
+    pub fn abort(&mut self, txn: TxnId) {
+        self.watermarks.abort_floor = self.watermarks.abort_floor.max(txn.started_at);
     }
 
-    /// A session was forgotten. A copy of a commit that it has sent would pass for a new one, so none commits any more that began as early.
-    pub fn give_up_committed(&mut self) {
-        self.mark.floor = self.mark.floor.max(self.mark.committed);
+    /// Raises the abort floor over all committed transactions. Called when a session is evicted,
+    /// after which a duplicate of its commits would look new.
+    pub fn raise_floor_to_committed(&mut self) {
+        self.watermarks.abort_floor = self
+            .watermarks
+            .abort_floor
+            .max(self.watermarks.max_committed);
     }
 
-    /// Every key of a transaction was finished.
-    pub fn forget(&mut self, anchor: &Key, txn: TxnId, rows: &mut Batch) {
+    /// Removes a transaction's decision once all its keys are finished.
+    pub fn remove_decision(&mut self, anchor: &Key, txn: TxnId, rows: &mut WriteBatch) {
         if let Some(decision) = self.decisions.remove(&(anchor.clone(), txn)) {
-            self.sizes.left -= decision.bytes;
-            self.sizes.anchors -= decision_cost(anchor);
+            self.sizes.decision_disk -= decision.bytes;
+            self.sizes.decision_memory -= decision_memory_size(anchor);
             rows.delete(keys::decision(anchor.as_bytes(), txn));
         }
     }
 
-    /// Takes out what belongs to the right part of a split. Whom the range has given up, both parts have.
+    /// Removes and returns the state of the right half of a split. Both halves keep the watermarks.
     #[must_use]
     pub fn split_off(&mut self, at: &Key) -> Self {
         let mut right = Self {
             locks: self.locks.split_off(at),
-            decisions: self.decisions.split_off(&(at.clone(), FIRST)),
-            mark: self.mark,
-            sizes: Sizes::default(),
+            decisions: self.decisions.split_off(&(at.clone(), MIN_TXN_ID)),
+            watermarks: self.watermarks,
+            sizes: TxnTableSizes::default(),
         };
-        right.sizes = right.count();
-        self.sizes = self.count();
+        right.sizes = right.compute_sizes();
+        self.sizes = self.compute_sizes();
         right
     }
 
-    /// Takes over what a range knows that this one merges with. It may be more than the bounds allow: then there is no room for a while.
-    pub fn absorb(&mut self, other: Self) {
-        self.locks.absorb(&other.locks);
+    /// Merges in the state of a merge source. The result may exceed the limits, in which case new
+    /// locks and decisions are rejected until it shrinks.
+    pub fn merge(&mut self, other: Self) {
+        self.locks.merge(&other.locks);
         self.decisions.extend(other.decisions);
-        self.mark = Mark {
-            floor: self.mark.floor.max(other.mark.floor),
-            committed: self.mark.committed.max(other.mark.committed),
+        self.watermarks = TxnWatermarks {
+            abort_floor: self
+                .watermarks
+                .abort_floor
+                .max(other.watermarks.abort_floor),
+            max_committed: self
+                .watermarks
+                .max_committed
+                .max(other.watermarks.max_committed),
         };
-        self.sizes = self.count();
+        self.sizes = self.compute_sizes();
     }
 
     /// The part of the transaction state that is stored in the range row.
-    pub fn mark(&self) -> Mark {
-        self.mark
+    pub fn watermarks(&self) -> TxnWatermarks {
+        self.watermarks
     }
 
-    /// Rebuilds the state from its rows and the mark in the range's. A row at a time: they are up to [`MAX_DECISION_BYTES`] together, of which
-    /// little is kept, and a start rebuilds many ranges at once.
+    /// Rebuilds the table from its rows and the watermarks in the range row.
+    ///
+    /// Processes one row at a time: the decision rows can total [`MAX_DECISION_DISK_BYTES`], little
+    /// of which stays in memory, and startup rebuilds many ranges concurrently.
     ///
     /// # Errors
-    /// A row can't be read, or does not decode.
-    pub fn rebuild<E: From<Damage>>(
-        mark: Mark,
+    /// Fails if a row cannot be read or decoded.
+    pub fn rebuild<E: From<Corruption>>(
+        watermarks: TxnWatermarks,
         locks: impl IntoIterator<Item = Result<(Bytes, Bytes), E>>,
         decisions: impl IntoIterator<Item = Result<(Bytes, Bytes), E>>,
     ) -> Result<Self, E> {
-        let mut transactions = Self {
-            mark,
+        let mut table = Self {
+            watermarks,
             ..Self::default()
         };
         for stored in locks {
             let (key, row) = stored?;
             let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
-            let key = key.ok_or_else(|| Damage::new(format::LOCK, "not its key"))?;
+            let key = key.ok_or_else(|| Corruption::new(format::LOCK, "malformed key"))?;
             let lock = format::read_lock(row)?;
             let anchor = lock.anchor.copied();
-            transactions.locks.insert(key.copied(), Lock { anchor, ..lock });
+            table.locks.insert(key.copied(), Lock { anchor, ..lock });
         }
         for stored in decisions {
             let (key, row) = stored?;
-            let named = keys::decision_of_row(&key);
-            let named = named.and_then(|(anchor, txn)| Some((Key::new(anchor).ok()?, txn)));
-            let named = named.ok_or_else(|| Damage::new(format::DECISION, "not its key"))?;
+            let decision_key = keys::decode_decision_key(&key);
+            let decision_key =
+                decision_key.and_then(|(anchor, txn)| Some((Key::new(anchor).ok()?, txn)));
+            let decision_key =
+                decision_key.ok_or_else(|| Corruption::new(format::DECISION, "malformed key"))?;
             let (decision, _) = format::read_decision(row)?;
-            transactions.decisions.insert(named, decision);
+            table.decisions.insert(decision_key, decision);
         }
-        transactions.sizes = transactions.count();
-        Ok(transactions)
+        table.sizes = table.compute_sizes();
+        Ok(table)
     }
 
-    /// What holds of every range with this span.
+    /// Checks the table's invariants for a range with this span.
     pub fn validate(&self, span: &Span) -> Result<(), String> {
         let locked = self.locks.iter().map(|(key, _)| key);
         let mut keys = locked.chain(self.decisions.keys().map(|(anchor, _)| anchor));
         if let Some(key) = keys.find(|key| !span.contains(key.as_bytes())) {
-            return Err(format!("a lock or a decision outside the range: {key:?}"));
+            return Err(format!("lock or decision outside the range: {key:?}"));
         }
-        if self.sizes != self.count() {
-            return Err("locks and decisions are miscounted".into());
+        if self.sizes != self.compute_sizes() {
+            return Err("tracked sizes do not match the locks and decisions".into());
         }
         Ok(())
     }
 
-    fn count(&self) -> Sizes {
-        Sizes {
+    fn compute_sizes(&self) -> TxnTableSizes {
+        TxnTableSizes {
             locks: self
                 .locks
                 .iter()
-                .map(|(key, lock)| lock_cost(key, &lock.anchor))
+                .map(|(key, lock)| lock_memory_size(key, &lock.anchor))
                 .sum(),
-            anchors: self
+            decision_memory: self
                 .decisions
                 .keys()
-                .map(|(anchor, _)| decision_cost(anchor))
+                .map(|(anchor, _)| decision_memory_size(anchor))
                 .sum(),
-            left: self.decisions.values().map(|decision| decision.bytes).sum(),
+            decision_disk: self.decisions.values().map(|decision| decision.bytes).sum(),
         }
     }
 }
 
-fn writes(left: &[Action]) -> bool {
-    left.iter().any(|action| action.act.writes())
+fn has_writes(remaining: &[Action]) -> bool {
+    remaining.iter().any(|action| action.kind.is_write())
 }
 
 #[cfg(test)]

@@ -1,125 +1,144 @@
-use holdfast_common::proto::kv::{Act, Condition, Mutation, Txn};
-use holdfast_common::proto::txn::{Prepared, TxnStep};
+use holdfast_common::proto::kv::{ActionKind, Condition, Mutation, Txn};
+use holdfast_common::proto::txn::{PreparedTxn, TxnStep};
 use holdfast_common::types::ids::SessionId;
 
 use super::*;
 use crate::fsm::command::Write;
 
-fn id(begun: u64) -> TxnId {
+fn id(started_at: u64) -> TxnId {
     TxnId {
-        begun: Revision(begun),
+        started_at: Revision(started_at),
         router: 7,
     }
 }
 
-/// A key as long as any, by its number.
-fn long(number: usize) -> Key {
+/// Returns a maximum-length key that encodes `number`.
+fn long_key(number: usize) -> Key {
     Key::new(format!("{number:04096}")).unwrap()
 }
 
-fn lock(begun: u64, anchor: &Key) -> Lock {
+fn lock(started_at: u64, anchor: &Key) -> Lock {
     Lock {
-        txn: id(begun),
+        txn: id(started_at),
         anchor: anchor.clone(),
-        hides: true,
+        blocks_reads: true,
     }
 }
 
 fn put(key: &Key, value: Bytes) -> Action {
-    let act = Act::Put { value, ttl_ms: 0 };
+    let act = ActionKind::Put { value, ttl_ms: 0 };
     Action {
         key: key.clone(),
-        act,
+        kind: act,
     }
 }
 
-/// The key that somebody is said to hold who finds no room.
-fn named(refused: Result<(), kv::Error>) -> Key {
-    match refused {
+/// Returns the key in the `Locked` error of a failed capacity check.
+fn reported_key(result: Result<(), kv::Error>) -> Key {
+    match result {
         Err(kv::Error::Locked(holder)) => holder.key,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn who_finds_no_room_to_lock_is_told_whom_to_clear_up() {
-    let (mut transactions, mut rows) = (Transactions::default(), Batch::default());
+fn full_lock_table_reports_a_lock_to_resolve() {
+    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
     let anchor = Key::new("a").unwrap();
-    let many: Vec<Key> = (0..2_000).map(long).collect();
-    let (near, far) = (long(5), long(90_000));
-    let room = |transactions: &Transactions, near: &Key, keys: &[Key]| {
-        transactions.room_for_locks(near, &anchor, keys)
+    let many: Vec<Key> = (0..2_000).map(long_key).collect();
+    let (near, far) = (long_key(5), long_key(90_000));
+    let check_capacity = |transactions: &TxnTable, near: &Key, keys: &[Key]| {
+        transactions.check_lock_capacity(near, &anchor, keys)
     };
-    assert_eq!(room(&transactions, &near, &many), Ok(()), "the first fits always");
+    assert_eq!(
+        check_capacity(&transactions, &near, &many),
+        Ok(()),
+        "the first always fits"
+    );
     let mut count = 0;
-    while room(&transactions, &near, &[long(2 * count)]).is_ok() {
-        transactions.lock(&long(2 * count), lock(9, &anchor), &mut rows);
+    while check_capacity(&transactions, &near, &[long_key(2 * count)]).is_ok() {
+        transactions.lock(&long_key(2 * count), lock(9, &anchor), &mut rows);
         count += 1;
     }
     assert!((900..1_024).contains(&count), "{count}");
     let one = [near.clone()];
-    assert_eq!(named(room(&transactions, &near, &one)), long(6));
-    assert_eq!(named(room(&transactions, &far, &one)), long(0));
-    transactions.unlock(&long(6), &mut rows);
-    assert_eq!(room(&transactions, &near, &one), Ok(()));
+    assert_eq!(
+        reported_key(check_capacity(&transactions, &near, &one)),
+        long_key(6)
+    );
+    assert_eq!(
+        reported_key(check_capacity(&transactions, &far, &one)),
+        long_key(0)
+    );
+    transactions.unlock(&long_key(6), &mut rows);
+    assert_eq!(check_capacity(&transactions, &near, &one), Ok(()));
 }
 
 #[test]
-fn decisions_are_bounded_by_what_they_leave_and_by_how_many_they_are() {
-    let (mut transactions, mut rows) = (Transactions::default(), Batch::default());
+fn decisions_are_bounded_by_size_and_count() {
+    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
     let other = Key::new("z").unwrap();
     let value = Bytes::from(vec![7; 8 << 20]);
     let large: Vec<_> = (0..9).map(|_| put(&other, value.clone())).collect();
     let small = [put(&other, Bytes::new())];
     assert_eq!(
-        transactions.room_for_decision(&long(0), &large),
+        transactions.check_decision_capacity(&long_key(0), &large),
         Ok(()),
-        "the first fits always"
+        "the first always fits"
     );
-    let decide = |transactions: &mut Transactions, anchor: &Key, rows: &mut Batch| {
-        transactions.decide(anchor, id(9), true, Revision(10), &small, rows);
+    let decide = |transactions: &mut TxnTable, anchor: &Key, rows: &mut WriteBatch| {
+        transactions.record_commit(anchor, id(9), true, Revision(10), &small, rows);
     };
-    decide(&mut transactions, &long(1), &mut rows);
-    assert_eq!(named(transactions.room_for_decision(&long(0), &large)), long(1));
+    decide(&mut transactions, &long_key(1), &mut rows);
+    assert_eq!(
+        reported_key(transactions.check_decision_capacity(&long_key(0), &large)),
+        long_key(1)
+    );
     let mut count = 2;
-    while transactions.room_for_decision(&long(count), &small).is_ok() {
-        decide(&mut transactions, &long(count), &mut rows);
+    while transactions
+        .check_decision_capacity(&long_key(count), &small)
+        .is_ok()
+    {
+        decide(&mut transactions, &long_key(count), &mut rows);
         count += 1;
     }
     assert!(count < 1_024, "{count}");
     assert_eq!(
-        named(transactions.room_for_decision(&long(count), &small)),
-        long(1)
+        reported_key(transactions.check_decision_capacity(&long_key(count), &small)),
+        long_key(1)
     );
-    let keep = Action {
+    let unlock = Action {
         key: other,
-        act: Act::Get,
+        kind: ActionKind::Get,
     };
     assert_eq!(
-        transactions.room_for_decision(&long(count), &[keep]),
+        transactions.check_decision_capacity(&long_key(count), &[unlock]),
         Ok(()),
-        "it is not remembered"
+        "a decision without remaining writes is not stored"
     );
-    transactions.forget(&long(1), id(9), &mut rows);
-    assert_eq!(transactions.room_for_decision(&long(count), &small), Ok(()));
+    transactions.remove_decision(&long_key(1), id(9), &mut rows);
+    assert_eq!(
+        transactions.check_decision_capacity(&long_key(count), &small),
+        Ok(())
+    );
     assert_eq!(transactions.validate(&Span::everything()), Ok(()));
 }
 
 #[test]
-fn readers_are_told_of_the_first_hidden_key_that_they_come_to() {
-    let (mut transactions, mut rows) = (Transactions::default(), Batch::default());
+fn scan_finds_the_first_lock_that_blocks_reads() {
+    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
-    for (name, hides) in [("b", false), ("c", true), ("e", true), ("f", false)] {
+    for (name, blocks_reads) in [("b", false), ("c", true), ("e", true), ("f", false)] {
         let lock = Lock {
-            hides,
+            blocks_reads,
             ..lock(9, &key("a"))
         };
         transactions.lock(&key(name), lock, &mut rows);
     }
     let first = |start: &'static str, end: &'static str, reverse| {
         let span = Span::new(start, end).unwrap();
-        let hidden = transactions.locks().first_hidden(&span, reverse);
-        hidden.map(|(key, _)| key.clone())
+        let blocking = transactions.locks().first_blocking_read(&span, reverse);
+        blocking.map(|(key, _)| key.clone())
     };
     assert_eq!(first("", "", false), Some(key("c")));
     assert_eq!(first("", "", true), Some(key("e")));
@@ -128,10 +147,10 @@ fn readers_are_told_of_the_first_hidden_key_that_they_come_to() {
 }
 
 #[test]
-fn a_write_need_not_wait_for_a_lock_that_it_takes_away_or_leaves_alone() {
-    let (mut transactions, mut rows) = (Transactions::default(), Batch::default());
-    let key = long(1);
-    transactions.lock(&key, lock(9, &long(0)), &mut rows);
+fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
+    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
+    let key = long_key(1);
+    transactions.lock(&key, lock(9, &long_key(0)), &mut rows);
     let txn = || {
         Mutation::Txn(Box::new(Txn {
             conditions: Vec::new(),
@@ -139,18 +158,26 @@ fn a_write_need_not_wait_for_a_lock_that_it_takes_away_or_leaves_alone() {
             otherwise: Vec::new(),
         }))
     };
-    let later = Condition::Prepared(Box::new(Prepared {
+    let prepared = Condition::Prepared(Box::new(PreparedTxn {
         txn: id(9),
-        from: key.clone(),
-        held: true,
+        first_locked_key: key.clone(),
+        conditions_met: true,
     }));
-    for (condition, mutation, waits) in [
+    for (condition, mutation, is_blocked) in [
         (Condition::None, Mutation::Delete, true),
         (Condition::Locked(id(9)), Mutation::Delete, false),
         (Condition::None, txn(), true),
-        (later, txn(), false),
-        (Condition::None, Mutation::Step(TxnStep::Decide(id(9))), false),
-        (Condition::None, Mutation::Step(TxnStep::Forget(id(9))), false),
+        (prepared, txn(), false),
+        (
+            Condition::None,
+            Mutation::Step(TxnStep::Decide(id(9))),
+            false,
+        ),
+        (
+            Condition::None,
+            Mutation::Step(TxnStep::Forget(id(9))),
+            false,
+        ),
     ] {
         let write = Write {
             session: SessionId::NONE,
@@ -159,44 +186,54 @@ fn a_write_need_not_wait_for_a_lock_that_it_takes_away_or_leaves_alone() {
             key: key.clone(),
             condition,
             mutation,
-            once: None,
+            idempotency_key: None,
         };
-        assert_eq!(transactions.locks().admit(&write).is_err(), waits, "{write:?}");
+        assert_eq!(
+            transactions.locks().check_write(&write).is_err(),
+            is_blocked,
+            "{write:?}"
+        );
     }
 }
 
 #[test]
-fn a_cut_or_foreign_row_is_damage() {
+fn truncated_or_unknown_rows_are_corruption() {
     let anchor = Key::new("anchor").unwrap();
     let written = lock(9, &anchor);
     let row = format::encode_lock(&written);
     assert_eq!(format::read_lock(row.clone()), Ok(written));
-    let left = vec![put(&anchor, Bytes::from_static(b"value"))];
-    let decided = format::encode_decision(true, Revision(10), &left);
-    let decision = Decision {
-        held: true,
+    let remaining = vec![put(&anchor, Bytes::from_static(b"value"))];
+    let decision_row = format::encode_decision(true, Revision(10), &remaining);
+    let decision = TxnDecision {
+        conditions_met: true,
         revision: Revision(10),
-        bytes: decided.len(),
+        bytes: decision_row.len(),
     };
-    assert_eq!(format::read_decision(decided.clone()), Ok((decision, left)));
-    for cut in 0..row.len() {
-        assert!(format::read_lock(row.slice(..cut)).is_err(), "cut to {cut}");
-    }
-    for cut in 0..decided.len() {
+    assert_eq!(
+        format::read_decision(decision_row.clone()),
+        Ok((decision, remaining))
+    );
+    for len in 0..row.len() {
         assert!(
-            format::read_decision(decided.slice(..cut)).is_err(),
-            "cut to {cut}"
+            format::read_lock(row.slice(..len)).is_err(),
+            "truncated to {len} bytes"
         );
     }
-    for row in [row, decided] {
+    for len in 0..decision_row.len() {
+        assert!(
+            format::read_decision(decision_row.slice(..len)).is_err(),
+            "truncated to {len} bytes"
+        );
+    }
+    for row in [row, decision_row] {
         let mut newer = row.to_vec();
         newer[0] += 1;
         assert!(format::read_lock(newer.clone().into()).is_err());
         assert!(format::read_decision(newer.into()).is_err());
     }
-    let named = Ok((keys::lock(b"k"), Bytes::from_static(b"\x01")));
-    for stored in [named, Err(Damage::truncated("table"))] {
-        assert!(Transactions::rebuild(Mark::default(), [stored.clone()], []).is_err());
-        assert!(Transactions::rebuild(Mark::default(), [], [stored]).is_err());
+    let short_row = Ok((keys::lock(b"k"), Bytes::from_static(b"\x01")));
+    for stored in [short_row, Err(Corruption::truncated("table"))] {
+        assert!(TxnTable::rebuild(TxnWatermarks::default(), [stored.clone()], []).is_err());
+        assert!(TxnTable::rebuild(TxnWatermarks::default(), [], [stored]).is_err());
     }
 }

@@ -1,83 +1,96 @@
-//! What a heartbeat has to say that the one before did not: pure.
+//! Incremental heartbeats: computes the changes since the previous heartbeat. Performs no I/O.
 //!
-//! The driver keeps what it was told. A heartbeat carries the replicas that are new or whose report changed, and the ids
-//! of those that are gone. It is full when it is the first, when the driver asks for it, and after one whose answer never
-//! came, since what the driver has of that is not known. What does not fit in one message goes into several.
+//! The placement driver retains earlier reports, so a heartbeat carries only new or changed
+//! replicas and the IDs of removed ones. A full heartbeat is sent first, on request, and after a
+//! heartbeat that got no response, since the placement driver may or may not have processed that
+//! one. A heartbeat that exceeds the message size limit is split into chunks.
 
 use std::collections::HashMap;
 
 use holdfast_common::proto;
-use holdfast_common::proto::placement::{Capacity, Heartbeat, ReplicaReport};
+use holdfast_common::proto::placement::{Capacity, ReplicaReport, StoreHeartbeat};
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
-/// Most bytes of reports in a message: there is room for what else is in it.
+/// Maximum bytes of replica reports per message, leaving space for the other fields.
 const MAX_REPORT_BYTES: usize = MAX_BODY_BYTES - (1 << 20);
 
-/// What is sent at a time.
+/// One RPC of a heartbeat.
 #[derive(Debug)]
-pub(super) enum Message {
-    /// Part of a full heartbeat, which the next message goes on with.
-    Part(Heartbeat),
-    /// A heartbeat, or the last part of one.
-    Last(Heartbeat),
+pub(super) enum HeartbeatMessage {
+    /// A chunk of a full heartbeat that continues in the next message.
+    Part(StoreHeartbeat),
+    /// A complete heartbeat, or the final chunk of one.
+    Last(StoreHeartbeat),
 }
 
-/// What the driver has been told.
+/// Tracks the reports sent to the placement driver and encodes heartbeats as deltas.
 #[derive(Debug)]
-pub(super) struct Differ {
+pub(super) struct DeltaEncoder {
     store: StoreId,
     incarnation: u64,
     sequence: u64,
     full: bool,
-    told: HashMap<ReplicaId, ReplicaReport>,
+    reported: HashMap<ReplicaId, ReplicaReport>,
 }
 
-impl Differ {
-    /// Nothing was told yet. `incarnation` is random, one per start of the process.
+impl DeltaEncoder {
+    /// Creates an encoder whose first heartbeat is full. `incarnation` is random and unique to each
+    /// process start.
     pub(super) fn new(store: StoreId, incarnation: u64) -> Self {
         Self {
             store,
             incarnation,
             sequence: 0,
             full: true,
-            told: HashMap::new(),
+            reported: HashMap::new(),
         }
     }
 
-    /// What a store has to say next whose replicas are all of `reports`: at least one message, to be sent in this order.
-    pub(super) fn next(&mut self, capacity: Capacity, reports: Vec<ReplicaReport>) -> Vec<Message> {
+    /// Builds the next heartbeat from the reports of all local replicas. Returns one or more
+    /// messages, to be sent in order.
+    pub(super) fn next(
+        &mut self,
+        capacity: Capacity,
+        reports: Vec<ReplicaReport>,
+    ) -> Vec<HeartbeatMessage> {
         let full = std::mem::take(&mut self.full);
-        let mut before = std::mem::take(&mut self.told);
+        let mut previous = std::mem::take(&mut self.reported);
         let mut replicas = Vec::new();
         for report in reports {
-            let known = before.remove(&report.replica);
-            if full || known.as_ref() != Some(&report) {
+            let last_report = previous.remove(&report.replica);
+            if full || last_report.as_ref() != Some(&report) {
                 replicas.push(report.clone());
             }
-            self.told.insert(report.replica, report);
+            self.reported.insert(report.replica, report);
         }
-        let mut gone: Vec<ReplicaId> = if full {
+        let mut removed: Vec<ReplicaId> = if full {
             Vec::new()
         } else {
-            before.into_keys().collect()
+            previous.into_keys().collect()
         };
-        gone.sort_unstable();
-        self.messages(capacity, full, replicas, gone)
+        removed.sort_unstable();
+        self.messages(capacity, full, replicas, removed)
     }
 
-    /// Whether the next heartbeat has to say everything.
-    pub(super) fn starts_over(&self) -> bool {
+    /// Returns true if the next heartbeat must be full.
+    pub(super) fn needs_full(&self) -> bool {
         self.full
     }
 
-    /// What a store has to say next if only `reports` may have changed, and no replica is gone. Not when it [starts over](Self::starts_over).
-    pub(super) fn next_of_some(
+    /// Builds the next heartbeat when only `reports` may have changed and no replica was removed.
+    /// Must not be called while [`needs_full`](Self::needs_full) is true.
+    pub(super) fn next_partial(
         &mut self,
         capacity: Capacity,
         mut reports: Vec<ReplicaReport>,
-    ) -> Vec<Message> {
-        reports.retain(|report| self.told.insert(report.replica, report.clone()).as_ref() != Some(report));
+    ) -> Vec<HeartbeatMessage> {
+        reports.retain(|report| {
+            self.reported
+                .insert(report.replica, report.clone())
+                .as_ref()
+                != Some(report)
+        });
         self.messages(capacity, false, reports, Vec::new())
     }
 
@@ -86,51 +99,53 @@ impl Differ {
         capacity: Capacity,
         full: bool,
         replicas: Vec<ReplicaReport>,
-        mut gone: Vec<ReplicaId>,
-    ) -> Vec<Message> {
-        let lots = in_lots(replicas);
-        let count = lots.len();
-        let messages = lots.into_iter().enumerate().map(|(i, replicas)| {
+        mut removed: Vec<ReplicaId>,
+    ) -> Vec<HeartbeatMessage> {
+        let chunks = split_into_chunks(replicas);
+        let count = chunks.len();
+        let messages = chunks.into_iter().enumerate().map(|(i, replicas)| {
             self.sequence += 1;
-            let heartbeat = Heartbeat {
+            let heartbeat = StoreHeartbeat {
                 store: self.store,
                 incarnation: self.incarnation,
                 sequence: self.sequence,
                 full: full && i == 0,
                 capacity,
                 replicas,
-                gone: std::mem::take(&mut gone),
+                removed_replicas: std::mem::take(&mut removed),
             };
-            // What only changed can be taken piece by piece.
+            // The chunks of an incremental heartbeat can be processed independently.
             if full && i + 1 < count {
-                Message::Part(heartbeat)
+                HeartbeatMessage::Part(heartbeat)
             } else {
-                Message::Last(heartbeat)
+                HeartbeatMessage::Last(heartbeat)
             }
         });
         messages.collect()
     }
 
-    /// The next heartbeat says everything: the driver asked for it, or the last one went unanswered.
-    pub(super) fn start_over(&mut self) {
+    /// Makes the next heartbeat full, because the placement driver requested it or the previous one
+    /// got no response.
+    pub(super) fn force_full(&mut self) {
         self.full = true;
     }
 }
 
-/// The reports in lots that fit in a message each; at least one, though it be empty.
-fn in_lots(reports: Vec<ReplicaReport>) -> Vec<Vec<ReplicaReport>> {
-    let (mut full, mut lot, mut bytes) = (Vec::new(), Vec::new(), 0);
+/// Splits the reports into chunks that each fit in one message. Always returns at least one chunk,
+/// which may be empty.
+fn split_into_chunks(reports: Vec<ReplicaReport>) -> Vec<Vec<ReplicaReport>> {
+    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
     for report in reports {
-        let takes = proto::encoded_len(&report);
-        if bytes + takes > MAX_REPORT_BYTES {
-            full.push(std::mem::take(&mut lot));
+        let size = proto::encoded_len(&report);
+        if bytes + size > MAX_REPORT_BYTES {
+            chunks.push(std::mem::take(&mut chunk));
             bytes = 0;
         }
-        bytes += takes;
-        lot.push(report);
+        bytes += size;
+        chunk.push(report);
     }
-    full.push(lot);
-    full
+    chunks.push(chunk);
+    chunks
 }
 
 #[cfg(test)]
@@ -153,78 +168,82 @@ mod tests {
             replica: ReplicaId(replica),
             descriptor,
             term,
-            leading: None,
+            leader_stats: None,
         }
     }
 
-    fn told(messages: Vec<Message>) -> (u64, bool, Vec<u64>, Vec<u64>) {
-        let [Message::Last(heartbeat)] = &messages[..] else {
-            panic!("more than a heartbeat: {messages:?}");
+    fn summary(messages: Vec<HeartbeatMessage>) -> (u64, bool, Vec<u64>, Vec<u64>) {
+        let [HeartbeatMessage::Last(heartbeat)] = &messages[..] else {
+            panic!("expected a single heartbeat: {messages:?}");
         };
-        let ids = heartbeat.replicas.iter().map(|report| report.replica.0).collect();
+        let ids = heartbeat
+            .replicas
+            .iter()
+            .map(|report| report.replica.0)
+            .collect();
         (
             heartbeat.sequence,
             heartbeat.full,
             ids,
-            heartbeat.gone.iter().map(|id| id.0).collect(),
+            heartbeat.removed_replicas.iter().map(|id| id.0).collect(),
         )
     }
 
     #[test]
-    fn only_what_changed_is_said_again() {
-        let mut differ = Differ::new(StoreId(1), 9);
+    fn only_changed_reports_are_resent() {
+        let mut encoder = DeltaEncoder::new(StoreId(1), 9);
         let capacity = Capacity::default();
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 1), report(2, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 1), report(2, 1)])),
             (1, true, vec![1, 2], vec![])
         );
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 1), report(2, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 1), report(2, 1)])),
             (2, false, vec![], vec![])
         );
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 2), report(3, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 2), report(3, 1)])),
             (3, false, vec![1, 3], vec![2])
         );
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 2), report(3, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 2), report(3, 1)])),
             (4, false, vec![], vec![])
         );
     }
 
     #[test]
-    fn who_is_not_looked_at_is_neither_gone_nor_forgotten() {
-        let mut differ = Differ::new(StoreId(1), 9);
+    fn partial_heartbeat_keeps_skipped_replicas() {
+        let mut encoder = DeltaEncoder::new(StoreId(1), 9);
         let capacity = Capacity::default();
-        differ.next(capacity, vec![report(1, 1), report(2, 1), report(3, 1)]);
+        encoder.next(capacity, vec![report(1, 1), report(2, 1), report(3, 1)]);
         assert_eq!(
-            told(differ.next_of_some(capacity, vec![report(1, 2), report(2, 1)])),
+            summary(encoder.next_partial(capacity, vec![report(1, 2), report(2, 1)])),
             (2, false, vec![1], vec![])
         );
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 2), report(3, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 2), report(3, 1)])),
             (3, false, vec![], vec![2])
         );
     }
 
     #[test]
-    fn after_a_silence_everything_is_said() {
-        let mut differ = Differ::new(StoreId(1), 9);
+    fn force_full_resends_all_reports() {
+        let mut encoder = DeltaEncoder::new(StoreId(1), 9);
         let capacity = Capacity::default();
-        differ.next(capacity, vec![report(1, 1), report(2, 1)]);
-        differ.start_over();
+        encoder.next(capacity, vec![report(1, 1), report(2, 1)]);
+        encoder.force_full();
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 1)])),
             (2, true, vec![1], vec![])
         );
         assert_eq!(
-            told(differ.next(capacity, vec![report(1, 1)])),
+            summary(encoder.next(capacity, vec![report(1, 1)])),
             (3, false, vec![], vec![])
         );
     }
 
     #[test]
-    fn what_does_not_fit_in_a_message_goes_into_several() {
+    fn oversized_heartbeat_is_chunked() {
         let span = Span::new(vec![1_u8; MAX_KEY_BYTES], vec![2_u8; MAX_KEY_BYTES]).unwrap();
         let reports = |term| {
             let reports = (0..2_500).map(|replica| {
@@ -234,14 +253,14 @@ mod tests {
             });
             reports.collect::<Vec<_>>()
         };
-        let mut differ = Differ::new(StoreId(1), 9);
+        let mut encoder = DeltaEncoder::new(StoreId(1), 9);
         let mut shapes = |term| {
-            let messages = differ.next(Capacity::default(), reports(term));
+            let messages = encoder.next(Capacity::default(), reports(term));
             let mut next = 0;
             let shapes = messages.iter().map(|message| {
                 let (is_part, heartbeat) = match message {
-                    Message::Part(heartbeat) => (true, heartbeat),
-                    Message::Last(heartbeat) => (false, heartbeat),
+                    HeartbeatMessage::Part(heartbeat) => (true, heartbeat),
+                    HeartbeatMessage::Last(heartbeat) => (false, heartbeat),
                 };
                 assert!(proto::encode(heartbeat).len() <= MAX_BODY_BYTES);
                 for report in &heartbeat.replicas {

@@ -1,7 +1,7 @@
-//! What has happened on a store that the placement driver should hear of soon.
+//! Dirty set: the ranges with changes that should be reported to the placement driver promptly.
 //!
-//! It names the ranges. When thousands are elected or handed over one after the other, a look at all of them for each would take most of the
-//! time that there is.
+//! Ranges are tracked individually. When thousands of them change leaders one after another,
+//! scanning all replicas for each change would use most of the CPU time.
 
 use std::collections::HashSet;
 
@@ -9,52 +9,52 @@ use holdfast_common::types::ids::{IdHash, RangeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// See the module.
+/// Collects changed ranges and wakes the heartbeat loop.
 #[derive(Debug, Default)]
-pub(crate) struct News {
-    subjects: Mutex<Subjects>,
-    has_come: Notify,
+pub(crate) struct DirtySet {
+    dirty: Mutex<DirtyRanges>,
+    notify: Notify,
 }
 
-/// Of which replicas there is news.
+/// The ranges that changed since the last heartbeat.
 #[derive(Debug, Default)]
-pub(super) struct Subjects {
+pub(super) struct DirtyRanges {
     all: bool,
     ranges: HashSet<RangeId, IdHash>,
 }
 
-impl Subjects {
-    /// Whether all have to be looked at, which alone shows who is gone.
-    pub(super) fn are_all(&self) -> bool {
+impl DirtyRanges {
+    /// Returns true if all replicas must be scanned. Only a full scan detects removed replicas.
+    pub(super) fn is_all(&self) -> bool {
         self.all
     }
 
-    /// Whether `range` was named.
-    pub(super) fn name(&self, range: RangeId) -> bool {
+    /// Returns true if `range` was marked individually.
+    pub(super) fn contains(&self, range: RangeId) -> bool {
         self.ranges.contains(&range)
     }
 }
 
-impl News {
-    /// The replica of `range` is new, or has changed.
-    pub(crate) fn of(&self, range: RangeId) {
-        self.subjects.lock().ranges.insert(range);
-        self.has_come.notify_one();
+impl DirtySet {
+    /// Marks the replica of `range` as new or changed.
+    pub(crate) fn mark(&self, range: RangeId) {
+        self.dirty.lock().ranges.insert(range);
+        self.notify.notify_one();
     }
 
-    /// Any replica may have changed, or be gone.
-    pub(crate) fn of_all(&self) {
-        self.subjects.lock().all = true;
-        self.has_come.notify_one();
+    /// Requests a full scan, because any replica may have changed or been removed.
+    pub(crate) fn mark_all(&self) {
+        self.dirty.lock().all = true;
+        self.notify.notify_one();
     }
 
-    /// Returns once there has been any since this last returned.
-    pub(super) async fn comes(&self) {
-        self.has_come.notified().await;
+    /// Waits until something has been marked since this method last returned.
+    pub(super) async fn changed(&self) {
+        self.notify.notified().await;
     }
 
-    /// What there has been since this was last asked. To be asked before the replicas are looked at.
-    pub(super) fn take(&self) -> Subjects {
-        std::mem::take(&mut self.subjects.lock())
+    /// Returns and clears the set. Call this before scanning the replicas.
+    pub(super) fn take(&self) -> DirtyRanges {
+        std::mem::take(&mut self.dirty.lock())
     }
 }

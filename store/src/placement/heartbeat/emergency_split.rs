@@ -1,8 +1,9 @@
-//! The valve: splits a range that has grown far too large while the placement driver is away. Pure.
+//! Emergency split: a leader splits a greatly oversized range on its own while the placement driver
+//! is unreachable. Performs no I/O.
 //!
-//! Splitting is the driver's business. But a range has one leader and one log, so one that only grows ends by taking more
-//! than its stores can do. Whoever splits needs ids that nobody else has; a store asks for a block of them in good time,
-//! while the driver still answers.
+//! Normally the placement driver decides on splits. But a range has one leader and one log, so a
+//! range that keeps growing eventually overloads its stores. A split needs unique IDs, so the store
+//! preallocates a block of them while the placement driver is still reachable.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,64 +12,69 @@ use holdfast_common::proto::placement::IdBlock;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Epoch};
 
-/// Ids asked for at a time.
-pub(super) const BLOCK: u32 = 128;
+/// Number of IDs allocated per request.
+pub(super) const ID_BLOCK_SIZE: u32 = 128;
 
-/// The id of the right part of a split, and one for each of its replicas.
+/// The range ID of a split's right half, and a replica ID for each of its stores.
 type SplitIds = (RangeId, Vec<(StoreId, ReplicaId)>);
 
-/// Ids that nobody else has.
+/// Cluster-wide unique IDs preallocated for emergency splits.
 #[derive(Debug, Default)]
-pub(super) struct SpareIds {
+pub(super) struct SplitIdPool {
     next: u64,
-    left: u32,
-    /// What each range was given since the last block, and at which epoch.
-    given: HashMap<RangeId, (Epoch, SplitIds)>,
+    remaining: u32,
+    /// IDs assigned to each range from the current block, with the range's epoch at that time.
+    assigned: HashMap<RangeId, (Epoch, SplitIds)>,
 }
 
-impl SpareIds {
-    /// Takes a new block in; what was left of the one before is never used.
+impl SplitIdPool {
+    /// Switches to a new block. The rest of the previous block is never used.
     pub(super) fn refill(&mut self, block: IdBlock) {
-        (self.next, self.left) = (block.first, block.count);
-        self.given.clear();
+        (self.next, self.remaining) = (block.first, block.count);
+        self.assigned.clear();
     }
 
-    /// Whether they may not do for another split.
-    pub(super) fn are_low(&self) -> bool {
-        self.left < BLOCK / 4
+    /// Returns true if the remaining IDs may not suffice for another split.
+    pub(super) fn is_low(&self) -> bool {
+        self.remaining < ID_BLOCK_SIZE / 4
     }
 
-    /// Ids for a split of `range`; none when they don't do.
+    /// Returns IDs for splitting `range`, or `None` if too few remain.
     ///
-    /// Until its epoch changes a range gets the same again: it was not split, and one that can't be must not use them all up.
+    /// A range gets the same IDs until its epoch changes. An unchanged epoch means that it was not
+    /// split, and a range that cannot be split must not exhaust the pool.
     pub(super) fn for_split(&mut self, range: &Descriptor) -> Option<SplitIds> {
-        if let Some((epoch, ids)) = self.given.get(&range.id)
+        if let Some((epoch, ids)) = self.assigned.get(&range.id)
             && *epoch == range.epoch
         {
             return Some(ids.clone());
         }
-        let wanted = u32::try_from(range.replicas.len()).ok()?.checked_add(1)?;
-        self.left = self.left.checked_sub(wanted)?;
+        let needed = u32::try_from(range.replicas.len()).ok()?.checked_add(1)?;
+        self.remaining = self.remaining.checked_sub(needed)?;
         let right = RangeId(self.next);
         let replicas = range.replicas.iter().zip(self.next + 1..);
         let replicas: Vec<_> = replicas
             .map(|(replica, id)| (replica.store, ReplicaId(id)))
             .collect();
-        self.next += u64::from(wanted);
+        self.next += u64::from(needed);
         let ids = (right, replicas);
-        self.given.insert(range.id, (range.epoch, ids.clone()));
+        self.assigned.insert(range.id, (range.epoch, ids.clone()));
         Some(ids)
     }
 }
 
-/// Whether a range is near enough to a split that ids for one should be at hand.
-pub(super) fn is_near(size_bytes: u64, split_bytes: u64) -> bool {
+/// Returns true if a range is close enough to the split size that IDs should be preallocated.
+pub(super) fn is_near_split(size_bytes: u64, split_bytes: u64) -> bool {
     split_bytes > 0 && size_bytes > split_bytes / 2
 }
 
-/// Whether a leader should split its range by itself, the driver having been `silent` that long. `after` of zero is never.
-pub(super) fn is_due(size_bytes: u64, split_bytes: u64, silent: Duration, after: Duration) -> bool {
-    !after.is_zero() && silent > after && split_bytes > 0 && size_bytes > split_bytes.saturating_mul(2)
+/// Returns true if a leader should split its range on its own after a placement driver outage of
+/// length `outage`. An `after` of zero disables emergency splits.
+pub(super) fn is_due(size_bytes: u64, split_bytes: u64, outage: Duration, after: Duration) -> bool {
+    !after.is_zero()
+        && outage > after
+        && split_bytes > 0
+        && size_bytes > split_bytes.saturating_mul(2)
 }
 
 #[cfg(test)]
@@ -79,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_much_too_large_ranges_and_only_after_a_long_silence() {
+    fn due_only_when_oversized_and_after_long_outage() {
         let (minute, second) = (Duration::from_secs(60), Duration::from_secs(1));
         assert!(is_due(201, 100, minute + second, minute));
         assert!(!is_due(200, 100, minute + second, minute));
@@ -89,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_given_once_and_a_range_that_was_not_split_keeps_its_own() {
+    fn ids_are_unique_and_reused_until_epoch_changes() {
         let replica = |id| Replica {
             id: ReplicaId(id),
             store: StoreId(10 + id),
@@ -101,9 +107,12 @@ mod tests {
             epoch: Epoch::default(),
             replicas: vec![replica(1), replica(2), replica(3)],
         };
-        let mut ids = SpareIds::default();
-        assert!(ids.are_low() && ids.for_split(&range).is_none());
-        ids.refill(IdBlock { first: 100, count: 9 });
+        let mut ids = SplitIdPool::default();
+        assert!(ids.is_low() && ids.for_split(&range).is_none());
+        ids.refill(IdBlock {
+            first: 100,
+            count: 9,
+        });
         let stores = |first| {
             [(11, first), (12, first + 1), (13, first + 2)]
                 .map(|(store, id)| (StoreId(store), ReplicaId(id)))

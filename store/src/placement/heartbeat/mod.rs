@@ -1,11 +1,14 @@
-//! The store's voice to the placement driver: heartbeats, and what their answers ask for.
+//! Store heartbeats to the placement driver, and execution of the steps in its responses.
 //!
-//! A heartbeat goes out at every interval, and at once after a change that the driver should know of, but never more often
-//! than [`SPACING`]. One is under way at a time. When the driver is silent the store goes on without it; after long, its
-//! leaders may even split what has grown far too large ([`emergency_split`]).
+//! A heartbeat is sent every interval and immediately after a change that the placement driver
+//! should know about, but no more often than [`MIN_INTERVAL`]. Only one is in flight at a time. The
+//! store keeps working while the placement driver is unreachable. After a long outage, leaders
+//! split greatly oversized ranges on their own ([`emergency_split`]).
 //!
-//! There may be thousands of replicas, so all are looked at only every [`ROLL_CALL`], and when one is gone. A regular heartbeat leaves out those that
-//! sleep and are asked for nothing; one that [`dirty_set`] has called for, all that sleep and are not named.
+//! A store may have thousands of replicas, so it scans all of them only every
+//! [`FULL_SCAN_INTERVAL`] and after a replica is removed. A periodic heartbeat skips replicas that
+//! are hibernated and idle. A heartbeat triggered by the dirty set ([`dirty_set`]) skips all
+//! hibernated replicas that are not in the set.
 
 mod delta;
 pub(crate) mod dirty_set;
@@ -20,322 +23,361 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
-use holdfast_common::proto::consistency_check::{Findings, Report};
-use holdfast_common::proto::disk::DiskPace;
+use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
+use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    AllocateIds, Error as Refusal, HeartbeatAnswer, IdBlock, Register, Registered, Step, StepError,
+    AllocateIdsRequest, Error as PlacementError, IdBlock, RegisterRequest, RegisterResponse, Step,
+    StepError, StoreHeartbeatResponse,
 };
 
-use self::delta::{Differ, Message};
-use self::emergency_split::SpareIds;
+use self::delta::{DeltaEncoder, HeartbeatMessage};
+use self::emergency_split::SplitIdPool;
 use self::report::Reporter;
 use crate::admin::SplitOrder;
 use crate::host::Host;
 use crate::metrics;
 use crate::replica::Replica;
 
-/// Least time between two heartbeats.
-const SPACING: Duration = Duration::from_millis(20);
+/// Minimum time between two heartbeats.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Longest time between two looks at all replicas.
-const ROLL_CALL: Duration = Duration::from_secs(10);
+/// Maximum time between two scans of all replicas.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time between heartbeats until the driver names one.
-const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+/// Heartbeat interval until the placement driver specifies one.
+const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time between heartbeats of a store that was removed.
-const AFTER_REMOVAL: Duration = Duration::from_secs(30);
+/// Heartbeat interval of a store that was removed from the cluster.
+const REMOVED_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Least time between two heartbeats to a driver that does not know this store: each says everything.
-const AS_A_STRANGER: Duration = Duration::from_secs(1);
+/// Minimum time between heartbeats while the placement driver does not recognize this store. Each
+/// of them is a full heartbeat.
+const UNKNOWN_STORE_MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time that one message waits for the driver.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout of one call to the placement driver.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest time that word of a slow disk does: the next heartbeat waits for it.
-const BRIEF_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of a slow-disk report. It is short because it delays the next heartbeat.
+const SLOW_DISK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time until what is found, or that the disk is slow, is told once more.
-const REMIND: Duration = Duration::from_secs(10);
+/// Interval at which divergence and slow-disk reports are repeated.
+const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the driver may set the interval to.
-const INTERVALS: std::ops::RangeInclusive<u64> = 50..=60_000;
+/// Bounds on the heartbeat interval that the placement driver can set, in milliseconds.
+const INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 50..=60_000;
 
-/// Speaks for one store.
-pub(crate) struct Heart {
+/// Sends the heartbeats of one store.
+pub(crate) struct Heartbeater {
     host: Arc<Host>,
     placement: PlacementClient,
-    /// As whom this store is known.
-    introduction: Register,
-    differ: Differ,
+    /// The request with which this store registers.
+    registration: RegisterRequest,
+    delta: DeltaEncoder,
     reporter: Reporter,
-    /// When all replicas were last looked at.
-    roll_called: Instant,
-    /// When the last regular heartbeat was.
-    beaten: Instant,
+    /// Time of the last scan of all replicas.
+    last_full_scan: Instant,
+    /// Time of the last periodic heartbeat.
+    last_periodic: Instant,
     interval: Duration,
     split_bytes: u64,
-    /// Load above which the keys that are asked for are sampled, units a second.
+    /// Load, in units per second, above which a range samples its request keys.
     sample_above: u64,
-    spare: SpareIds,
-    /// When the driver last answered.
-    answered: Instant,
-    /// The driver has lost its state, and does not know this store.
-    is_stranger: bool,
-    split_alone_after: Duration,
-    /// What the driver was last told of ranges whose replicas differ, and when.
-    findings: (Vec<Report>, Instant),
-    /// When it was last told that the disk is slow, unless it has been told otherwise since.
-    complained: Option<Instant>,
+    split_ids: SplitIdPool,
+    /// Time of the last response from the placement driver.
+    last_response: Instant,
+    /// True if the placement driver has lost its state and does not recognize this store.
+    is_unknown_store: bool,
+    emergency_split_after: Duration,
+    /// The diverged ranges last reported to the placement driver, and the time of that report.
+    last_divergence_report: (Vec<CheckReport>, Instant),
+    /// Time of the last slow-disk report, or `None` if the disk was last reported as healthy.
+    last_slow_disk_report: Option<Instant>,
 }
 
-impl Heart {
-    /// A heart that has not beaten yet. `split_alone_after` of zero is never.
+impl Heartbeater {
+    /// Creates a heartbeater. An `emergency_split_after` of zero disables emergency splits.
     pub(crate) fn new(
         host: Arc<Host>,
         placement: PlacementClient,
-        introduction: Register,
-        split_alone_after: Duration,
+        registration: RegisterRequest,
+        emergency_split_after: Duration,
     ) -> Self {
         Self {
-            differ: Differ::new(host.site.store, host.site.dormitory.incarnation),
+            delta: DeltaEncoder::new(host.ctx.store, host.ctx.hibernation.incarnation),
             host,
             placement,
-            introduction,
+            registration,
             reporter: Reporter::default(),
-            roll_called: clock::now(),
-            beaten: clock::now(),
-            interval: FIRST_INTERVAL,
+            last_full_scan: clock::now(),
+            last_periodic: clock::now(),
+            interval: INITIAL_INTERVAL,
             split_bytes: 0,
             sample_above: u64::MAX,
-            spare: SpareIds::default(),
-            answered: clock::now(),
-            is_stranger: false,
-            split_alone_after,
-            findings: (Vec::new(), clock::now()),
-            complained: None,
+            split_ids: SplitIdPool::default(),
+            last_response: clock::now(),
+            is_unknown_store: false,
+            emergency_split_after,
+            last_divergence_report: (Vec::new(), clock::now()),
+            last_slow_disk_report: None,
         }
     }
 
-    /// Beats for as long as it is polled.
-    pub(crate) async fn beat(mut self) {
+    /// Sends heartbeats until the future is dropped.
+    pub(crate) async fn run(mut self) {
         let host = self.host.clone();
         loop {
-            self.exchange().await;
-            let spacing = if self.is_stranger { AS_A_STRANGER } else { SPACING };
-            let earliest = clock::now() + spacing;
+            self.heartbeat().await;
+            let min_interval = if self.is_unknown_store {
+                UNKNOWN_STORE_MIN_INTERVAL
+            } else {
+                MIN_INTERVAL
+            };
+            let earliest = clock::now() + min_interval;
             tokio::select! {
-                () = host.site.news.comes() => {}
-                () = clock::sleep_until(self.beaten + self.interval) => {}
+                () = host.ctx.dirty_ranges.changed() => {}
+                () = clock::sleep_until(self.last_periodic + self.interval) => {}
             }
             clock::sleep_until(earliest).await;
         }
     }
 
-    /// Tells how everything is, and does what the answer asks for. While the log hangs it tells nothing: this store can't do its part, and is
-    /// to count as lost if that lasts.
-    pub(crate) async fn exchange(&mut self) {
+    /// Sends one heartbeat and handles the response. Sends nothing while the Raft log is stalled:
+    /// the store cannot do its work, and should count as down if the stall persists.
+    pub(crate) async fn heartbeat(&mut self) {
         let now = clock::now();
-        let is_regular = now >= self.beaten + self.interval;
-        if is_regular {
-            self.beaten = now;
+        let is_periodic = now >= self.last_periodic + self.interval;
+        if is_periodic {
+            self.last_periodic = now;
         }
-        if self.host.site.dormitory.hangs(now) {
+        if self.host.ctx.hibernation.is_log_stalled(now) {
             return;
         }
-        let (replicas, messages) = self.look(is_regular);
-        match self.tell(messages).await {
+        let (replicas, messages) = self.collect_reports(is_periodic);
+        match self.send(messages).await {
             Ok(()) => {
-                self.tell_findings().await;
-                self.tell_disk_pace().await;
+                self.report_divergence().await;
+                self.report_slow_disk().await;
             }
-            Err(error) => self.unheard(&error),
+            Err(error) => self.handle_error(&error),
         }
-        if self.is_stranger {
-            self.introduce().await;
+        if self.is_unknown_store {
+            self.reregister().await;
         }
-        self.mind_the_valve(&replicas).await;
+        self.check_emergency_splits(&replicas).await;
     }
 
-    /// The replicas of which there may be something to say, and what there is.
-    fn look(&mut self, is_regular: bool) -> (Arc<[Arc<Replica>]>, Vec<Message>) {
-        let subjects = self.host.site.news.take();
-        let (all, capacity) = (self.host.replicas(), self.host.site.disk.capacity());
-        if self.differ.starts_over() || subjects.are_all() || self.roll_called.elapsed() >= ROLL_CALL {
-            self.roll_called = clock::now();
-            self.reporter.keep(&all);
+    /// Returns the replicas that may have changed and the messages that report them.
+    fn collect_reports(
+        &mut self,
+        is_periodic: bool,
+    ) -> (Arc<[Arc<Replica>]>, Vec<HeartbeatMessage>) {
+        let dirty = self.host.ctx.dirty_ranges.take();
+        let (all, capacity) = (self.host.replicas(), self.host.ctx.disk.capacity());
+        if self.delta.needs_full()
+            || dirty.is_all()
+            || self.last_full_scan.elapsed() >= FULL_SCAN_INTERVAL
+        {
+            self.last_full_scan = clock::now();
+            self.reporter.retain(&all);
             let reports = self.reporter.reports(&all, self.sample_above);
-            return (all, self.differ.next(capacity, reports));
+            return (all, self.delta.next(capacity, reports));
         }
-        let some = all.iter().filter(|replica| {
-            !replica.is_still()
-                || subjects.name(replica.range)
-                || (is_regular && self.reporter.may_have_news(replica))
+        let selected = all.iter().filter(|replica| {
+            !replica.is_hibernated()
+                || dirty.contains(replica.range)
+                || (is_periodic && self.reporter.may_have_changed(replica))
         });
-        let some: Arc<[_]> = some.cloned().collect();
-        let reports = self.reporter.reports(&some, self.sample_above);
-        (some, self.differ.next_of_some(capacity, reports))
+        let selected: Arc<[_]> = selected.cloned().collect();
+        let reports = self.reporter.reports(&selected, self.sample_above);
+        (selected, self.delta.next_partial(capacity, reports))
     }
 
-    async fn tell(&mut self, messages: Vec<Message>) -> Result<(), CallError> {
+    async fn send(&mut self, messages: Vec<HeartbeatMessage>) -> Result<(), CallError> {
         for message in messages {
-            let deadline = clock::now() + PATIENCE;
+            let deadline = clock::now() + CALL_TIMEOUT;
             match message {
-                Message::Part(part) => {
+                HeartbeatMessage::Part(part) => {
                     self.placement
-                        .call::<_, ()>(method::PLACEMENT_HEARTBEAT_PART, &part, deadline)
+                        .call::<_, ()>(method::PLACEMENT_HEARTBEAT_CHUNK, &part, deadline)
                         .await?;
                 }
-                Message::Last(heartbeat) => {
-                    let answer = self
+                HeartbeatMessage::Last(heartbeat) => {
+                    let response = self
                         .placement
                         .call(method::PLACEMENT_HEARTBEAT, &heartbeat, deadline)
                         .await?;
-                    self.heed(answer);
+                    self.handle_response(response);
                 }
             }
         }
         Ok(())
     }
 
-    fn heed(&mut self, answer: HeartbeatAnswer) {
-        self.answered = clock::now();
-        if std::mem::take(&mut self.is_stranger) {
-            tracing::info!("the placement driver knows this store again");
+    fn handle_response(&mut self, response: StoreHeartbeatResponse) {
+        self.last_response = clock::now();
+        if std::mem::take(&mut self.is_unknown_store) {
+            tracing::info!("the placement driver recognizes this store again");
         }
-        self.interval = Duration::from_millis(answer.interval_ms.clamp(*INTERVALS.start(), *INTERVALS.end()));
-        self.split_bytes = answer.split_bytes;
-        self.sample_above = answer.sample_above;
+        self.interval = Duration::from_millis(
+            response
+                .interval_ms
+                .clamp(*INTERVAL_RANGE_MS.start(), *INTERVAL_RANGE_MS.end()),
+        );
+        self.split_bytes = response.split_bytes;
+        self.sample_above = response.sample_threshold;
         self.host
-            .site
+            .ctx
             .staging
-            .set_bytes_per_second(answer.move_bytes_per_second);
-        if answer.want_full {
-            self.differ.start_over();
-            self.host.site.news.of_all();
+            .set_bytes_per_second(response.move_bytes_per_second);
+        if response.needs_full {
+            self.delta.force_full();
+            self.host.ctx.dirty_ranges.mark_all();
         }
-        for step in answer.steps {
-            tokio::spawn(take(self.host.clone(), step));
+        for step in response.steps {
+            tokio::spawn(execute_step(self.host.clone(), step));
         }
     }
 
-    /// Tells of ranges whose replicas differ: when that changes, and again and again, for another member may lead by now.
-    async fn tell_findings(&mut self) {
-        let differ = self.host.differing();
-        let (told, when) = &self.findings;
-        if differ == *told && (differ.is_empty() || when.elapsed() < REMIND) {
+    /// Reports diverged ranges whenever the set changes, and repeats the report periodically
+    /// because the placement leader may have changed.
+    async fn report_divergence(&mut self) {
+        let diverged = self.host.diverged_ranges();
+        let (reported, sent_at) = &self.last_divergence_report;
+        if diverged == *reported && (diverged.is_empty() || sent_at.elapsed() < RESEND_INTERVAL) {
             return;
         }
-        let findings = Findings {
-            store: self.host.site.store,
-            differ,
+        let request = DivergenceReport {
+            store: self.host.ctx.store,
+            diverged,
         };
-        let deadline = clock::now() + PATIENCE;
-        let heard = self
-            .placement
-            .call::<_, ()>(method::PLACEMENT_FINDINGS, &findings, deadline);
-        match heard.await {
-            Ok(()) => self.findings = (findings.differ, clock::now()),
-            Err(error) => tracing::warn!(%error, "the placement driver did not hear which replicas differ"),
+        let deadline = clock::now() + CALL_TIMEOUT;
+        let call =
+            self.placement
+                .call::<_, ()>(method::PLACEMENT_REPORT_DIVERGENCE, &request, deadline);
+        match call.await {
+            Ok(()) => self.last_divergence_report = (request.diverged, clock::now()),
+            Err(error) => {
+                tracing::warn!(%error, "failed to report diverged ranges to the placement driver")
+            }
         }
     }
 
-    /// Tells whether the disk is slow: when that changes, and again and again while it is. What is not heard is made up for by the next word, or by the
-    /// driver forgetting the last.
-    async fn tell_disk_pace(&mut self) {
-        let (now, is_slow) = (clock::now(), self.host.site.slow_disks.is_here());
-        if is_slow == self.complained.is_some() && self.complained.is_none_or(|when| now < when + REMIND) {
+    /// Reports whenever the disk becomes slow or recovers, and repeats the report periodically
+    /// while it is slow. A lost report is corrected by the next one, or when the previous one
+    /// expires at the placement driver.
+    async fn report_slow_disk(&mut self) {
+        let (now, is_slow) = (clock::now(), self.host.ctx.slow_disks.is_local_slow());
+        if is_slow == self.last_slow_disk_report.is_some()
+            && self
+                .last_slow_disk_report
+                .is_none_or(|sent_at| now < sent_at + RESEND_INTERVAL)
+        {
             return;
         }
-        self.complained = is_slow.then_some(now);
-        let pace = DiskPace {
-            store: self.host.site.store,
+        self.last_slow_disk_report = is_slow.then_some(now);
+        let report = SlowDiskReport {
+            store: self.host.ctx.store,
             is_slow,
         };
-        let heard = self
-            .placement
-            .call::<_, ()>(method::PLACEMENT_DISK_PACE, &pace, now + BRIEF_PATIENCE);
-        if let Err(error) = heard.await {
-            tracing::debug!(%error, "the placement driver did not hear whether the disk is slow");
+        let call = self.placement.call::<_, ()>(
+            method::PLACEMENT_REPORT_SLOW_DISK,
+            &report,
+            now + SLOW_DISK_REPORT_TIMEOUT,
+        );
+        if let Err(error) = call.await {
+            tracing::debug!(%error, "failed to report slow-disk status to the placement driver");
         }
     }
 
-    fn unheard(&mut self, error: &CallError) {
-        self.differ.start_over();
+    fn handle_error(&mut self, error: &CallError) {
+        self.delta.force_full();
         match error {
-            CallError::GaveUp { .. } => tracing::debug!(%error, "the placement driver did not hear"),
-            CallError::Refused(Refusal::UnknownStore(_)) => self.removed(),
-            CallError::Refused(forgetful @ Refusal::Stranger(_)) => self.forgotten(forgetful),
-            CallError::Refused(_) | CallError::WrongCluster(_) => {
-                tracing::error!(%error, "a heartbeat was refused")
+            CallError::DeadlineExceeded { .. } => {
+                tracing::debug!(%error, "heartbeat to the placement driver failed")
+            }
+            CallError::Rejected(PlacementError::UnknownStore(_)) => self.handle_removal(),
+            CallError::Rejected(error @ PlacementError::StateLost(_)) => {
+                self.handle_unknown_store(error)
+            }
+            CallError::Rejected(_) | CallError::WrongCluster(_) => {
+                tracing::error!(%error, "the placement driver rejected a heartbeat")
             }
         }
     }
 
-    /// What is here may be all there is of some data: it is served on, as if there were no driver. That one is asked again and again, for
-    /// its state may be brought back.
-    fn forgotten(&mut self, why: &Refusal) {
-        metrics::forgotten();
-        if !std::mem::replace(&mut self.is_stranger, true) {
-            tracing::error!(%why, "this store is not known any more; it goes on serving");
+    /// Handles a placement driver that has lost its state. This store may hold the only copy of
+    /// some data, so it keeps serving as it would during an outage. It keeps retrying, because the
+    /// state may be restored.
+    fn handle_unknown_store(&mut self, reason: &PlacementError) {
+        metrics::record_unknown_to_placement();
+        if !std::mem::replace(&mut self.is_unknown_store, true) {
+            tracing::error!(%reason, "the placement driver does not recognize this store; \
+                continuing to serve");
         }
     }
 
-    /// Registers once more: a driver that was founded anew for this cluster takes its stores over by that.
-    async fn introduce(&mut self) {
-        let deadline = clock::now() + PATIENCE;
-        let taken =
-            self.placement
-                .call::<_, Registered>(method::PLACEMENT_REGISTER, &self.introduction, deadline);
-        match taken.await {
+    /// Registers again, which lets a placement driver that was re-bootstrapped for this cluster
+    /// adopt the store.
+    async fn reregister(&mut self) {
+        let deadline = clock::now() + CALL_TIMEOUT;
+        let call = self.placement.call::<_, RegisterResponse>(
+            method::PLACEMENT_REGISTER,
+            &self.registration,
+            deadline,
+        );
+        match call.await {
             Ok(_) => {
-                self.is_stranger = false;
-                self.host.site.news.of_all();
-                tracing::info!("the placement driver has taken this store over");
+                self.is_unknown_store = false;
+                self.host.ctx.dirty_ranges.mark_all();
+                tracing::info!("the placement driver adopted this store");
             }
-            Err(error) => tracing::debug!(%error, "the placement driver does not take this store over"),
+            Err(error) => tracing::debug!(%error, "the placement driver did not adopt this store"),
         }
     }
 
-    /// The driver has ruled out that it only has not heard yet. Whatever is here is nobody's any more: another replica has taken
-    /// the place of each, and none of these may vote or answer again.
-    fn removed(&mut self) {
-        self.interval = AFTER_REMOVAL;
-        if self.host.site.removed.is_cancelled() {
+    /// Stops all replicas after the store was removed. The placement driver has ruled out that its
+    /// own view is merely stale. Every local replica has been replaced, so none may vote or serve
+    /// requests again.
+    fn handle_removal(&mut self) {
+        self.interval = REMOVED_INTERVAL;
+        if self.host.ctx.removed.is_cancelled() {
             return;
         }
-        self.host.site.removed.cancel();
+        self.host.ctx.removed.cancel();
         let replicas = self.host.replicas().len();
         tracing::warn!(
             replicas,
-            "this store was removed from the cluster: it serves nothing any more, and its process can be stopped"
+            "this store was removed from the cluster and no longer serves requests; its process \
+             can be stopped"
         );
         let host = self.host.clone();
         tokio::spawn(async move { host.stop_all().await });
     }
 
-    /// Keeps ids at hand while one of `replicas` is near its split, and splits without the driver when it must be.
-    async fn mind_the_valve(&mut self, replicas: &[Arc<Replica>]) {
-        let silent = self.answered.elapsed();
-        let mut near = false;
+    /// Keeps IDs preallocated while any of `replicas` is near the split size, and starts an
+    /// emergency split when one is due.
+    async fn check_emergency_splits(&mut self, replicas: &[Arc<Replica>]) {
+        let outage = self.last_response.elapsed();
+        let mut any_near_split = false;
         for replica in replicas {
             let size = replica.shared.read().size_bytes;
-            if !replica.leads() || !emergency_split::is_near(size, self.split_bytes) {
+            if !replica.is_leader() || !emergency_split::is_near_split(size, self.split_bytes) {
                 continue;
             }
-            near = true;
-            if !emergency_split::is_due(size, self.split_bytes, silent, self.split_alone_after) {
+            any_near_split = true;
+            if !emergency_split::is_due(size, self.split_bytes, outage, self.emergency_split_after)
+            {
                 continue;
             }
             let Some(descriptor) = replica.descriptor() else {
                 continue;
             };
-            // The last attempt may be looking for the middle still.
-            if replica.stepping.load(Ordering::SeqCst) || descriptor.is_joint() {
+            // The previous attempt may still be searching for a split key.
+            if replica.step_in_progress.load(Ordering::SeqCst) || descriptor.is_joint() {
                 continue;
             }
-            let Some((right, replicas)) = self.spare.for_split(&descriptor) else {
+            let Some((right, replicas)) = self.split_ids.for_split(&descriptor) else {
                 continue;
             };
             let order = SplitOrder {
@@ -343,40 +385,50 @@ impl Heart {
                 at: None,
                 right,
                 replicas,
-                alone: true,
+                emergency: true,
             };
-            tracing::warn!(range = %replica.range, size, "splitting without the placement driver");
+            tracing::warn!(range = %replica.range, size, "placement driver unreachable; starting \
+                emergency split of oversized range");
             let replica = replica.clone();
             tokio::spawn(async move {
                 if let Err(error) = replica.split(order).await {
-                    tracing::warn!(range = %replica.range, %error, "the range was not split");
+                    tracing::warn!(range = %replica.range, %error, "emergency split failed");
                 }
             });
         }
-        // A driver that has lost its state would give ids that are taken.
-        if near && self.spare.are_low() && silent < self.interval && !self.is_stranger {
-            let wanted = AllocateIds {
-                count: emergency_split::BLOCK,
+        // A placement driver that has lost its state would allocate IDs that are already in use.
+        if any_near_split
+            && self.split_ids.is_low()
+            && outage < self.interval
+            && !self.is_unknown_store
+        {
+            let request = AllocateIdsRequest {
+                count: emergency_split::ID_BLOCK_SIZE,
             };
-            let deadline = clock::now() + PATIENCE;
+            let deadline = clock::now() + CALL_TIMEOUT;
             let block = self
                 .placement
-                .call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &wanted, deadline)
+                .call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline)
                 .await;
             match block {
-                Ok(block) => self.spare.refill(block),
-                Err(error) => tracing::debug!(%error, "no ids for splits were given"),
+                Ok(block) => self.split_ids.refill(block),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to allocate IDs for emergency splits")
+                }
             }
         }
     }
 }
 
-/// Carries out a step that came with an answer. Nobody waits for its outcome: the next heartbeats show it.
-async fn take(host: Arc<Host>, step: Step) {
+/// Executes a step from a heartbeat response. The result is not returned; later heartbeats show its
+/// effect.
+async fn execute_step(host: Arc<Host>, step: Step) {
     let range = step.range();
-    match host.take_step(step.clone()).await {
-        Ok(()) => host.site.news.of(range),
-        Err(StepError::Refused(why)) => tracing::warn!(%range, ?step, why, "a step was refused"),
-        Err(error) => tracing::debug!(%range, ?step, %error, "a step was not taken"),
+    match host.execute_step(step.clone()).await {
+        Ok(()) => host.ctx.dirty_ranges.mark(range),
+        Err(StepError::Rejected(reason)) => {
+            tracing::warn!(%range, ?step, reason, "operator step rejected")
+        }
+        Err(error) => tracing::debug!(%range, ?step, %error, "operator step not executed"),
     }
 }

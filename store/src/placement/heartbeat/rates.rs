@@ -1,44 +1,44 @@
-//! How much is asked of a range, lately: exponentially weighted averages. Pure.
+//! Recent load of a range, as exponentially weighted moving averages (EWMA). Performs no I/O.
 
 use std::time::Duration;
 
 use holdfast_common::types::load::Load;
 
-use crate::replica::load::Totals;
+use crate::replica::load::LoadTotals;
 
-/// An observation loses two thirds of its weight in this time.
-const MEMORY: Duration = Duration::from_secs(10);
+/// EWMA time constant: an observation loses about two thirds of its weight in this time.
+const TIME_CONSTANT: Duration = Duration::from_secs(10);
 
-/// Below this a rate is zero, so that an idle range comes to rest.
-const FLOOR: f64 = 0.05;
+/// Rates below this value are reported as zero, so that an idle range's report stops changing.
+const MIN_RATE: f64 = 0.05;
 
-/// How long rates must have been observed before anything is concluded from them.
-const MEASURED_AFTER: Duration = Duration::from_secs(5);
+/// Minimum observation time before the rates are considered meaningful.
+const WARMUP: Duration = Duration::from_secs(5);
 
-/// The rates of a range, observed since some moment.
+/// Read and write rates of one range.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rates {
-    reads: Rate,
-    read_bytes: Rate,
-    writes: Rate,
-    written_bytes: Rate,
+pub(super) struct LoadRates {
+    reads: EwmaRate,
+    read_bytes: EwmaRate,
+    writes: EwmaRate,
+    written_bytes: EwmaRate,
     observed: Duration,
 }
 
-impl Rates {
-    /// Nothing was observed yet; what was counted so far does not matter.
-    pub(super) fn begin(totals: Totals) -> Self {
+impl LoadRates {
+    /// Starts measuring from `totals`. Earlier counts are ignored.
+    pub(super) fn new(totals: LoadTotals) -> Self {
         Self {
-            reads: Rate::begin(totals.reads),
-            read_bytes: Rate::begin(totals.read_bytes),
-            writes: Rate::begin(totals.writes),
-            written_bytes: Rate::begin(totals.written_bytes),
+            reads: EwmaRate::new(totals.reads),
+            read_bytes: EwmaRate::new(totals.read_bytes),
+            writes: EwmaRate::new(totals.writes),
+            written_bytes: EwmaRate::new(totals.written_bytes),
             observed: Duration::ZERO,
         }
     }
 
-    /// The counters stand at `totals`, `elapsed` after the last observation.
-    pub(super) fn observe(&mut self, totals: Totals, elapsed: Duration) {
+    /// Records the counter values `totals`, read `elapsed` after the previous observation.
+    pub(super) fn observe(&mut self, totals: LoadTotals, elapsed: Duration) {
         self.observed += elapsed;
         self.reads.observe(totals.reads, elapsed);
         self.read_bytes.observe(totals.read_bytes, elapsed);
@@ -46,7 +46,7 @@ impl Rates {
         self.written_bytes.observe(totals.written_bytes, elapsed);
     }
 
-    /// What is asked a second.
+    /// Returns the load per second.
     pub(super) fn load(&self) -> Load {
         Load {
             reads: self.reads.per_second(),
@@ -56,51 +56,51 @@ impl Rates {
         }
     }
 
-    /// Whether they have been observed for long enough to conclude something.
+    /// Returns true once the warm-up period is over.
     pub(super) fn is_measured(&self) -> bool {
-        self.observed >= MEASURED_AFTER
+        self.observed >= WARMUP
     }
 }
 
-/// The rate of a counter that only grows.
+/// EWMA rate of a monotonic counter.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rate {
-    seen: u64,
-    /// The sum of what was observed, each by its weight.
+struct EwmaRate {
+    last_total: u64,
+    /// Weighted sum of the observed rates.
     sum: f64,
-    /// The sum of the weights: below one in the beginning, when there is no past to weigh in.
+    /// Sum of the weights. It starts below one, which corrects for the lack of history.
     weight: f64,
 }
 
-impl Rate {
-    fn begin(total: u64) -> Self {
+impl EwmaRate {
+    fn new(total: u64) -> Self {
         Self {
-            seen: total,
+            last_total: total,
             ..Self::default()
         }
     }
 
-    /// The counter stands at `total`, `elapsed` after the last observation.
+    /// Records the counter value `total`, read `elapsed` after the previous observation.
     fn observe(&mut self, total: u64, elapsed: Duration) {
         let seconds = elapsed.as_secs_f64();
         if seconds <= 0.0 {
             return;
         }
-        let lately = total.saturating_sub(self.seen) as f64 / seconds;
-        self.seen = total;
-        let weight = 1.0 - (-seconds / MEMORY.as_secs_f64()).exp();
-        self.sum += weight * (lately - self.sum);
+        let current = total.saturating_sub(self.last_total) as f64 / seconds;
+        self.last_total = total;
+        let weight = 1.0 - (-seconds / TIME_CONSTANT.as_secs_f64()).exp();
+        self.sum += weight * (current - self.sum);
         self.weight += weight * (1.0 - self.weight);
     }
 
-    /// Events a second, to one decimal.
+    /// Returns events per second, rounded to one decimal place.
     fn per_second(&self) -> f64 {
         let rate = if self.weight > 0.0 {
             self.sum / self.weight
         } else {
             0.0
         };
-        if rate < FLOOR {
+        if rate < MIN_RATE {
             0.0
         } else {
             (rate * 10.0).round() / 10.0
@@ -115,8 +115,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_steady_load_shows_as_it_is_from_the_first_observation_on() {
-        let mut rate = Rate::default();
+    fn steady_load_is_exact_from_first_observation() {
+        let mut rate = EwmaRate::default();
         for second in 1..=100 {
             rate.observe(second * 250, SECOND);
             assert_eq!(rate.per_second(), 250.0);
@@ -124,8 +124,8 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_range_comes_to_rest() {
-        let mut rate = Rate::default();
+    fn idle_rate_decays_to_zero() {
+        let mut rate = EwmaRate::default();
         rate.observe(1_000, SECOND);
         assert!(rate.per_second() > 50.0);
         for _ in 0..150 {
@@ -135,19 +135,19 @@ mod tests {
     }
 
     #[test]
-    fn no_time_no_rate() {
-        let mut rate = Rate::default();
+    fn zero_elapsed_time_is_ignored() {
+        let mut rate = EwmaRate::default();
         rate.observe(1_000, Duration::ZERO);
         assert_eq!(rate.per_second(), 0.0);
     }
 
     #[test]
-    fn what_was_before_does_not_count_and_a_moment_proves_nothing() {
-        let at = |reads| Totals {
+    fn earlier_counts_are_ignored_and_warmup_is_required() {
+        let at = |reads| LoadTotals {
             reads,
-            ..Totals::default()
+            ..LoadTotals::default()
         };
-        let mut rates = Rates::begin(at(1_000_000));
+        let mut rates = LoadRates::new(at(1_000_000));
         rates.observe(at(1_000_300), SECOND);
         assert_eq!(rates.load().reads, 300.0);
         assert!(!rates.is_measured());

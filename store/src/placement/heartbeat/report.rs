@@ -1,4 +1,4 @@
-//! What there is to say about each replica.
+//! Builds the per-replica reports in a heartbeat.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -6,130 +6,156 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::placement::{HotSpot, Leading, PeerProgress, ReplicaReport};
+use holdfast_common::proto::placement::{HotSpot, LeaderStats, PeerProgress, ReplicaReport};
 use holdfast_common::types::ids::{IdHash, ReplicaId};
 use holdfast_common::types::load::Load;
 use holdfast_common::types::range::Descriptor;
 
-use super::rates::Rates;
-use crate::fsm::applied_state::RangeView;
+use super::rates::LoadRates;
+use crate::fsm::applied_state::AppliedState;
 use crate::replica::Replica;
-use crate::replica::load::{Totals, judge};
+use crate::replica::load::{LoadTotals, analyze_sample};
 
-/// Requests sampled a second, about, at a busy range.
+/// Approximate number of requests sampled per second on a hot range.
 const SAMPLES_PER_SECOND: f64 = 25.0;
 
-/// A range is sampled until its load falls below this part of what it had to exceed.
-const STILL_BUSY: f64 = 0.8;
+/// Sampling continues until the load falls below this fraction of the threshold that started it.
+const SAMPLING_HYSTERESIS: f64 = 0.8;
 
-/// Makes reports, and keeps what was observed between them.
+/// Builds replica reports and tracks load between them.
 #[derive(Default)]
 pub(super) struct Reporter {
-    observed: HashMap<ReplicaId, Observed, IdHash>,
-    /// Those whose next report may differ from their last though nothing is asked of them: rates that die down, for one.
+    load_states: HashMap<ReplicaId, ReplicaLoadState, IdHash>,
+    /// Replicas whose next report may change even without new requests, for example because their
+    /// rates are still decaying.
     unsettled: HashSet<ReplicaId, IdHash>,
 }
 
-/// What was observed of a replica since it began to lead with these bounds, or to follow.
+/// Load observed on a replica since its role or bounds last changed.
 #[derive(Clone, Copy, Debug)]
-struct Observed {
-    rates: Rates,
-    /// When they were last observed.
+struct ReplicaLoadState {
+    rates: LoadRates,
+    /// Time of the last observation.
     at: Instant,
-    leads: bool,
+    is_leader: bool,
     bounds: u64,
-    /// For how long the range has been busy enough to be sampled.
-    busy: Option<Duration>,
+    /// How long the range has been hot enough to be sampled.
+    hot_for: Option<Duration>,
 }
 
-impl Observed {
-    fn begin(totals: Totals, (leads, bounds): (bool, u64), at: Instant) -> Self {
+impl ReplicaLoadState {
+    fn new(totals: LoadTotals, (is_leader, bounds): (bool, u64), at: Instant) -> Self {
         Self {
-            rates: Rates::begin(totals),
+            rates: LoadRates::new(totals),
             at,
-            leads,
+            is_leader,
             bounds,
-            busy: None,
+            hot_for: None,
         }
     }
 
-    /// Notes whether it is busy, and has its requests sampled if so.
-    fn watch(&mut self, replica: &Replica, sample_above: u64, elapsed: Duration) {
-        let (load, enough) = (self.rates.load().units(), sample_above as f64);
-        let is_busy = match self.busy {
-            None => load >= enough,
-            Some(_) => load >= enough * STILL_BUSY,
+    /// Starts, adjusts or stops request sampling according to the current load.
+    fn update_sampling(&mut self, replica: &Replica, sample_above: u64, elapsed: Duration) {
+        let (load, threshold) = (self.rates.load().units(), sample_above as f64);
+        let is_busy = match self.hot_for {
+            None => load >= threshold,
+            Some(_) => load >= threshold * SAMPLING_HYSTERESIS,
         };
-        if self.leads && self.rates.is_measured() && is_busy {
-            self.busy = Some(self.busy.map_or(Duration::ZERO, |busy| busy + elapsed));
-            replica.load.sample_every((load / SAMPLES_PER_SECOND) as u64);
-        } else if self.busy.take().is_some() {
+        if self.is_leader && self.rates.is_measured() && is_busy {
+            self.hot_for = Some(self.hot_for.map_or(Duration::ZERO, |busy| busy + elapsed));
+            replica
+                .load
+                .sample_every((load / SAMPLES_PER_SECOND) as u64);
+        } else if self.hot_for.take().is_some() {
             replica.load.stop_sampling();
         }
     }
 
-    fn hot_spot(&self, replica: &Replica, view: &RangeView) -> Option<Box<HotSpot>> {
-        let (busy, descriptor) = (self.busy?, view.descriptor.as_ref()?);
+    fn hot_spot(&self, replica: &Replica, view: &AppliedState) -> Option<Box<HotSpot>> {
+        let (busy, descriptor) = (self.hot_for?, view.descriptor.as_ref()?);
         let seconds = u32::try_from(busy.as_secs()).unwrap_or(u32::MAX);
-        Some(Box::new(judge(&replica.load.sample(), &descriptor.span, seconds)))
+        Some(Box::new(analyze_sample(
+            &replica.load.sample(),
+            &descriptor.span,
+            seconds,
+        )))
     }
 }
 
 impl Reporter {
-    /// Whether there may be anything new to say of `replica`, if nothing has happened to this store that the driver is told of at once.
-    pub(super) fn may_have_news(&self, replica: &Replica) -> bool {
-        replica.stirred() || self.unsettled.contains(&replica.id)
+    /// Returns true if the replica's report may have changed, apart from events that trigger an
+    /// immediate heartbeat.
+    pub(super) fn may_have_changed(&self, replica: &Replica) -> bool {
+        replica.is_recently_active() || self.unsettled.contains(&replica.id)
     }
 
-    /// Forgets all but `replicas`.
-    pub(super) fn keep(&mut self, replicas: &[Arc<Replica>]) {
+    /// Drops the state of all replicas that are not in `replicas`.
+    pub(super) fn retain(&mut self, replicas: &[Arc<Replica>]) {
         let present: HashSet<_, IdHash> = replicas.iter().map(|replica| replica.id).collect();
-        self.observed.retain(|id, _| present.contains(id));
+        self.load_states.retain(|id, _| present.contains(id));
         self.unsettled.retain(|id| present.contains(id));
     }
 
-    /// Reports on `replicas`, as they are now. Ranges with more to do than `sample_above` units a second are sampled.
-    pub(super) fn reports(&mut self, replicas: &[Arc<Replica>], sample_above: u64) -> Vec<ReplicaReport> {
+    /// Returns current reports for `replicas`. Enables sampling on ranges whose load exceeds
+    /// `sample_above` units per second.
+    pub(super) fn reports(
+        &mut self,
+        replicas: &[Arc<Replica>],
+        sample_above: u64,
+    ) -> Vec<ReplicaReport> {
         let now = clock::now();
         let reports = replicas.iter().map(|replica| {
-            let (stirred, view) = (replica.stirred(), replica.shared.get());
-            let observed = self.observe(replica, &view, sample_above, now);
-            if stirred || !observed.rates.is_measured() || observed.rates.load() != Load::default() {
+            let (was_active, view) = (replica.is_recently_active(), replica.shared.get());
+            let load_state = self.observe(replica, &view, sample_above, now);
+            if was_active
+                || !load_state.rates.is_measured()
+                || load_state.rates.load() != Load::default()
+            {
                 self.unsettled.insert(replica.id);
             } else {
                 self.unsettled.remove(&replica.id);
             }
-            report(replica, view, &observed)
+            report(replica, view, &load_state)
         });
         reports.collect()
     }
 
-    fn observe(&mut self, replica: &Replica, view: &RangeView, sample_above: u64, now: Instant) -> Observed {
-        let bounds = view.descriptor.as_ref().map_or(0, |range| range.epoch.bounds);
-        let (role, totals) = ((replica.leads(), bounds), replica.load.totals());
-        match self.observed.get_mut(&replica.id) {
-            Some(known) if (known.leads, known.bounds) == role => {
-                let elapsed = now - std::mem::replace(&mut known.at, now);
-                known.rates.observe(totals, elapsed);
-                known.watch(replica, sample_above, elapsed);
-                *known
+    fn observe(
+        &mut self,
+        replica: &Replica,
+        view: &AppliedState,
+        sample_above: u64,
+        now: Instant,
+    ) -> ReplicaLoadState {
+        let bounds = view
+            .descriptor
+            .as_ref()
+            .map_or(0, |range| range.epoch.bounds);
+        let (role, totals) = ((replica.is_leader(), bounds), replica.load.totals());
+        match self.load_states.get_mut(&replica.id) {
+            Some(existing) if (existing.is_leader, existing.bounds) == role => {
+                let elapsed = now - std::mem::replace(&mut existing.at, now);
+                existing.rates.observe(totals, elapsed);
+                existing.update_sampling(replica, sample_above, elapsed);
+                *existing
             }
-            // What it was asked as a follower, or with other bounds, says nothing of what it will be asked now.
-            known => {
-                if known.is_some_and(|known| known.busy.is_some()) {
+            // Load seen in another role or with other bounds does not predict future load, so start
+            // again.
+            existing => {
+                if existing.is_some_and(|existing| existing.hot_for.is_some()) {
                     replica.load.stop_sampling();
                 }
-                let begun = Observed::begin(totals, role, now);
-                self.observed.insert(replica.id, begun);
-                begun
+                let state = ReplicaLoadState::new(totals, role, now);
+                self.load_states.insert(replica.id, state);
+                state
             }
         }
     }
 }
 
-fn report(replica: &Replica, view: RangeView, observed: &Observed) -> ReplicaReport {
-    let load = observed.rates.load();
-    let leading = observed.leads.then(|| Leading {
+fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) -> ReplicaReport {
+    let load = load_state.rates.load();
+    let leading = load_state.is_leader.then(|| LeaderStats {
         size_bytes: view.size_bytes,
         keys: view.keys,
         reads_per_second: load.reads,
@@ -137,8 +163,8 @@ fn report(replica: &Replica, view: RangeView, observed: &Observed) -> ReplicaRep
         peers: peers(replica),
         read_bytes_per_second: load.read_bytes,
         written_bytes_per_second: load.written_bytes,
-        is_measured: observed.rates.is_measured(),
-        hot: observed.hot_spot(replica, &view),
+        is_measured: load_state.rates.is_measured(),
+        hot: load_state.hot_spot(replica, &view),
     });
     let descriptor = view.descriptor.map_or_else(
         || Descriptor::unknown(replica.range),
@@ -148,12 +174,12 @@ fn report(replica: &Replica, view: RangeView, observed: &Observed) -> ReplicaRep
         replica: replica.id,
         descriptor,
         term: replica.term(),
-        leading,
+        leader_stats: leading,
     }
 }
 
 fn peers(replica: &Replica) -> Vec<PeerProgress> {
-    let progress = |peer: crate::replica::Peer| PeerProgress {
+    let progress = |peer: crate::replica::PeerProgress| PeerProgress {
         replica: peer.id,
         lag_entries: peer.lag,
         live: peer.live,

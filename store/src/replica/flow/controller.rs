@@ -1,278 +1,322 @@
-//! How much a store takes while its engine is behind: pure.
+//! Flow controller: derives the write rate limit from L0 runs, pending compaction and memtable
+//! pressure. Performs no I/O.
 //!
-//! How many bytes a second merges can keep up with is not known: it goes with the disk, the keys and the size of the data. So the limit is what was
-//! taken lately, a little more while few runs of tables wait and a little less while many do, and comes to rest where their number does. Each merge
-//! takes that number down by half or more at once, which is why it may move the limit only gently.
+//! The write rate that compaction can sustain is unknown, since it depends on the disk, the keys
+//! and the data size. So the limit is the recent write rate, raised slightly while there are few L0
+//! runs and lowered slightly while there are many. It converges where the number of runs is stable.
+//! Each compaction abruptly cuts that number by half or more, so it must affect the limit only
+//! gradually.
 //!
-//! As in TiKV's flow controller, the rate begins at the one that was measured, and is corrected from there.
+//! As in TiKV's flow controller, the limit starts at the measured rate and is adjusted from there.
 
 use std::time::Duration;
 
-use crate::metrics::Stall;
-use crate::storage::engine::Pressure;
+use crate::metrics::StallCause;
+use crate::storage::engine::EnginePressure;
 
-/// Runs of tables with which writes begin to be paced. That lasts until nothing is to be merged and no write waits.
-const PACED_RUNS: usize = 8;
-/// Runs with which the limit stays what it is.
-const STEADY_RUNS: f64 = 13.0;
-/// So many runs more halve the limit, so many less double it.
-const HALVING_RUNS: f64 = 16.0;
-/// Runs from which on the limit falls to nothing, so that writes do not stop from one moment to the next.
-const BRAKING_RUNS: usize = 22;
-/// Runs with which nothing is taken. Commits stop at 30, and replicas that others lead go on writing.
-const STOPPED_RUNS: usize = 26;
+/// Number of L0 runs at which rate limiting starts. It lasts until no compaction is pending and no
+/// write is throttled.
+const SLOWDOWN_L0_RUNS: usize = 8;
+/// Number of L0 runs at which the limit equals the recent rate.
+const TARGET_L0_RUNS: f64 = 13.0;
+/// This many additional L0 runs halve the limit, and this many fewer double it.
+const HALVING_L0_RUNS: f64 = 16.0;
+/// Number of L0 runs from which the limit ramps down to zero, so that writes don't stop abruptly.
+const RAMP_DOWN_L0_RUNS: usize = 22;
+/// Number of L0 runs at which all writes are rejected. Engine commits stall at 30, and followers on
+/// this store keep applying writes.
+const STOP_L0_RUNS: usize = 26;
 
-/// The limit while nothing is to be merged, times what was taken lately. Without one, writers who have waited would at once fill more memtables than
-/// the next merge can take, and then wait for that all the longer.
-const RELIEVED: f64 = 4.0;
+/// Limit as a multiple of the recent rate once no compaction is pending. With no limit, the waiting
+/// writers would immediately fill more memtables than the next compaction can handle, and then wait
+/// even longer for it.
+const RECOVERY_FACTOR: f64 = 4.0;
 
-/// Memtables that wait to be written out when writes are paced, and when nothing is taken. Commits stop at four.
-const PACED_MEMTABLES: usize = 2;
-const STOPPED_MEMTABLES: usize = 3;
-/// What is left of the limit while memory fills faster than it is emptied.
-const CROWDED: f64 = 0.7;
+/// Number of immutable memtables at which writes are rate-limited and, below, rejected. Engine
+/// commits stall at four.
+const SLOWDOWN_MEMTABLES: usize = 2;
+const STOP_MEMTABLES: usize = 3;
+/// Factor applied to the limit while memory fills faster than it is flushed.
+const MEMORY_PRESSURE_FACTOR: f64 = 0.7;
 
-/// How long "lately" is without a limit, seconds.
-const LATELY_SECONDS: f64 = 2.0;
-/// Under one it is as long as so many memtables take to fill: the slower runs come and go, the longer it takes until a correction shows.
-const LATELY_MEMTABLES: f64 = 2.0;
+/// Averaging window for the recent rate while there is no limit, in seconds.
+const RATE_WINDOW_SECONDS: f64 = 2.0;
+/// Averaging window under a limit, as the time to fill this many memtables. The slower L0 runs come
+/// and go, the longer an adjustment takes to show.
+const RATE_WINDOW_MEMTABLES: f64 = 2.0;
 
-/// The least that a limit is reckoned from, bytes a second: who writes little is not the cause, nor held to the nothing that was written before.
-const LEAST_PACE: f64 = (1 << 20) as f64;
+/// Minimum rate from which the limit is computed, in bytes per second. A light writer does not
+/// cause the backlog and should not be held to a previous rate of zero.
+const MIN_BASE_RATE: f64 = (1 << 20) as f64;
 
-/// What a store takes.
+/// Write rate limit of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Limit {
-    /// All that comes.
+pub(crate) enum WriteLimit {
+    /// No limit.
     None,
-    /// So many bytes a second; more than 0.
-    Paced(u64),
-    /// Nothing.
+    /// Limit in bytes per second. Greater than 0.
+    Rate(u64),
+    /// Write stall: all writes are rejected.
     Stopped,
 }
 
-/// What became of writes between two looks.
+/// Write statistics between two ticks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Taken {
-    /// Bytes that were given a turn.
+pub(crate) struct WriteStats {
+    /// Bytes admitted.
     pub bytes: u64,
-    /// In how much time.
-    pub within: Duration,
-    /// Whether any had to wait, or was turned away.
-    pub held_back: bool,
+    /// Length of the interval.
+    pub elapsed: Duration,
+    /// True if any write was delayed or rejected.
+    pub throttled: bool,
 }
 
-/// Sets the limit, from one look at the engine to the next.
+/// Feedback controller that recomputes the write limit on every tick.
 #[derive(Debug)]
-pub(crate) struct Governor {
-    /// Bytes a second that were taken lately.
-    pace: f64,
+pub(crate) struct FlowController {
+    /// Moving average of the admitted rate, in bytes per second.
+    rate: f64,
     memtable_bytes: f64,
     is_limited: bool,
 }
 
-impl Governor {
-    /// For an engine with memtables of so many bytes.
+impl FlowController {
+    /// Creates a controller for an engine with the given memtable size.
     pub(crate) fn new(memtable_bytes: u64) -> Self {
         Self {
-            pace: 0.0,
+            rate: 0.0,
             memtable_bytes: memtable_bytes as f64,
             is_limited: false,
         }
     }
 
-    /// The limit from now on.
-    pub(crate) fn look(&mut self, pressure: &Pressure, taken: Taken) -> Limit {
-        let lately = match self.is_limited {
-            true => LATELY_MEMTABLES * self.memtable_bytes / self.pace.max(LEAST_PACE),
-            false => LATELY_SECONDS,
+    /// Updates the recent rate and returns the new limit.
+    pub(crate) fn update(&mut self, pressure: &EnginePressure, stats: WriteStats) -> WriteLimit {
+        let window = match self.is_limited {
+            true => RATE_WINDOW_MEMTABLES * self.memtable_bytes / self.rate.max(MIN_BASE_RATE),
+            false => RATE_WINDOW_SECONDS,
         };
-        self.pace = (self.pace * lately + taken.bytes as f64) / (lately + taken.within.as_secs_f64());
+        self.rate =
+            (self.rate * window + stats.bytes as f64) / (window + stats.elapsed.as_secs_f64());
 
-        let is_crowded = pressure.sealed_memtables >= PACED_MEMTABLES
+        let has_memory_pressure = pressure.sealed_memtables >= SLOWDOWN_MEMTABLES
             || pressure.overlay_bytes > pressure.overlay_limit / 2;
-        let is_behind = pressure.l0_runs >= PACED_RUNS || (self.is_limited && pressure.backlog.due_bytes > 0);
-        self.is_limited = is_crowded || is_behind || (self.is_limited && taken.held_back);
-        let share = match (is_crowded, is_behind) {
-            _ if !self.is_limited => return Limit::None,
-            _ if stalls(pressure).next().is_some() => return Limit::Stopped,
-            (true, _) => share(pressure.l0_runs).min(1.0) * CROWDED,
-            (false, true) => share(pressure.l0_runs),
-            (false, false) => RELIEVED,
+        let has_compaction_debt = pressure.l0_runs >= SLOWDOWN_L0_RUNS
+            || (self.is_limited && pressure.backlog.pending_bytes > 0);
+        self.is_limited =
+            has_memory_pressure || has_compaction_debt || (self.is_limited && stats.throttled);
+        let factor = match (has_memory_pressure, has_compaction_debt) {
+            _ if !self.is_limited => return WriteLimit::None,
+            _ if stall_causes(pressure).next().is_some() => return WriteLimit::Stopped,
+            (true, _) => rate_factor(pressure.l0_runs).min(1.0) * MEMORY_PRESSURE_FACTOR,
+            (false, true) => rate_factor(pressure.l0_runs),
+            (false, false) => RECOVERY_FACTOR,
         };
-        Limit::Paced((self.pace.max(LEAST_PACE) * share) as u64)
+        WriteLimit::Rate((self.rate.max(MIN_BASE_RATE) * factor) as u64)
     }
 }
 
-/// What is so close to its bound that nothing is taken.
-pub(crate) fn stalls(pressure: &Pressure) -> impl Iterator<Item = Stall> {
+/// Returns the resources that are so close to their bound that writes must stop.
+pub(crate) fn stall_causes(pressure: &EnginePressure) -> impl Iterator<Item = StallCause> {
     let causes = [
-        (Stall::Overlay, pressure.overlay_bytes > pressure.overlay_limit),
-        (Stall::Memtables, pressure.sealed_memtables >= STOPPED_MEMTABLES),
-        (Stall::Tables, pressure.l0_runs >= STOPPED_RUNS),
+        (
+            StallCause::Overlay,
+            pressure.overlay_bytes > pressure.overlay_limit,
+        ),
+        (
+            StallCause::Memtables,
+            pressure.sealed_memtables >= STOP_MEMTABLES,
+        ),
+        (StallCause::Ssts, pressure.l0_runs >= STOP_L0_RUNS),
     ];
     causes
         .into_iter()
-        .filter_map(|(cause, is_so)| is_so.then_some(cause))
+        .filter_map(|(cause, applies)| applies.then_some(cause))
 }
 
-/// The limit with so many runs, times what was taken lately.
-fn share(runs: usize) -> f64 {
-    let left = STOPPED_RUNS.saturating_sub(runs) as f64 / (STOPPED_RUNS - BRAKING_RUNS) as f64;
-    ((STEADY_RUNS - runs as f64) / HALVING_RUNS).exp2() * left.min(1.0)
+/// Returns the limit for this number of L0 runs, as a multiple of the recent rate.
+fn rate_factor(runs: usize) -> f64 {
+    let headroom =
+        STOP_L0_RUNS.saturating_sub(runs) as f64 / (STOP_L0_RUNS - RAMP_DOWN_L0_RUNS) as f64;
+    ((TARGET_L0_RUNS - runs as f64) / HALVING_L0_RUNS).exp2() * headroom.min(1.0)
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::storage::stats::Backlog;
+    use holdfast_common::storage::stats::CompactionBacklog;
 
     use super::*;
 
     const MIB: u64 = 1 << 20;
     const MEMTABLE: u64 = 16 * MIB;
-    const LOOKS_A_SECOND: u64 = 5;
-    const LOOK: Duration = Duration::from_millis(1_000 / LOOKS_A_SECOND);
+    const TICKS_PER_SECOND: u64 = 5;
+    const TICK: Duration = Duration::from_millis(1_000 / TICKS_PER_SECOND);
 
-    fn with_runs(l0_runs: usize) -> Pressure {
-        Pressure {
+    fn with_l0_runs(l0_runs: usize) -> EnginePressure {
+        EnginePressure {
             l0_runs,
             overlay_limit: 1_000,
-            backlog: Backlog {
-                due_bytes: if l0_runs >= 4 { MEMTABLE } else { 0 },
-                ..Backlog::default()
+            backlog: CompactionBacklog {
+                pending_bytes: if l0_runs >= 4 { MEMTABLE } else { 0 },
+                ..CompactionBacklog::default()
             },
-            ..Pressure::default()
+            ..EnginePressure::default()
         }
     }
 
-    /// So many bytes a second since the last look, and nobody asked for more.
-    fn at(pace: u64) -> Taken {
-        Taken {
-            bytes: pace / LOOKS_A_SECOND,
-            within: LOOK,
-            held_back: false,
+    /// Statistics for one tick at `rate` bytes per second, with no throttling.
+    fn at_rate(rate: u64) -> WriteStats {
+        WriteStats {
+            bytes: rate / TICKS_PER_SECOND,
+            elapsed: TICK,
+            throttled: false,
         }
     }
 
-    /// As [`at`], of more that was asked for.
-    fn held_to(pace: u64) -> Taken {
-        Taken {
-            held_back: true,
-            ..at(pace)
+    /// Like [`at_rate`], but demand exceeded the rate.
+    fn throttled_at(rate: u64) -> WriteStats {
+        WriteStats {
+            throttled: true,
+            ..at_rate(rate)
         }
     }
 
-    /// One that has seen so many bytes a second for a while.
-    fn used_to(pace: u64) -> Governor {
-        let mut governor = Governor::new(MEMTABLE);
+    /// Returns a controller that has seen `rate` bytes per second for a while.
+    fn warmed_up(rate: u64) -> FlowController {
+        let mut controller = FlowController::new(MEMTABLE);
         for _ in 0..100 {
-            let limit = governor.look(&with_runs(7), at(pace));
-            assert_eq!(limit, Limit::None);
+            let limit = controller.update(&with_l0_runs(7), at_rate(rate));
+            assert_eq!(limit, WriteLimit::None);
         }
-        governor
+        controller
     }
 
-    /// What is taken in each second of half an hour, of more than any engine does, by one that merges so many bytes a second: all runs that wait at
-    /// a time, with 256 MiB below them.
-    fn half_an_hour(merged: u64) -> Vec<u64> {
-        let asked = 60 * MIB;
-        let mut governor = Governor::new(MEMTABLE);
-        let (mut pace, mut written, mut runs, mut merge) = (0, 0, 0, None);
-        let mut look = || {
-            let seen = if pace < asked { held_to(pace) } else { at(pace) };
-            pace = match governor.look(&with_runs(runs), seen) {
-                Limit::None => asked,
-                Limit::Paced(limit) => limit.min(asked),
-                Limit::Stopped => 0,
+    /// Returns the bytes admitted in each second of half an hour of excess demand. The simulated
+    /// engine compacts `compaction_rate` bytes per second, taking all L0 runs at a time plus 256
+    /// MiB from the level below.
+    fn simulate_half_hour(compaction_rate: u64) -> Vec<u64> {
+        let demand = 60 * MIB;
+        let mut controller = FlowController::new(MEMTABLE);
+        let (mut rate, mut written, mut runs, mut compaction) = (0, 0, 0, None);
+        let mut tick = || {
+            let stats = if rate < demand {
+                throttled_at(rate)
+            } else {
+                at_rate(rate)
             };
-            let taken = pace / LOOKS_A_SECOND;
-            written += taken;
+            rate = match controller.update(&with_l0_runs(runs), stats) {
+                WriteLimit::None => demand,
+                WriteLimit::Rate(limit) => limit.min(demand),
+                WriteLimit::Stopped => 0,
+            };
+            let admitted = rate / TICKS_PER_SECOND;
+            written += admitted;
             runs += (written / MEMTABLE) as usize;
             written %= MEMTABLE;
             if runs >= 4 {
-                let (of, left) = merge.get_or_insert((runs, runs as u64 * MEMTABLE + 256 * MIB));
-                *left = left.saturating_sub(merged / LOOKS_A_SECOND);
-                if *left == 0 {
-                    runs -= *of;
-                    merge = None;
+                let (input_runs, remaining) =
+                    compaction.get_or_insert((runs, runs as u64 * MEMTABLE + 256 * MIB));
+                *remaining = remaining.saturating_sub(compaction_rate / TICKS_PER_SECOND);
+                if *remaining == 0 {
+                    runs -= *input_runs;
+                    compaction = None;
                 }
             }
-            taken
+            admitted
         };
-        let seconds = (0..1_800).map(|_| (0..LOOKS_A_SECOND).map(|_| look()).sum());
+        let seconds = (0..1_800).map(|_| (0..TICKS_PER_SECOND).map(|_| tick()).sum());
         seconds.collect()
     }
 
     #[test]
-    fn the_limit_comes_to_rest_where_merges_keep_up() {
-        for merged in [10 * MIB, 30 * MIB, 100 * MIB] {
-            let mut seconds = half_an_hour(merged).split_off(1_200);
+    fn limit_converges_to_compaction_throughput() {
+        for compaction_rate in [10 * MIB, 30 * MIB, 100 * MIB] {
+            let mut seconds = simulate_half_hour(compaction_rate).split_off(1_200);
             seconds.sort_unstable();
-            let (least, middle) = (seconds[0], seconds[seconds.len() / 2]);
-            assert!(least > middle / 10 * 6, "{least} beside {middle} of {merged}");
-            // Eight runs at a time would be a third.
-            assert!(middle > merged / 10 * 3, "{middle} of {merged}");
+            let (min, median) = (seconds[0], seconds[seconds.len() / 2]);
+            assert!(
+                min > median / 10 * 6,
+                "min {min}, median {median}, compaction rate {compaction_rate}"
+            );
+            // Compacting eight runs at a time would give one third.
+            assert!(
+                median > compaction_rate / 10 * 3,
+                "median {median}, compaction rate {compaction_rate}"
+            );
         }
     }
 
     #[test]
-    fn each_run_takes_some_of_the_limit_and_none_takes_much() {
-        let limit = |runs| match used_to(10 * MIB).look(&with_runs(runs), at(10 * MIB)) {
-            Limit::Paced(limit) => limit,
-            Limit::Stopped => 0,
-            Limit::None => u64::MAX,
+    fn each_l0_run_lowers_limit_gradually() {
+        let limit = |runs| match warmed_up(10 * MIB).update(&with_l0_runs(runs), at_rate(10 * MIB))
+        {
+            WriteLimit::Rate(limit) => limit,
+            WriteLimit::Stopped => 0,
+            WriteLimit::None => u64::MAX,
         };
-        assert!(limit(PACED_RUNS) > 10 * MIB && limit(PACED_RUNS) < 13 * MIB);
-        for runs in PACED_RUNS..STOPPED_RUNS {
+        assert!(limit(SLOWDOWN_L0_RUNS) > 10 * MIB && limit(SLOWDOWN_L0_RUNS) < 13 * MIB);
+        for runs in SLOWDOWN_L0_RUNS..STOP_L0_RUNS {
             let (before, after) = (limit(runs), limit(runs + 1));
             assert!(
                 after < before && before - after < 3 * MIB,
                 "{runs}: {before}, {after}"
             );
         }
-        assert_eq!(limit(STOPPED_RUNS), 0);
+        assert_eq!(limit(STOP_L0_RUNS), 0);
     }
 
     #[test]
-    fn a_limit_lasts_until_nothing_is_to_be_merged_and_nobody_waits() {
-        let mut governor = used_to(10 * MIB);
-        assert_ne!(governor.look(&with_runs(PACED_RUNS), at(10 * MIB)), Limit::None);
-        let further_down = Pressure {
-            l0_runs: 0,
-            ..with_runs(PACED_RUNS)
-        };
-        assert_ne!(governor.look(&further_down, at(10 * MIB)), Limit::None);
-        let relieved = governor.look(&with_runs(3), held_to(10 * MIB));
-        assert!(
-            matches!(relieved, Limit::Paced(limit) if limit > 30 * MIB),
-            "{relieved:?}"
+    fn limit_lasts_until_no_debt_and_no_throttling() {
+        let mut controller = warmed_up(10 * MIB);
+        assert_ne!(
+            controller.update(&with_l0_runs(SLOWDOWN_L0_RUNS), at_rate(10 * MIB)),
+            WriteLimit::None
         );
-        assert_eq!(governor.look(&with_runs(3), at(10 * MIB)), Limit::None);
+        let lower_level_debt = EnginePressure {
+            l0_runs: 0,
+            ..with_l0_runs(SLOWDOWN_L0_RUNS)
+        };
+        assert_ne!(
+            controller.update(&lower_level_debt, at_rate(10 * MIB)),
+            WriteLimit::None
+        );
+        let recovering = controller.update(&with_l0_runs(3), throttled_at(10 * MIB));
+        assert!(
+            matches!(recovering, WriteLimit::Rate(limit) if limit > 30 * MIB),
+            "{recovering:?}"
+        );
+        assert_eq!(
+            controller.update(&with_l0_runs(3), at_rate(10 * MIB)),
+            WriteLimit::None
+        );
     }
 
     #[test]
-    fn a_store_that_took_nothing_is_not_held_to_that() {
-        let limit = used_to(0).look(&with_runs(12), at(0));
-        assert!(matches!(limit, Limit::Paced(limit) if limit > MIB), "{limit:?}");
+    fn idle_store_gets_minimum_rate() {
+        let limit = warmed_up(0).update(&with_l0_runs(12), at_rate(0));
+        assert!(
+            matches!(limit, WriteLimit::Rate(limit) if limit > MIB),
+            "{limit:?}"
+        );
     }
 
     #[test]
-    fn memory_that_fills_slows_writes_before_it_stops_them() {
+    fn memory_pressure_slows_then_stops_writes() {
         let limit = |sealed_memtables, overlay_bytes| {
-            let pressure = Pressure {
+            let pressure = EnginePressure {
                 sealed_memtables,
                 overlay_bytes,
-                ..with_runs(0)
+                ..with_l0_runs(0)
             };
-            used_to(10 * MIB).look(&pressure, at(10 * MIB))
+            warmed_up(10 * MIB).update(&pressure, at_rate(10 * MIB))
         };
-        assert_eq!(limit(1, 500), Limit::None);
+        assert_eq!(limit(1, 500), WriteLimit::None);
         for slowed in [limit(2, 0), limit(0, 501)] {
             assert!(
-                matches!(slowed, Limit::Paced(limit) if limit < 8 * MIB),
+                matches!(slowed, WriteLimit::Rate(limit) if limit < 8 * MIB),
                 "{slowed:?}"
             );
         }
-        assert_eq!([limit(3, 0), limit(0, 1_001)], [Limit::Stopped; 2]);
+        assert_eq!([limit(3, 0), limit(0, 1_001)], [WriteLimit::Stopped; 2]);
     }
 }

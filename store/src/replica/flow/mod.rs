@@ -1,8 +1,11 @@
-//! Flow control: while the engine is behind, writes wait for their turn before they are proposed.
+//! Write flow control: rate-limits writes before they are proposed while flushes or compactions
+//! fall behind.
 //!
-//! It is done ahead of the log, where a write can still be turned away, and nothing but that write waits: behind it, reads and whole ranges would wait
-//! too. So it holds for what a store leads. The [`controller`] says how much is taken; [`Flow`] deals that out in the order in which writes come
-//! ([ADR 17](../../../docs/adr/0017-write-flow-control.md)).
+//! Backpressure is applied before the Raft log, where a write can still be rejected and delays only
+//! itself. A write stall after the log would also block reads and whole ranges. It therefore covers
+//! only the ranges that this store leads. The [controller](controller) sets the rate, and
+//! [`FlowControl`] admits writes at that rate in arrival order ([ADR
+//! 17](../../../docs/adr/0017-write-flow-control.md)).
 
 mod controller;
 
@@ -14,125 +17,142 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use parking_lot::Mutex;
 
-pub(crate) use self::controller::Limit;
-use self::controller::{Governor, Taken};
+pub(crate) use self::controller::WriteLimit;
+use self::controller::{FlowController, WriteStats};
 use crate::metrics;
-use crate::storage::engine::Pressure;
+use crate::storage::engine::EnginePressure;
 
-/// The longest that a write waits for its turn: well within what routers give an attempt.
-const LONGEST_WAIT: Duration = Duration::from_millis(500);
+/// Maximum time a write is delayed. Well below the router's attempt timeout.
+const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest that one write, however large, makes the next one wait.
-const LONGEST_TURN: Duration = Duration::from_secs(1);
+/// Maximum time that one write, however large, delays the next.
+const MAX_WRITE_COST: Duration = Duration::from_secs(1);
 
-/// For how long turns that nobody took are kept: writes come in bunches, and a limit that is not reached should hold up none.
-const SAVED: Duration = Duration::from_millis(200);
+/// Unused capacity accumulates for up to this long. Writes arrive in bursts and should not be
+/// delayed while their average rate is below the limit.
+const BURST_WINDOW: Duration = Duration::from_millis(200);
 
-/// When a write may be proposed.
+/// Admission decision: when a write may be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
-    /// At once.
+pub(crate) enum WriteAdmission {
+    /// Propose immediately.
     Now,
-    /// Then.
+    /// Propose at this time.
     At(Instant),
-    /// Not soon enough; it took nobody's turn.
-    Refused,
+    /// The delay would be too long. The write consumed no capacity.
+    Rejected,
 }
 
-/// What a store takes of writes, and whose turn it is.
+/// Store-wide write rate limiter.
 #[derive(Debug)]
-pub(crate) struct Flow {
-    /// Bytes that were given a turn since the last look.
-    taken: AtomicU64,
-    /// Whether there is a limit: all that a write has to know most of the time.
+pub(crate) struct FlowControl {
+    /// Bytes admitted since the last tick.
+    admitted_bytes: AtomicU64,
+    /// True while a limit is in effect. Lets writes skip the lock in the common case.
     is_limited: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<WriteRateLimiter>,
 }
 
 #[derive(Debug)]
-struct State {
-    governor: Governor,
-    looked: Instant,
-    limit: Limit,
-    /// When the turns that were given have ended.
-    next: Instant,
-    /// Whether a write had to wait, or was turned away, since the last look.
-    held_back: bool,
+struct WriteRateLimiter {
+    controller: FlowController,
+    last_tick: Instant,
+    limit: WriteLimit,
+    /// Time at which the capacity of all admitted writes has been used up.
+    next_slot: Instant,
+    /// True if a write was delayed or rejected since the last tick.
+    throttled: bool,
 }
 
-impl Flow {
-    /// Without a limit, for an engine with memtables of so many bytes.
+impl FlowControl {
+    /// Creates a limiter with no initial limit, for an engine with the given memtable size.
     pub(crate) fn new(memtable_bytes: u64) -> Self {
         let now = clock::now();
         Self {
-            taken: AtomicU64::new(0),
+            admitted_bytes: AtomicU64::new(0),
             is_limited: AtomicBool::new(false),
-            state: Mutex::new(State {
-                governor: Governor::new(memtable_bytes),
-                looked: now,
-                limit: Limit::None,
-                next: now,
-                held_back: false,
+            state: Mutex::new(WriteRateLimiter {
+                controller: FlowController::new(memtable_bytes),
+                last_tick: now,
+                limit: WriteLimit::None,
+                next_slot: now,
+                throttled: false,
             }),
         }
     }
 
-    /// Sets the limit anew. Asking the engine takes its locks, so writes go by what it said last.
-    pub(crate) fn mind(&self, pressure: &Pressure, now: Instant) {
+    /// Recomputes the limit. Querying the engine takes its locks, so writes use the limit from the
+    /// last tick.
+    pub(crate) fn tick(&self, pressure: &EnginePressure, now: Instant) {
         let mut state = self.state.lock();
-        let taken = Taken {
-            bytes: self.taken.swap(0, Ordering::Relaxed),
-            within: now.saturating_duration_since(mem::replace(&mut state.looked, now)),
-            held_back: mem::take(&mut state.held_back),
+        let stats = WriteStats {
+            bytes: self.admitted_bytes.swap(0, Ordering::Relaxed),
+            elapsed: now.saturating_duration_since(mem::replace(&mut state.last_tick, now)),
+            throttled: mem::take(&mut state.throttled),
         };
-        let (before, limit) = (state.limit, state.governor.look(pressure, taken));
+        let (before, limit) = (state.limit, state.controller.update(pressure, stats));
         drop(state);
-        self.set(limit);
-        if limit == Limit::Stopped && before != limit {
-            controller::stalls(pressure).for_each(metrics::stalled);
-            tracing::warn!(?pressure, "the engine is behind: writes are turned away");
+        self.set_limit(limit);
+        if limit == WriteLimit::Stopped && before != limit {
+            controller::stall_causes(pressure).for_each(metrics::record_write_stall);
+            tracing::warn!(?pressure, "write stall: rejecting writes");
         }
     }
 
-    /// Sets a limit, until the next time that it is [minded](Self::mind).
-    pub(crate) fn set(&self, limit: Limit) {
+    /// Sets the limit until the next [`tick`](Self::tick).
+    pub(crate) fn set_limit(&self, limit: WriteLimit) {
         self.state.lock().limit = limit;
-        self.is_limited.store(limit != Limit::None, Ordering::Relaxed);
+        self.is_limited
+            .store(limit != WriteLimit::None, Ordering::Relaxed);
     }
 
-    /// Whether nothing is taken.
+    /// Returns true if all writes are being rejected.
     pub(crate) fn is_stopped(&self) -> bool {
-        self.state.lock().limit == Limit::Stopped
+        self.state.lock().limit == WriteLimit::Stopped
     }
 
-    /// The turn of a write of so many bytes that has just `arrived`, and that nobody listens for after its `deadline`.
-    pub(crate) fn turn(&self, bytes: usize, arrived: Instant, deadline: Option<Instant>) -> Turn {
-        let mut turn = Turn::Now;
+    /// Decides when a write of `bytes` that has just arrived may be proposed. Rejects it if that
+    /// would not be before `deadline`.
+    pub(crate) fn admit(
+        &self,
+        bytes: usize,
+        arrived: Instant,
+        deadline: Option<Instant>,
+    ) -> WriteAdmission {
+        let mut admission = WriteAdmission::Now;
         if self.is_limited.load(Ordering::Relaxed) {
             let mut state = self.state.lock();
-            turn = state.turn(bytes, arrived, deadline);
-            state.held_back |= turn != Turn::Now;
+            admission = state.admit(bytes, arrived, deadline);
+            state.throttled |= admission != WriteAdmission::Now;
         }
-        if turn != Turn::Refused {
-            self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
+        if admission != WriteAdmission::Rejected {
+            self.admitted_bytes
+                .fetch_add(bytes as u64, Ordering::Relaxed);
         }
-        turn
+        admission
     }
 }
 
-impl State {
-    fn turn(&mut self, bytes: usize, now: Instant, deadline: Option<Instant>) -> Turn {
-        let pace = match self.limit {
-            Limit::None => return Turn::Now,
-            Limit::Paced(pace) => pace.max(1),
-            Limit::Stopped => return Turn::Refused,
+impl WriteRateLimiter {
+    fn admit(&mut self, bytes: usize, now: Instant, deadline: Option<Instant>) -> WriteAdmission {
+        let rate = match self.limit {
+            WriteLimit::None => return WriteAdmission::Now,
+            WriteLimit::Rate(rate) => rate.max(1),
+            WriteLimit::Stopped => return WriteAdmission::Rejected,
         };
-        let begins = self.next.max(now.checked_sub(SAVED).unwrap_or(now));
-        if begins > now + LONGEST_WAIT || deadline.is_some_and(|deadline| deadline <= begins) {
-            return Turn::Refused;
+        let slot = self
+            .next_slot
+            .max(now.checked_sub(BURST_WINDOW).unwrap_or(now));
+        if slot > now + MAX_DELAY || deadline.is_some_and(|deadline| deadline <= slot) {
+            return WriteAdmission::Rejected;
         }
-        self.next = begins + Duration::from_secs_f64(bytes as f64 / pace as f64).min(LONGEST_TURN);
-        if begins > now { Turn::At(begins) } else { Turn::Now }
+        self.next_slot =
+            slot + Duration::from_secs_f64(bytes as f64 / rate as f64).min(MAX_WRITE_COST);
+        if slot > now {
+            WriteAdmission::At(slot)
+        } else {
+            WriteAdmission::Now
+        }
     }
 }
 
@@ -144,68 +164,78 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// A flow of 8,000 bytes a second that nobody has used for a minute, and the time then.
-    fn paced() -> (Flow, Instant) {
-        let flow = Flow::new(1 << 20);
-        flow.set(Limit::Paced(8_000));
+    /// Returns a limiter at 8,000 bytes per second and a time at which it has been idle for a
+    /// minute.
+    fn rate_limited() -> (FlowControl, Instant) {
+        let flow = FlowControl::new(1 << 20);
+        flow.set_limit(WriteLimit::Rate(8_000));
         (flow, clock::now() + Duration::from_secs(60))
     }
 
     #[test]
-    fn a_bunch_goes_at_once_then_each_in_its_turn_and_too_many_not_at_all() {
-        let (flow, now) = paced();
-        let turns = [(); 8].map(|()| flow.turn(1_000, now, None));
-        let at = |millis| Turn::At(now + ms(millis));
-        let refused = Turn::Refused;
+    fn burst_is_admitted_then_delayed_then_rejected() {
+        let (flow, now) = rate_limited();
+        let admissions = [(); 8].map(|()| flow.admit(1_000, now, None));
+        let at = |millis| WriteAdmission::At(now + ms(millis));
+        let rejected = WriteAdmission::Rejected;
         assert_eq!(
-            turns,
+            admissions,
             [
-                Turn::Now,
-                Turn::Now,
+                WriteAdmission::Now,
+                WriteAdmission::Now,
                 at(50),
                 at(175),
                 at(300),
                 at(425),
-                refused,
-                refused
+                rejected,
+                rejected
             ]
         );
-        assert_eq!(flow.turn(1_000, now + ms(100), None), at(550));
-        assert_eq!(flow.taken.load(Ordering::Relaxed), 7_000);
+        assert_eq!(flow.admit(1_000, now + ms(100), None), at(550));
+        assert_eq!(flow.admitted_bytes.load(Ordering::Relaxed), 7_000);
     }
 
     #[test]
-    fn a_write_whose_turn_would_come_too_late_takes_none() {
-        let (flow, now) = paced();
-        assert_eq!(flow.turn(4_000, now, None), Turn::Now);
-        assert_eq!(flow.turn(1_000, now, Some(now + ms(300))), Turn::Refused);
+    fn write_rejected_by_deadline_consumes_no_capacity() {
+        let (flow, now) = rate_limited();
+        assert_eq!(flow.admit(4_000, now, None), WriteAdmission::Now);
         assert_eq!(
-            flow.turn(1_000, now, Some(now + ms(301))),
-            Turn::At(now + ms(300))
+            flow.admit(1_000, now, Some(now + ms(300))),
+            WriteAdmission::Rejected
+        );
+        assert_eq!(
+            flow.admit(1_000, now, Some(now + ms(301))),
+            WriteAdmission::At(now + ms(300))
         );
     }
 
     #[test]
-    fn a_large_write_is_taken_and_holds_others_up_for_a_second_at_most() {
-        let (flow, now) = paced();
-        assert_eq!(flow.turn(1 << 20, now, None), Turn::Now);
-        assert_eq!(flow.turn(1, now, None), Turn::Refused);
-        assert_eq!(flow.turn(1, now + LONGEST_TURN, None), Turn::Now);
+    fn large_write_delays_others_at_most_one_second() {
+        let (flow, now) = rate_limited();
+        assert_eq!(flow.admit(1 << 20, now, None), WriteAdmission::Now);
+        assert_eq!(flow.admit(1, now, None), WriteAdmission::Rejected);
+        assert_eq!(
+            flow.admit(1, now + MAX_WRITE_COST, None),
+            WriteAdmission::Now
+        );
     }
 
     #[test]
-    fn writes_are_refused_while_the_engine_says_so() {
-        let (flow, now) = paced();
-        let with_runs = |l0_runs| Pressure {
+    fn writes_are_rejected_during_write_stall() {
+        let (flow, now) = rate_limited();
+        let with_l0_runs = |l0_runs| EnginePressure {
             l0_runs,
-            ..Pressure::default()
+            ..EnginePressure::default()
         };
-        flow.mind(&with_runs(29), now);
-        assert!(flow.is_stopped() && flow.turn(1, now, None) == Turn::Refused);
-        flow.mind(&with_runs(0), now);
+        flow.tick(&with_l0_runs(29), now);
+        assert!(flow.is_stopped() && flow.admit(1, now, None) == WriteAdmission::Rejected);
+        flow.tick(&with_l0_runs(0), now);
         assert!(!flow.is_stopped() && flow.is_limited.load(Ordering::Relaxed));
-        // Nobody was held back since the look before.
-        flow.mind(&with_runs(0), now);
-        assert_eq!([(); 3].map(|()| flow.turn(1 << 20, now, None)), [Turn::Now; 3]);
+        // No write was throttled since the previous tick.
+        flow.tick(&with_l0_runs(0), now);
+        assert_eq!(
+            [(); 3].map(|()| flow.admit(1 << 20, now, None)),
+            [WriteAdmission::Now; 3]
+        );
     }
 }

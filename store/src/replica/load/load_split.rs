@@ -1,53 +1,56 @@
-//! What a sample of requests says: where a cut would halve the load, and whether one key draws it. Pure.
+//! Load-based splitting: finds the split key that halves a sample of requests, and detects a single
+//! hot key. Performs no I/O.
 //!
-//! A cut at a key puts each request on the left, on the right, or, if it touches keys on both sides, across: such a request
-//! then costs both. So the busier part would have what lies on its side and all that lies across, and the best cut is the
-//! one whose busier part has least. It is worth making only if that is clearly less than everything; no cut through the
-//! requests for a single key is, since all of them lie on one side.
+//! A split key puts each request on the left, on the right or, if it touches keys on both sides,
+//! across. A request across costs both ranges. The busier range thus gets its own side plus all
+//! requests across, and the best split key minimizes that load. A split is worthwhile only if this
+//! is clearly less than the total. That never holds for a single hot key, whose requests all fall
+//! on one side.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::placement::{HotKey, HotSpot, LoadCut};
+use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit};
 use holdfast_common::types::key::{Key, Span};
 
-use super::meter::Touched;
-use crate::admin::{SHORT_BYTES, first_behind};
+use super::meter::KeyBounds;
+use crate::admin::{MAX_AUTO_SPLIT_KEY_BYTES, shortest_separator};
 
-/// Fewer requests than this say nothing: the share of a side is then known to within five percent.
-const ENOUGH: usize = 100;
+/// Minimum sample size for a conclusion. At this size, each side's share is known to within five
+/// percent.
+const MIN_SAMPLES: usize = 100;
 
-/// Most that the busier part may have for a cut to be worth making, in percent.
+/// Maximum share of the busier range, in percent, for a split to be worthwhile.
 const MAX_BUSIER_PERCENT: usize = 70;
 
-/// From what share on, in percent, a key is called hot.
+/// Minimum share of requests, in percent, for a key to count as hot.
 const HOT_KEY_PERCENT: usize = 50;
 
-/// What a sample of the requests to a range of this span, busy for `for_seconds`, says.
-pub(crate) fn judge(sample: &[Touched], span: &Span, for_seconds: u32) -> HotSpot {
-    let is_conclusive = sample.len() >= ENOUGH;
+/// Analyzes a sample of requests to a range that covers `span` and has been hot for `for_seconds`.
+pub(crate) fn analyze_sample(sample: &[KeyBounds], span: &Span, for_seconds: u32) -> HotSpot {
+    let is_conclusive = sample.len() >= MIN_SAMPLES;
     let top = if is_conclusive { top_key(sample) } else { None };
-    let cut = if is_conclusive {
-        best_cut(sample, top.as_ref().map(|(key, _)| key), span)
+    let split = if is_conclusive {
+        best_split(sample, top.as_ref().map(|(key, _)| key), span)
     } else {
         None
     };
     let key = top.filter(|(_, count)| percent(*count, sample.len()) >= HOT_KEY_PERCENT);
     HotSpot {
-        for_seconds,
+        duration_seconds: for_seconds,
         is_conclusive,
-        cut,
+        split,
         key: key.and_then(|(key, count)| {
             Some(HotKey {
                 key: Key::new(key).ok()?,
-                percent: small(percent(count, sample.len())),
+                percent: to_u8(percent(count, sample.len())),
             })
         }),
     }
 }
 
-/// The key that most requests for one key are for.
-fn top_key(sample: &[Touched]) -> Option<(Bytes, usize)> {
+/// Returns the key with the most point requests, and their number.
+fn top_key(sample: &[KeyBounds]) -> Option<(Bytes, usize)> {
     let mut counts: HashMap<&Bytes, usize> = HashMap::new();
     for (first, last) in sample {
         if first == last {
@@ -60,53 +63,61 @@ fn top_key(sample: &[Touched]) -> Option<(Bytes, usize)> {
     Some((top.0.clone(), top.1))
 }
 
-fn best_cut(sample: &[Touched], top: Option<&Bytes>, span: &Span) -> Option<LoadCut> {
+fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<LoadSplit> {
     let mut firsts: Vec<&[u8]> = sample.iter().map(|(first, _)| first.as_ref()).collect();
     let mut lasts: Vec<&[u8]> = sample.iter().map(|(_, last)| last.as_ref()).collect();
     firsts.sort_unstable();
     lasts.sort_unstable();
-    // Behind a key that many ask for may be a better place than before it.
-    let behind_top = top.map(just_behind);
-    let mut places: Vec<&[u8]> = firsts.clone();
-    places.dedup();
-    places.extend(behind_top.as_deref());
-    let inside = |place: &&[u8]| *place > span.start().as_ref() && span.contains(place);
-    let cuts = places.into_iter().filter(inside).map(|place| {
-        let left = lasts.partition_point(|last| *last < place);
-        let right = firsts.len() - firsts.partition_point(|first| *first < place);
+    // Splitting just after a popular key may be better than splitting before it.
+    let after_top = top.map(next_key);
+    let mut candidates: Vec<&[u8]> = firsts.clone();
+    candidates.dedup();
+    candidates.extend(after_top.as_deref());
+    let inside = |candidate: &&[u8]| *candidate > span.start().as_ref() && span.contains(candidate);
+    let splits = candidates.into_iter().filter(inside).map(|candidate| {
+        let left = lasts.partition_point(|last| *last < candidate);
+        let right = firsts.len() - firsts.partition_point(|first| *first < candidate);
         let across = sample.len() - left - right;
-        // Of two that are as good, one that somebody asks for: it reads better.
-        let is_made_up = behind_top.as_deref() == Some(place);
-        (left.max(right) + across, is_made_up, place, left, right)
+        // On a tie, prefer a key that was actually requested, since it is more readable.
+        let is_synthetic = after_top.as_deref() == Some(candidate);
+        (
+            left.max(right) + across,
+            is_synthetic,
+            candidate,
+            left,
+            right,
+        )
     });
-    let (busier, _, place, left, right) = cuts.min()?;
+    let (busier, _, candidate, left, right) = splits.min()?;
     let is_worth_it = percent(busier, sample.len()) <= MAX_BUSIER_PERCENT;
     is_worth_it.then_some(())?;
-    let mut at = Key::new(Bytes::copy_from_slice(place)).ok()?;
-    if place.len() > SHORT_BYTES {
-        let asked = firsts.iter().chain(&lasts).copied();
-        let before = asked.filter(|key| *key < place).chain([&span.start()[..]]);
-        at = first_behind(before.max()?, &at);
+    let mut at = Key::new(Bytes::copy_from_slice(candidate)).ok()?;
+    if candidate.len() > MAX_AUTO_SPLIT_KEY_BYTES {
+        let sampled = firsts.iter().chain(&lasts).copied();
+        let before = sampled
+            .filter(|key| *key < candidate)
+            .chain([&span.start()[..]]);
+        at = shortest_separator(before.max()?, &at);
     }
-    Some(LoadCut {
+    Some(LoadSplit {
         at,
-        left_percent: small(percent(left, sample.len())),
-        right_percent: small(percent(right, sample.len())),
+        left_percent: to_u8(percent(left, sample.len())),
+        right_percent: to_u8(percent(right, sample.len())),
     })
 }
 
-/// The next key in order.
-fn just_behind(key: &Bytes) -> Vec<u8> {
-    let mut behind = key.to_vec();
-    behind.push(0);
-    behind
+/// Returns the immediate successor of `key`.
+fn next_key(key: &Bytes) -> Vec<u8> {
+    let mut next = key.to_vec();
+    next.push(0);
+    next
 }
 
 fn percent(part: usize, whole: usize) -> usize {
     (100 * part).div_ceil(whole.max(1))
 }
 
-fn small(percent: usize) -> u8 {
+fn to_u8(percent: usize) -> u8 {
     u8::try_from(percent).unwrap_or(u8::MAX)
 }
 
@@ -114,43 +125,47 @@ fn small(percent: usize) -> u8 {
 mod tests {
     use super::*;
 
-    fn points(keys: impl Iterator<Item = String>) -> Vec<Touched> {
+    fn points(keys: impl Iterator<Item = String>) -> Vec<KeyBounds> {
         keys.map(|key| (Bytes::from(key.clone()), Bytes::from(key)))
             .collect()
     }
 
-    fn scans(count: usize, first: &str, last: &str) -> Vec<Touched> {
+    fn scans(count: usize, first: &str, last: &str) -> Vec<KeyBounds> {
         vec![(Bytes::from(first.to_owned()), Bytes::from(last.to_owned())); count]
     }
 
-    fn judged(sample: &[Touched]) -> HotSpot {
-        judge(sample, &Span::everything(), 1)
+    fn analyze(sample: &[KeyBounds]) -> HotSpot {
+        analyze_sample(sample, &Span::everything(), 1)
     }
 
     #[test]
-    fn even_requests_are_halved() {
-        let found = judged(&points((0..200).map(|i| format!("{:03}", i % 100))));
-        let cut = found.cut.unwrap();
+    fn uniform_load_is_halved() {
+        let hot_spot = analyze(&points((0..200).map(|i| format!("{:03}", i % 100))));
+        let split = hot_spot.split.unwrap();
         assert_eq!(
-            (cut.at.to_string(), cut.left_percent, cut.right_percent),
+            (
+                split.at.to_string(),
+                split.left_percent,
+                split.right_percent
+            ),
             ("050".into(), 50, 50)
         );
-        assert!(found.key.is_none() && found.is_conclusive);
+        assert!(hot_spot.key.is_none() && hot_spot.is_conclusive);
     }
 
     #[test]
-    fn skewed_requests_are_halved_where_they_are() {
-        // Nine of ten for keys 70 and 71, which have alike.
+    fn skewed_load_is_split_between_hot_keys() {
+        // Nine in ten requests go to keys 700 and 701, in equal parts.
         let key = |i: usize| match i % 20 {
             0 | 1 => format!("{:03}", i % 100),
             n => format!("{:03}", 700 + n % 2),
         };
-        let cut = judged(&points((0..200).map(key))).cut.unwrap();
-        assert_eq!(cut.at.to_string(), "701");
+        let split = analyze(&points((0..200).map(key))).split.unwrap();
+        assert_eq!(split.at.to_string(), "701");
     }
 
     #[test]
-    fn a_single_hot_key_is_named_and_not_cut_off() {
+    fn single_hot_key_is_reported_without_split() {
         let key = |i: usize| {
             if i.is_multiple_of(10) {
                 format!("{i:03}")
@@ -158,59 +173,69 @@ mod tests {
                 "hot".into()
             }
         };
-        let found = judged(&points((0..200).map(key)));
-        assert_eq!(found.cut, None);
-        let hot = found.key.unwrap();
+        let hot_spot = analyze(&points((0..200).map(key)));
+        assert_eq!(hot_spot.split, None);
+        let hot = hot_spot.key.unwrap();
         assert_eq!((hot.key.to_string(), hot.percent), ("hot".into(), 90));
     }
 
     #[test]
-    fn a_hot_key_with_much_beside_it_is_named_and_what_is_beside_it_is_cut_off() {
-        let key = |i: usize| if i % 5 < 3 { "a".into() } else { format!("b{i:03}") };
-        let found = judged(&points((0..200).map(key)));
-        assert_eq!(found.key.unwrap().percent, 60);
-        // Not before the key, where everything would be on the right, but behind it.
-        assert_eq!(found.cut.unwrap().left_percent, 60);
+    fn hot_key_is_reported_and_split_from_other_load() {
+        let key = |i: usize| {
+            if i % 5 < 3 {
+                "a".into()
+            } else {
+                format!("b{i:03}")
+            }
+        };
+        let hot_spot = analyze(&points((0..200).map(key)));
+        assert_eq!(hot_spot.key.unwrap().percent, 60);
+        // The split is after the hot key. Before it, all requests would be on the right.
+        assert_eq!(hot_spot.split.unwrap().left_percent, 60);
     }
 
     #[test]
-    fn scans_across_are_counted_on_both_sides() {
-        assert_eq!(judged(&scans(200, "a", "z")).cut, None, "each would cost both");
+    fn crossing_scans_count_on_both_sides() {
+        assert_eq!(
+            analyze(&scans(200, "a", "z")).split,
+            None,
+            "every scan would hit both ranges"
+        );
         let mut apart = scans(100, "a", "f");
         apart.extend(scans(100, "n", "z"));
-        assert_eq!(judged(&apart).cut.unwrap().at.to_string(), "n");
+        assert_eq!(analyze(&apart).split.unwrap().at.to_string(), "n");
         let mut mixed = scans(40, "a", "z");
         mixed.extend(points((0..160).map(|i| format!("k{i:03}"))));
-        let cut = judged(&mixed).cut.unwrap();
+        let split = analyze(&mixed).split.unwrap();
         assert_eq!(
-            (cut.left_percent, cut.right_percent),
+            (split.left_percent, split.right_percent),
             (40, 40),
-            "and a fifth across"
+            "one fifth crosses the split key"
         );
     }
 
     #[test]
-    fn a_cut_before_a_long_key_is_short() {
+    fn long_split_key_is_shortened() {
         let sample = points((0..200).map(|i| format!("{:03}", i % 100) + &"k".repeat(300)));
-        // Whether the key before it is one that somebody asks for, or the range's first.
+        // The preceding key is either a sampled key or the range's start key.
         for (start, at) in [("", "05"), ("05", "050")] {
             let span = Span::new(start, "").unwrap();
-            let cut = judge(&sample, &span, 1).cut.unwrap();
-            assert_eq!((cut.at, cut.left_percent), (Key::new(at).unwrap(), 50));
+            let split = analyze_sample(&sample, &span, 1).split.unwrap();
+            assert_eq!((split.at, split.left_percent), (Key::new(at).unwrap(), 50));
         }
     }
 
     #[test]
-    fn few_requests_say_nothing() {
-        let found = judged(&points((0..ENOUGH - 1).map(|i| format!("{i:03}"))));
-        assert!(!found.is_conclusive && found.cut.is_none() && found.key.is_none());
+    fn small_sample_is_inconclusive() {
+        let hot_spot = analyze(&points((0..MIN_SAMPLES - 1).map(|i| format!("{i:03}"))));
+        assert!(!hot_spot.is_conclusive && hot_spot.split.is_none() && hot_spot.key.is_none());
     }
 
     #[test]
-    fn a_cut_lies_inside_the_range() {
+    fn split_key_is_inside_range() {
         let span = Span::new("b", "d").unwrap();
-        // Requests from before a split may still be in the sample.
+        // The sample may still contain requests from before a split.
         let keys = (0..200).map(|i| ["a", "b", "e"][i % 3].to_owned());
-        assert_eq!(judge(&points(keys), &span, 1).cut, None);
+        assert_eq!(analyze_sample(&points(keys), &span, 1).split, None);
     }
 }

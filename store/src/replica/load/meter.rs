@@ -1,4 +1,4 @@
-//! Counters in the way of every request, and a bounded sample of the keys asked for.
+//! Per-replica request counters and a bounded sample of the accessed keys.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,53 +8,54 @@ use holdfast_common::env::clock;
 use holdfast_common::types::load::{read_units, write_units};
 use parking_lot::Mutex;
 
-/// Most requests that a sample holds; older ones go first.
+/// Maximum number of requests in a sample. The oldest are evicted first.
 const MAX_REQUESTS: usize = 256;
 
-/// Most bytes of keys that a sample holds.
+/// Maximum total key bytes in a sample.
 const MAX_KEY_BYTES: usize = 128 * 1024;
 
-/// No request is due to be sampled.
+/// Value of `next_at` while sampling is off.
 const NEVER: u64 = u64::MAX;
 
-/// Which keys a request touched: from the first to the last, which is the same for one key.
-pub(crate) type Touched = (Bytes, Bytes);
+/// First and last key that a request accessed. They are equal for a point request.
+pub(crate) type KeyBounds = (Bytes, Bytes);
 
-/// Counts what is asked of a replica. Shared by the threads that serve it.
+/// Counts the requests to a replica. Shared by the threads that serve it.
 ///
-/// A request is sampled when the units of work counted so far pass `due`, which then moves on by a random step of `stride`
-/// on average: in proportion to the work, and not in step with any pattern of the requests. Only a sampled request takes
-/// the lock and allocates; one that finds the lock taken is not sampled.
+/// A request is sampled when the total work units pass `next_at`, which then advances by a random
+/// step averaging `stride`. Sampling is thus proportional to work and independent of request
+/// patterns. Only a sampled request takes the lock and allocates. A request that finds the lock
+/// held is not sampled.
 #[derive(Default)]
-pub(crate) struct Meter {
+pub(crate) struct LoadMeter {
     reads: AtomicU64,
     read_bytes: AtomicU64,
     writes: AtomicU64,
     written_bytes: AtomicU64,
-    sampling: Sampling,
+    sampler: KeySampler,
 }
 
-/// What was counted since the replica started.
+/// Request counts since the replica started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Totals {
+pub(crate) struct LoadTotals {
     pub reads: u64,
     pub read_bytes: u64,
     pub writes: u64,
     pub written_bytes: u64,
 }
 
-struct Sampling {
+struct KeySampler {
     work: AtomicU64,
-    due: AtomicU64,
+    next_at: AtomicU64,
     stride: AtomicU64,
-    sample: Mutex<Sample>,
+    sample: Mutex<KeySample>,
 }
 
-impl Default for Sampling {
+impl Default for KeySampler {
     fn default() -> Self {
         Self {
             work: AtomicU64::new(0),
-            due: AtomicU64::new(NEVER),
+            next_at: AtomicU64::new(NEVER),
             stride: AtomicU64::new(1),
             sample: Mutex::default(),
         }
@@ -62,91 +63,99 @@ impl Default for Sampling {
 }
 
 #[derive(Default)]
-struct Sample {
-    requests: VecDeque<Touched>,
+struct KeySample {
+    requests: VecDeque<KeyBounds>,
     bytes: usize,
 }
 
-impl Meter {
-    /// Counts a read that touched the keys from `first` to `last` and was answered with `bytes` of keys and values.
-    pub(crate) fn read(&self, first: &[u8], last: &[u8], bytes: usize) {
+impl LoadMeter {
+    /// Counts a read of the keys from `first` to `last` that returned `bytes` of keys and values.
+    pub(crate) fn record_read(&self, first: &[u8], last: &[u8], bytes: usize) {
         let bytes = bytes as u64;
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.sampling.work(read_units(1, bytes), || (first, last));
+        self.sampler
+            .add_work(read_units(1, bytes), || (first, last));
     }
 
-    /// Counts writes that were carried out together, each with its key and the bytes of key and value.
-    pub(crate) fn write<'a>(&self, writes: impl Iterator<Item = (&'a [u8], usize)>) {
+    /// Counts a batch of writes, each given as its key and the size of its key and value.
+    pub(crate) fn record_writes<'a>(&self, writes: impl Iterator<Item = (&'a [u8], usize)>) {
         let (mut count, mut total) = (0, 0);
         for (key, bytes) in writes {
             let bytes = bytes as u64;
             (count, total) = (count + 1, total + bytes);
-            self.sampling.work(write_units(1, bytes), || (key, key));
+            self.sampler.add_work(write_units(1, bytes), || (key, key));
         }
         self.writes.fetch_add(count, Ordering::Relaxed);
         self.written_bytes.fetch_add(total, Ordering::Relaxed);
     }
 
-    /// What was counted so far.
-    pub(crate) fn totals(&self) -> Totals {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Totals {
-            reads: of(&self.reads),
-            read_bytes: of(&self.read_bytes),
-            writes: of(&self.writes),
-            written_bytes: of(&self.written_bytes),
+    /// Returns the counts so far.
+    pub(crate) fn totals(&self) -> LoadTotals {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        LoadTotals {
+            reads: load(&self.reads),
+            read_bytes: load(&self.read_bytes),
+            writes: load(&self.writes),
+            written_bytes: load(&self.written_bytes),
         }
     }
 
-    /// Samples one request every `stride` units of work, on average.
+    /// Samples one request per `stride` work units on average.
     pub(crate) fn sample_every(&self, stride: u64) {
-        let sampling = &self.sampling;
-        sampling.stride.store(stride.max(1), Ordering::Relaxed);
-        if sampling.due.load(Ordering::Relaxed) == NEVER {
-            let now = sampling.work.load(Ordering::Relaxed);
-            sampling.due.store(now + 1, Ordering::Relaxed);
+        let sampler = &self.sampler;
+        sampler.stride.store(stride.max(1), Ordering::Relaxed);
+        if sampler.next_at.load(Ordering::Relaxed) == NEVER {
+            let now = sampler.work.load(Ordering::Relaxed);
+            sampler.next_at.store(now + 1, Ordering::Relaxed);
         }
     }
 
-    /// Samples no more, and forgets the sample.
+    /// Stops sampling and discards the sample.
     pub(crate) fn stop_sampling(&self) {
-        self.sampling.due.store(NEVER, Ordering::Relaxed);
-        *self.sampling.sample.lock() = Sample::default();
+        self.sampler.next_at.store(NEVER, Ordering::Relaxed);
+        *self.sampler.sample.lock() = KeySample::default();
     }
 
-    /// The sample as it is, oldest first.
-    pub(crate) fn sample(&self) -> Vec<Touched> {
-        self.sampling.sample.lock().requests.iter().cloned().collect()
+    /// Returns the current sample, oldest first.
+    pub(crate) fn sample(&self) -> Vec<KeyBounds> {
+        self.sampler
+            .sample
+            .lock()
+            .requests
+            .iter()
+            .cloned()
+            .collect()
     }
 }
 
-impl Sampling {
-    fn work<'a>(&self, units: u64, touched: impl FnOnce() -> (&'a [u8], &'a [u8])) {
-        let done = self.work.fetch_add(units, Ordering::Relaxed) + units;
-        if done >= self.due.load(Ordering::Relaxed) {
-            self.take(done, touched());
+impl KeySampler {
+    fn add_work<'a>(&self, units: u64, bounds: impl FnOnce() -> (&'a [u8], &'a [u8])) {
+        let total_work = self.work.fetch_add(units, Ordering::Relaxed) + units;
+        if total_work >= self.next_at.load(Ordering::Relaxed) {
+            self.take_sample(total_work, bounds());
         }
     }
 
     #[cold]
-    fn take(&self, done: u64, (first, last): (&[u8], &[u8])) {
+    fn take_sample(&self, total_work: u64, (first, last): (&[u8], &[u8])) {
         let Some(mut sample) = self.sample.try_lock() else {
             return;
         };
-        // Under the lock, so that one request is taken for one that was due; and it may have been told to stop.
-        let due = self.due.load(Ordering::Relaxed);
-        if due == NEVER || done < due {
+        // Recheck under the lock: another request may have taken this turn, or sampling may have
+        // stopped.
+        let next_at = self.next_at.load(Ordering::Relaxed);
+        if next_at == NEVER || total_work < next_at {
             return;
         }
         let step = 1 + clock::random_below(2 * self.stride.load(Ordering::Relaxed));
-        self.due.store(done + step, Ordering::Relaxed);
+        self.next_at.store(total_work + step, Ordering::Relaxed);
         sample.push(first, last);
     }
 }
 
-impl Sample {
-    /// Copies the keys: a slice of a request would keep all that came with it in memory.
+impl KeySample {
+    /// Copies the keys, because a slice would keep the whole request buffer in memory.
     fn push(&mut self, first: &[u8], last: &[u8]) {
         let head = Bytes::copy_from_slice(first);
         let tail = if last == first {
@@ -169,34 +178,38 @@ impl Sample {
 mod tests {
     use super::*;
 
-    fn get(meter: &Meter, key: &str) {
-        meter.read(key.as_bytes(), key.as_bytes(), 10);
+    fn get(meter: &LoadMeter, key: &str) {
+        meter.record_read(key.as_bytes(), key.as_bytes(), 10);
     }
 
     #[test]
-    fn everything_is_counted_and_nothing_sampled_unasked() {
-        let meter = Meter::default();
+    fn requests_are_counted_and_sampling_is_off_by_default() {
+        let meter = LoadMeter::default();
         get(&meter, "a");
-        meter.write([(&b"a"[..], 3), (&b"b"[..], 4)].into_iter());
-        let counted = Totals {
+        meter.record_writes([(&b"a"[..], 3), (&b"b"[..], 4)].into_iter());
+        let expected = LoadTotals {
             reads: 1,
             read_bytes: 10,
             writes: 2,
             written_bytes: 7,
         };
-        assert_eq!(meter.totals(), counted);
+        assert_eq!(meter.totals(), expected);
         assert_eq!(meter.sample(), []);
     }
 
     #[test]
-    fn a_sample_is_in_proportion_and_bounded() {
-        let meter = Meter::default();
+    fn sample_is_proportional_and_bounded() {
+        let meter = LoadMeter::default();
         meter.sample_every(10);
         for i in 0..20_000 {
             get(&meter, if i % 4 == 0 { "rare" } else { "often" });
         }
         let sample = meter.sample();
-        assert_eq!(sample.len(), MAX_REQUESTS, "of about 2,000 that were due");
+        assert_eq!(
+            sample.len(),
+            MAX_REQUESTS,
+            "about 2,000 requests were sampled"
+        );
         let rare = sample.iter().filter(|(first, _)| first == "rare").count();
         // A quarter of 256 is 64; six standard deviations are 42.
         assert!((22..=106).contains(&rare), "{rare}");
@@ -206,26 +219,26 @@ mod tests {
     }
 
     #[test]
-    fn long_keys_don_t_fill_the_memory() {
-        let meter = Meter::default();
+    fn sample_bytes_are_bounded() {
+        let meter = LoadMeter::default();
         meter.sample_every(1);
         let key = vec![b'k'; 4096];
         for _ in 0..1_000 {
-            meter.read(&key, &key, 0);
+            meter.record_read(&key, &key, 0);
         }
         assert!(meter.sample().len() <= MAX_KEY_BYTES / (2 * 4096));
         assert!(!meter.sample().is_empty());
     }
 
     #[test]
-    fn heavy_requests_are_sampled_by_their_weight() {
-        let meter = Meter::default();
+    fn requests_are_sampled_by_weight() {
+        let meter = LoadMeter::default();
         meter.sample_every(1_000);
         for _ in 0..2_000 {
             for _ in 0..9 {
-                meter.read(b"light", b"light", 0);
+                meter.record_read(b"light", b"light", 0);
             }
-            meter.read(b"heavy", b"heavy", 90 * 4_096);
+            meter.record_read(b"heavy", b"heavy", 90 * 4_096);
         }
         let sample = meter.sample();
         let heavy = sample.iter().filter(|(first, _)| first == "heavy").count();

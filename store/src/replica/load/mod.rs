@@ -1,11 +1,12 @@
-//! What is asked of a replica: how much, and, while it is busy, for which keys.
+//! Load statistics of a replica: request counts and, while it is hot, a sample of the accessed
+//! keys.
 //!
-//! [`Meter`] stands in the way of every request and costs it a few relaxed additions. [`load_split()`] looks at a sample of the
-//! requests and says where the range could be cut, or that one key draws them. Both know nothing of time: the heartbeat asks
-//! them at its pace.
+//! [`LoadMeter`] is on every request's path and costs a few relaxed atomic additions.
+//! [`analyze_sample()`] finds a load-based split key or a single hot key in the sample. Neither
+//! tracks time; the store heartbeat polls them.
 
 mod load_split;
 mod meter;
 
-pub(crate) use self::load_split::judge;
-pub(crate) use self::meter::{Meter, Totals};
+pub(crate) use self::load_split::analyze_sample;
+pub(crate) use self::meter::{LoadMeter, LoadTotals};

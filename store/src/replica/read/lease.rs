@@ -1,110 +1,119 @@
-//! May this replica answer a linearizable read from its own state, without asking anyone? Pure.
+//! Leader lease: decides if a replica may serve a linearizable read locally (Raft thesis, section
+//! 6.4.1). Performs no I/O.
 //!
-//! A leader holds a lease while no other replica can have been elected. openraft's `last_quorum_acked` is the moment at
-//! which the leader *sent* the latest round that a quorum acknowledged; each of those followers refuses votes for
-//! `leader_lease` (the longest election timeout) from the moment it *received* it, which is later. So until
-//! `last_quorum_acked + leader_lease` no quorum can elect another, if monotonic clocks run at the same rate; the margin
-//! allows for those that don't quite.
+//! A leader holds a lease while no other replica can have been elected. openraft's
+//! `last_quorum_acked` is the time at which the leader *sent* the latest round that a quorum
+//! acknowledged. Each of those followers rejects votes for `leader_lease` (the maximum election
+//! timeout) from the time it *received* that round, which is later. So no quorum can elect another
+//! leader before `last_quorum_acked + leader_lease`, provided that monotonic clocks run at the same
+//! rate. A margin allows for clock drift.
 //!
-//! Five things break that reasoning, and each is a condition here:
+//! Five cases break this argument, and each is handled:
 //!
-//! - **A transfer.** The voters of a leadership transfer ignore the lease, and openraft goes on reporting
-//!   `last_quorum_acked`. The host gives the lease up before it starts one.
-//! - **A leader outside its configuration.** One that a change of membership removed leads on for a moment, and openraft
-//!   then transfers its leadership without telling. Only a voter has a lease.
-//! - **A leader without an applied entry of its term.** It may not have applied what an earlier leader acknowledged.
-//! - **A voter's restart.** A restarted voter has forgotten what it acknowledged. The host keeps it from voting until any
-//!   such promise has run out ([`Terms::grace`]); this part can't be checked by the leader.
-//! - **Voters that promise less.** While the configuration changes, a store after the other, their leases differ. Each says how long its own
-//!   are when a connection to it is made, and a leader counts on no more ([`Terms::within`]).
+//! - **Leadership transfer.** Voters ignore the lease in a transfer, and openraft keeps reporting
+//!   `last_quorum_acked`. The replica revokes its lease before it starts a transfer.
+//! - **A leader outside its configuration.** A leader removed by a membership change keeps leading
+//!   briefly, and openraft then transfers leadership without notice. Only voters hold leases.
+//! - **A leader with no applied entry of its term.** It may not have applied writes that an earlier
+//!   leader acknowledged.
+//! - **A voter restart.** A restarted voter has forgotten what it acknowledged. The host keeps it
+//!   from voting until any such lease has expired ([`LeaseConfig::vote_embargo`]). The leader
+//!   cannot check this.
+//! - **Voters with shorter leases.** Lease durations differ between stores during a rolling change
+//!   of settings. Each store announces its duration in the connection handshake, and a leader
+//!   relies on the shortest ([`LeaseConfig::capped_at`]).
 
 use std::time::Duration;
 
-/// How this replica counts in the newest configuration that it knows.
+/// A replica's voting role in the latest configuration that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Voting {
-    /// Not at all.
-    No,
+pub(crate) enum VoterStatus {
+    /// It is not a voter.
+    NonVoter,
     /// It is one of several voters.
     OneOfMany,
-    /// It is the only voter: nobody else can be elected.
-    Alone,
+    /// It is the only voter, so no other replica can be elected.
+    Sole,
 }
 
-/// What a replica knows about its leadership at one moment.
+/// Point-in-time view of a replica's leadership.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
-    /// Its term.
+pub(crate) struct LeaderStatus {
+    /// Current term.
     pub term: u64,
-    /// Whether it was elected in that term and has not heard of a higher one.
-    pub leads: bool,
-    /// How it counts.
-    pub voting: Voting,
-    /// The term of the last entry that it applied.
+    /// True if it was elected in that term and has not seen a higher one.
+    pub is_leader: bool,
+    /// Voting role.
+    pub voter_status: VoterStatus,
+    /// Term of the last applied entry.
     pub applied_term: Option<u64>,
-    /// How long ago it sent the latest round that a quorum acknowledged.
-    pub quorum_acked: Option<Duration>,
-    /// The last term whose lease it gave up, to hand over its leadership; 0 for none, `u64::MAX` for every one.
-    pub renounced_term: u64,
+    /// Time since it sent the latest round that a quorum acknowledged.
+    pub quorum_ack_age: Option<Duration>,
+    /// Last term whose lease it revoked for a leadership transfer. 0 means none, `u64::MAX` all
+    /// terms.
+    pub revoked_term: u64,
 }
 
-/// How long a lease lasts.
+/// Lease duration and safety margin.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Terms {
-    /// How long a follower keeps its promise: openraft's leader lease, the longest election timeout.
-    pub lease: Duration,
-    /// What is taken off for clocks that run at different rates.
+pub(crate) struct LeaseConfig {
+    /// Time for which a follower rejects votes: openraft's leader lease, which is the maximum
+    /// election timeout.
+    pub duration: Duration,
+    /// Margin subtracted for clock drift.
     pub margin: Duration,
 }
 
-/// What a replica may do about a linearizable read.
+/// State of the lease, which determines how a linearizable read is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lease {
-    /// Answer from its state as it is now, or later.
-    Held,
-    /// Ask a quorum first.
-    Lapsed,
-    /// Send the reader elsewhere.
+pub(crate) enum LeaseState {
+    /// Serve the read from the current or a later local state.
+    Valid,
+    /// Confirm leadership with ReadIndex first.
+    Expired,
+    /// Redirect the client.
     NotLeader,
 }
 
-impl Terms {
-    /// The terms for a longest election timeout: a twentieth, and at least 20 ms, is the margin. Crystal clocks differ by
-    /// less than a thousandth.
+impl LeaseConfig {
+    /// Derives the lease from the maximum election timeout. The margin is 5%, and at least 20 ms.
+    /// Crystal clocks drift by less than 0.1%.
     pub(crate) fn for_election_timeout(longest: Duration) -> Self {
         Self {
-            lease: longest,
+            duration: longest,
             margin: (longest / 20).max(Duration::from_millis(20)),
         }
     }
 
-    /// The same for a leader whose followers keep their promises for `shortest` at least, if that is less.
-    pub(crate) fn within(self, shortest: Duration) -> Self {
+    /// Caps the duration at `shortest`, the shortest lease that any follower grants.
+    pub(crate) fn capped_at(self, shortest: Duration) -> Self {
         Self {
-            lease: self.lease.min(shortest),
+            duration: self.duration.min(shortest),
             ..self
         }
     }
 
-    /// How long after the start of its process a replica from the disk neither votes nor campaigns: until every promise
-    /// it may have given before has run out.
-    pub(crate) fn grace(&self) -> Duration {
-        self.lease + self.margin
+    /// Returns how long after process start a replica loaded from disk must neither vote nor
+    /// campaign, so that any lease it granted earlier has expired.
+    pub(crate) fn vote_embargo(&self) -> Duration {
+        self.duration + self.margin
     }
 }
 
-/// Decides, for a read that arrived at or before the moment of `standing`.
-pub(crate) fn judge(standing: &Standing, terms: &Terms) -> Lease {
-    if !standing.leads {
-        return Lease::NotLeader;
+/// Returns the lease state for a read that arrived no later than `status` was taken.
+pub(crate) fn check(status: &LeaderStatus, config: &LeaseConfig) -> LeaseState {
+    if !status.is_leader {
+        return LeaseState::NotLeader;
     }
-    if standing.applied_term != Some(standing.term) || standing.renounced_term >= standing.term {
-        return Lease::Lapsed;
+    if status.applied_term != Some(status.term) || status.revoked_term >= status.term {
+        return LeaseState::Expired;
     }
-    match (standing.voting, standing.quorum_acked) {
-        (Voting::Alone, _) => Lease::Held,
-        (Voting::OneOfMany, Some(age)) if age + terms.margin < terms.lease => Lease::Held,
-        (Voting::OneOfMany | Voting::No, _) => Lease::Lapsed,
+    match (status.voter_status, status.quorum_ack_age) {
+        (VoterStatus::Sole, _) => LeaseState::Valid,
+        (VoterStatus::OneOfMany, Some(age)) if age + config.margin < config.duration => {
+            LeaseState::Valid
+        }
+        (VoterStatus::OneOfMany | VoterStatus::NonVoter, _) => LeaseState::Expired,
     }
 }
 
@@ -112,37 +121,37 @@ pub(crate) fn judge(standing: &Standing, terms: &Terms) -> Lease {
 mod tests {
     use super::*;
 
-    const TERMS: Terms = Terms {
-        lease: Duration::from_millis(1_000),
+    const CONFIG: LeaseConfig = LeaseConfig {
+        duration: Duration::from_millis(1_000),
         margin: Duration::from_millis(50),
     };
 
-    const LEADING: Standing = Standing {
+    const LEADER: LeaderStatus = LeaderStatus {
         term: 4,
-        leads: true,
-        voting: Voting::OneOfMany,
+        is_leader: true,
+        voter_status: VoterStatus::OneOfMany,
         applied_term: Some(4),
-        quorum_acked: Some(Duration::ZERO),
-        renounced_term: 0,
+        quorum_ack_age: Some(Duration::ZERO),
+        revoked_term: 0,
     };
 
     #[test]
-    fn a_lease_lasts_from_the_sending_of_the_acknowledged_round_less_the_margin() {
+    fn lease_runs_from_send_time_minus_margin() {
         let ages = [
-            (0, Lease::Held),
-            (949, Lease::Held),
-            (950, Lease::Lapsed),
-            (60_000, Lease::Lapsed),
+            (0, LeaseState::Valid),
+            (949, LeaseState::Valid),
+            (950, LeaseState::Expired),
+            (60_000, LeaseState::Expired),
         ];
         for (age_ms, lease) in ages {
-            let quorum_acked = Some(Duration::from_millis(age_ms));
+            let quorum_ack_age = Some(Duration::from_millis(age_ms));
             assert_eq!(
-                judge(
-                    &Standing {
-                        quorum_acked,
-                        ..LEADING
+                check(
+                    &LeaderStatus {
+                        quorum_ack_age,
+                        ..LEADER
                     },
-                    &TERMS
+                    &CONFIG
                 ),
                 lease,
                 "{age_ms} ms"
@@ -151,97 +160,101 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_lead_has_none() {
+    fn non_leader_has_no_lease() {
         assert_eq!(
-            judge(
-                &Standing {
-                    leads: false,
-                    ..LEADING
+            check(
+                &LeaderStatus {
+                    is_leader: false,
+                    ..LEADER
                 },
-                &TERMS
+                &CONFIG
             ),
-            Lease::NotLeader
+            LeaseState::NotLeader
         );
     }
 
     #[test]
-    fn a_new_leader_has_none_before_it_applied_an_entry_of_its_term() {
+    fn no_lease_before_applying_entry_of_own_term() {
         for applied_term in [None, Some(3)] {
-            for voting in [Voting::OneOfMany, Voting::Alone] {
+            for voter_status in [VoterStatus::OneOfMany, VoterStatus::Sole] {
                 assert_eq!(
-                    judge(
-                        &Standing {
+                    check(
+                        &LeaderStatus {
                             applied_term,
-                            voting,
-                            ..LEADING
+                            voter_status,
+                            ..LEADER
                         },
-                        &TERMS
+                        &CONFIG
                     ),
-                    Lease::Lapsed
+                    LeaseState::Expired
                 );
             }
         }
     }
 
     #[test]
-    fn a_leader_that_was_never_acknowledged_has_none() {
+    fn no_lease_without_quorum_ack() {
         assert_eq!(
-            judge(
-                &Standing {
-                    quorum_acked: None,
-                    ..LEADING
+            check(
+                &LeaderStatus {
+                    quorum_ack_age: None,
+                    ..LEADER
                 },
-                &TERMS
+                &CONFIG
             ),
-            Lease::Lapsed
+            LeaseState::Expired
         );
     }
 
     #[test]
-    fn a_transfer_ends_the_lease_of_its_term_and_of_no_later_one() {
-        for (renounced_term, lease) in [(4, Lease::Lapsed), (u64::MAX, Lease::Lapsed), (3, Lease::Held)] {
+    fn transfer_revokes_lease_of_its_term_only() {
+        for (revoked_term, lease) in [
+            (4, LeaseState::Expired),
+            (u64::MAX, LeaseState::Expired),
+            (3, LeaseState::Valid),
+        ] {
             assert_eq!(
-                judge(
-                    &Standing {
-                        renounced_term,
-                        ..LEADING
+                check(
+                    &LeaderStatus {
+                        revoked_term,
+                        ..LEADER
                     },
-                    &TERMS
+                    &CONFIG
                 ),
                 lease,
-                "{renounced_term}"
+                "{revoked_term}"
             );
         }
     }
 
     #[test]
-    fn a_leader_that_its_configuration_no_longer_counts_has_none() {
+    fn removed_leader_has_no_lease() {
         assert_eq!(
-            judge(
-                &Standing {
-                    voting: Voting::No,
-                    ..LEADING
+            check(
+                &LeaderStatus {
+                    voter_status: VoterStatus::NonVoter,
+                    ..LEADER
                 },
-                &TERMS
+                &CONFIG
             ),
-            Lease::Lapsed
+            LeaseState::Expired
         );
     }
 
     #[test]
-    fn the_only_voter_needs_nobodys_acknowledgement() {
-        let alone = Standing {
-            voting: Voting::Alone,
-            quorum_acked: None,
-            ..LEADING
+    fn sole_voter_needs_no_ack() {
+        let sole_voter = LeaderStatus {
+            voter_status: VoterStatus::Sole,
+            quorum_ack_age: None,
+            ..LEADER
         };
-        assert_eq!(judge(&alone, &TERMS), Lease::Held);
+        assert_eq!(check(&sole_voter, &CONFIG), LeaseState::Valid);
     }
 
     #[test]
-    fn the_grace_outlasts_every_lease() {
-        let terms = Terms::for_election_timeout(Duration::from_millis(200));
-        assert_eq!(terms.margin, Duration::from_millis(20));
-        assert!(terms.grace() > terms.lease);
+    fn vote_embargo_outlasts_lease() {
+        let config = LeaseConfig::for_election_timeout(Duration::from_millis(200));
+        assert_eq!(config.margin, Duration::from_millis(20));
+        assert!(config.vote_embargo() > config.duration);
     }
 }

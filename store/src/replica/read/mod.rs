@@ -1,14 +1,18 @@
-//! The read path: around the log.
+//! Read path: lease reads, ReadIndex and stale reads. Reads bypass the Raft log.
 //!
-//! A linearizable read is answered on the task that read it from its connection, from memory or disk, without a task, a
-//! channel or a wake-up, when the leader's [`lease`] holds; all reads of a range that arrive together share one look
-//! at the lease. Otherwise it joins the next [round](read_index) that asks a quorum. A stale read is answered by any replica.
+//! While the leader holds its [`lease`], a linearizable read is served from memory or disk directly
+//! on the connection's task, with no spawn, channel or wake-up. Reads of one range that arrive
+//! together share one lease check. Without a lease, the read joins the next [ReadIndex
+//! round](read_index). Any replica can serve a stale read.
 //!
-//! Before a read is answered, and after it waited for anything, the range's epoch and span and the fence of a split are
-//! checked: a range that changed its bounds in between must not answer. Nor must a replica that lost its leadership meanwhile.
+//! The range's epoch, span and split fence are checked before responding and after any wait,
+//! because a range whose bounds changed in between must not respond. Neither must a replica that
+//! lost leadership.
 //!
-//! A key that a transaction may change is hidden from its lock until it is finished: by then the transaction may have committed, and others
-//! may have seen what it did elsewhere. A linearizable read has to come again; a stale one is answered, and says that it may be of any age.
+//! A key that a transaction may write is blocked from the time it is locked until the lock is
+//! resolved. The transaction may already have committed, and other clients may have seen its writes
+//! in other ranges. A linearizable read must retry. A stale read succeeds and reports unknown
+//! staleness.
 
 pub(crate) mod lease;
 pub(crate) mod page;
@@ -20,11 +24,12 @@ use holdfast_common::proto::kv::{Consistency, Error};
 
 use super::Replica;
 
-/// Whether what was just read may be told, though something was waited for since the replica was found fit to answer. As a follower it may
-/// have applied more than its new leader, and a later read there must not see less. To be asked when the rows are read: they don't change
-/// any more then.
-fn still_leads(replica: &Replica, consistency: Consistency) -> Result<(), Error> {
-    if consistency == Consistency::Linearizable && !replica.leads() {
+/// Checks that a linearizable read may still be returned after it waited following its leadership
+/// check. As a follower, this replica may have applied more than the new leader, and a later read
+/// there must not see older data. Call this after the rows are read, when they can no longer
+/// change.
+fn check_still_leader(replica: &Replica, consistency: Consistency) -> Result<(), Error> {
+    if consistency == Consistency::Linearizable && !replica.is_leader() {
         return Err(replica.not_leader());
     }
     Ok(())

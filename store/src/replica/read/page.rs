@@ -1,4 +1,4 @@
-//! One page of a scan: which rows are on it, and where the next one begins. Pure.
+//! Scan pagination: selects the rows of one page and its resume key. Performs no I/O.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest};
@@ -7,16 +7,17 @@ use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 
 use crate::failpoint;
 use crate::fsm::transactions::Lock;
-use crate::replica::stale_read::UNKNOWN_MS;
-use crate::storage::corruption::Damage;
+use crate::replica::stale_read::UNKNOWN_STALENESS_MS;
+use crate::storage::corruption::Corruption;
 use crate::storage::record;
 
-/// Most stored rows that one page looks at: expired ones are passed over, and there may be any number of them.
+/// Maximum number of stored rows visited per page. Expired rows are skipped, and their number is
+/// unbounded.
 const MAX_VISITED: usize = 4 * MAX_SCAN_PAGE_ROWS;
 
-/// A page being filled.
+/// A scan page under construction.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub(crate) struct ScanPage {
     rows: Vec<Row>,
     bytes: usize,
     visited: usize,
@@ -28,19 +29,20 @@ pub(crate) struct Page {
     resume: Option<Bytes>,
 }
 
-impl Page {
-    /// An empty page for a request, as of `now_ms`.
+impl ScanPage {
+    /// Creates an empty page for `request`. TTLs are evaluated at `now_ms`.
     pub(super) fn new(request: &ScanRequest, now_ms: u64) -> Self {
         Self {
             max_rows: (request.limit as usize).clamp(1, MAX_SCAN_PAGE_ROWS),
             keys_only: request.keys_only,
             reverse: request.reverse,
-            ..Self::of(request.max_bytes, now_ms)
+            ..Self::with_max_bytes(request.max_bytes, now_ms)
         }
     }
 
-    /// An empty page for whole rows from the start on, as of `now_ms`; `max_bytes` as in a [`ScanRequest`].
-    pub(crate) fn of(max_bytes: u32, now_ms: u64) -> Self {
+    /// Creates an empty page for a forward scan with values. `max_bytes` is as in [`ScanRequest`],
+    /// and TTLs are evaluated at `now_ms`.
+    pub(crate) fn with_max_bytes(max_bytes: u32, now_ms: u64) -> Self {
         Self {
             rows: Vec::new(),
             bytes: 0,
@@ -54,13 +56,14 @@ impl Page {
         }
     }
 
-    /// Offers the next stored row of the span. False when the page was full without it: nothing more is taken.
+    /// Offers the next stored row of the span. Returns false, without adding it, if the page is
+    /// already full.
     ///
     /// # Errors
-    /// The row does not decode.
-    pub(crate) fn offer(&mut self, key: Bytes, stored: &Bytes) -> Result<bool, Damage> {
+    /// Fails if the row is corrupt.
+    pub(crate) fn offer(&mut self, key: Bytes, stored: &Bytes) -> Result<bool, Corruption> {
         if self.is_full() {
-            self.resume = Some(if self.reverse { just_behind(&key) } else { key });
+            self.resume = Some(if self.reverse { next_key(&key) } else { key });
             return Ok(false);
         }
         self.visited += 1;
@@ -70,13 +73,14 @@ impl Page {
         if self.keys_only {
             record.value = Bytes::new();
         }
-        let key = Key::new(key).map_err(|error| Damage::new("record's key", error.to_string()))?;
+        let key =
+            Key::new(key).map_err(|error| Corruption::new("record key", error.to_string()))?;
         self.bytes += key.as_bytes().len() + record.value.len();
         self.rows.push(Row { key, record });
         Ok(true)
     }
 
-    /// The rows, and where a next page has to go on.
+    /// Returns the rows and the resume key for the next page.
     pub(crate) fn finish(self) -> (Vec<Row>, Option<Bytes>) {
         (self.rows, self.resume)
     }
@@ -88,21 +92,21 @@ impl Page {
     }
 }
 
-/// The part of what was asked for that a page shows: the one that it comes to first.
+/// The part of the requested span that one page covers: its first part in scan order.
 #[derive(Debug)]
-pub(super) struct Shown<'a> {
+pub(super) struct VisibleSpan<'a> {
     request: &'a ScanRequest,
-    /// That part.
+    /// The covered span.
     pub(super) span: Span,
-    /// Where the next page goes on; none if this part is all.
+    /// Resume key for the next page. `None` if this is the whole requested span.
     pub(super) resume: Option<Bytes>,
-    /// As in the answer.
+    /// Staleness to report in the response.
     pub(super) staleness_ms: u64,
 }
 
-impl<'a> Shown<'a> {
-    /// All that is asked for.
-    pub(super) fn all_of(request: &'a ScanRequest, staleness_ms: u64) -> Self {
+impl<'a> VisibleSpan<'a> {
+    /// Covers the whole requested span.
+    pub(super) fn whole(request: &'a ScanRequest, staleness_ms: u64) -> Self {
         Self {
             request,
             span: request.span.clone(),
@@ -111,7 +115,8 @@ impl<'a> Shown<'a> {
         }
     }
 
-    /// Ends it where the next page goes on. False, and nothing has changed, if nothing would be left.
+    /// Truncates the span at `resume`. Returns false and changes nothing if the span would be
+    /// empty.
     pub(super) fn end_at(&mut self, resume: Bytes) -> bool {
         let part = if self.request.reverse {
             Span::new(resume.clone(), self.span.end().clone())
@@ -123,35 +128,35 @@ impl<'a> Shown<'a> {
         true
     }
 
-    /// Ends it before a key in it that a transaction hides. Who reads what may be stale sees the key all the same, and is told that it
-    /// may be of any age.
+    /// Truncates the span before `key`, which a transaction has locked. A stale read sees the key
+    /// anyway and reports unknown staleness.
     ///
     /// # Errors
-    /// Nothing would be left.
-    pub(super) fn hide(&mut self, key: &Key, lock: &Lock) -> Result<(), Error> {
+    /// Returns the lock conflict if the span would be empty.
+    pub(super) fn stop_at_lock(&mut self, key: &Key, lock: &Lock) -> Result<(), Error> {
         if failpoint::locks_are_ignored() {
             return Ok(());
         }
         if self.request.consistency == Consistency::Stale {
-            self.staleness_ms = UNKNOWN_MS;
+            self.staleness_ms = UNKNOWN_STALENESS_MS;
             return Ok(());
         }
-        let hidden = key.as_bytes();
+        let locked = key.as_bytes();
         let resume = if self.request.reverse {
-            just_behind(hidden)
+            next_key(locked)
         } else {
-            hidden.clone()
+            locked.clone()
         };
         if self.end_at(resume) {
             Ok(())
         } else {
-            Err(lock.met(key))
+            Err(lock.conflict_error(key))
         }
     }
 }
 
-/// The exclusive end of a span that still holds `key`.
-fn just_behind(key: &Bytes) -> Bytes {
+/// Returns the immediate successor of `key`, the smallest exclusive end that includes it.
+fn next_key(key: &Bytes) -> Bytes {
     let mut end = Vec::with_capacity(key.len() + 1);
     end.extend_from_slice(key);
     end.push(0);
@@ -161,7 +166,7 @@ fn just_behind(key: &Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use holdfast_common::proto::kv::Target;
+    use holdfast_common::proto::kv::TargetRange;
     use holdfast_common::proto::txn::TxnId;
     use holdfast_common::types::ids::RangeId;
     use holdfast_common::types::revision::Revision;
@@ -171,7 +176,7 @@ mod tests {
 
     fn request(limit: u32, max_bytes: u32, reverse: bool) -> ScanRequest {
         ScanRequest {
-            target: Target {
+            target: TargetRange {
                 range: RangeId(1),
                 bounds: 1,
             },
@@ -195,8 +200,8 @@ mod tests {
         buffer.freeze()
     }
 
-    /// The part of `span` that a page which stopped at `resume` left.
-    fn rest(span: &Span, resume: &Bytes, reverse: bool) -> Option<Span> {
+    /// Returns the part of `span` that remains after a page that stopped at `resume`.
+    fn remaining_span(span: &Span, resume: &Bytes, reverse: bool) -> Option<Span> {
         if reverse {
             Span::new(span.start().clone(), resume.clone()).ok()
         } else {
@@ -204,7 +209,7 @@ mod tests {
         }
     }
 
-    /// Reads all of `keys`, page by page, and says which keys each page had.
+    /// Scans `keys` page by page and returns the keys of each page.
     fn pages(mut keys: Vec<(&'static str, Bytes)>, request: &ScanRequest) -> Vec<Vec<String>> {
         if request.reverse {
             keys.reverse();
@@ -212,15 +217,21 @@ mod tests {
         let mut span = Some(request.span.clone());
         let mut pages = Vec::new();
         while let Some(current) = span {
-            let mut page = Page::new(request, 1_000);
-            for (key, stored) in keys.iter().filter(|(key, _)| current.contains(key.as_bytes())) {
-                if !page.offer(Bytes::from_static(key.as_bytes()), stored).unwrap() {
+            let mut page = ScanPage::new(request, 1_000);
+            for (key, stored) in keys
+                .iter()
+                .filter(|(key, _)| current.contains(key.as_bytes()))
+            {
+                if !page
+                    .offer(Bytes::from_static(key.as_bytes()), stored)
+                    .unwrap()
+                {
                     break;
                 }
             }
             let (rows, resume) = page.finish();
             pages.push(rows.iter().map(|row| row.key.to_string()).collect());
-            span = resume.and_then(|resume| rest(&current, &resume, request.reverse));
+            span = resume.and_then(|resume| remaining_span(&current, &resume, request.reverse));
         }
         pages
     }
@@ -235,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_meet_without_a_gap_or_an_overlap() {
+    fn pages_have_no_gaps_or_overlaps() {
         assert_eq!(
             pages(rows(), &request(2, 1_000, false)),
             [vec!["a", "c"], vec!["d"]]
@@ -248,43 +259,58 @@ mod tests {
             pages(rows(), &request(1, 1_000, true)),
             [vec!["d"], vec!["c"], vec!["a"]]
         );
-        assert_eq!(pages(rows(), &request(10, 1_000, false)), [vec!["a", "c", "d"]]);
+        assert_eq!(
+            pages(rows(), &request(10, 1_000, false)),
+            [vec!["a", "c", "d"]]
+        );
     }
 
     #[test]
-    fn a_hidden_key_ends_the_page_before_it() {
+    fn page_ends_before_locked_key() {
         let span = |start: &'static str, end: &'static str| Span::new(start, end).unwrap();
         let key = |name: &'static str| Key::new(name).unwrap();
         let lock = Lock {
             txn: TxnId {
-                begun: Revision(1),
+                started_at: Revision(1),
                 router: 1,
             },
             anchor: key("a"),
-            hides: true,
+            blocks_reads: true,
         };
-        let shown = |all, reverse, hidden| {
+        let visible = |all, reverse, locked| {
             let request = ScanRequest {
                 span: all,
                 ..request(10, 100, reverse)
             };
-            let mut shown = Shown::all_of(&request, 0);
-            let left = shown.hide(&key(hidden), &lock);
-            left.map(|()| (shown.span, shown.resume.expect("it is cut")))
+            let mut visible = VisibleSpan::whole(&request, 0);
+            let result = visible.stop_at_lock(&key(locked), &lock);
+            result.map(|()| (visible.span, visible.resume.expect("the span is truncated")))
         };
         let all = || span("b", "y");
-        assert_eq!(shown(all(), false, "c"), Ok((span("b", "c"), "c".into())));
-        assert_eq!(shown(all(), true, "c"), Ok((span("c\0", "y"), "c\0".into())));
-        let endless = shown(Span::everything(), true, "x");
-        assert_eq!(endless, Ok((span("x\0", ""), "x\0".into())));
-        // There it is the first key of all.
-        assert_eq!(shown(all(), false, "b"), Err(lock.met(&key("b"))));
-        assert_eq!(shown(span("b", "x\0"), true, "x"), Err(lock.met(&key("x"))));
+        assert_eq!(visible(all(), false, "c"), Ok((span("b", "c"), "c".into())));
+        assert_eq!(
+            visible(all(), true, "c"),
+            Ok((span("c\0", "y"), "c\0".into()))
+        );
+        let unbounded = visible(Span::everything(), true, "x");
+        assert_eq!(unbounded, Ok((span("x\0", ""), "x\0".into())));
+        // The locked key is the first in scan order.
+        assert_eq!(
+            visible(all(), false, "b"),
+            Err(lock.conflict_error(&key("b")))
+        );
+        assert_eq!(
+            visible(span("b", "x\0"), true, "x"),
+            Err(lock.conflict_error(&key("x")))
+        );
     }
 
     #[test]
-    fn bytes_are_exceeded_by_at_most_one_row_and_a_page_is_never_empty() {
-        assert_eq!(pages(rows(), &request(10, 3, false)), [vec!["a", "c"], vec!["d"]]);
+    fn page_exceeds_byte_limit_by_at_most_one_row() {
+        assert_eq!(
+            pages(rows(), &request(10, 3, false)),
+            [vec!["a", "c"], vec!["d"]]
+        );
         assert_eq!(
             pages(rows(), &request(10, 0, false)),
             [vec!["a"], vec!["c"], vec!["d"]]
@@ -292,21 +318,22 @@ mod tests {
     }
 
     #[test]
-    fn values_stay_behind_when_only_keys_are_asked_for() {
-        let mut page = Page::new(
+    fn keys_only_omits_values() {
+        let mut page = ScanPage::new(
             &ScanRequest {
                 keys_only: true,
                 ..request(10, 100, false)
             },
             1_000,
         );
-        page.offer(Bytes::from_static(b"a"), &stored("value", 0)).unwrap();
+        page.offer(Bytes::from_static(b"a"), &stored("value", 0))
+            .unwrap();
         assert!(page.finish().0[0].record.value.is_empty());
     }
 
     #[test]
-    fn a_page_passes_over_a_bounded_number_of_expired_rows() {
-        let mut page = Page::new(&request(10, 100, false), 1_000);
+    fn page_skips_bounded_number_of_expired_rows() {
+        let mut page = ScanPage::new(&request(10, 100, false), 1_000);
         let expired = stored("1", 1);
         let mut visited = 0;
         while page

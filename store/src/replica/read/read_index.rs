@@ -1,42 +1,43 @@
-//! ReadIndex, coalesced: reads without a lease wait for one round that asks a quorum.
+//! Batched ReadIndex (Raft thesis, section 6.4): reads without a lease share one quorum round.
 //!
-//! While a round is under way, arriving reads gather for the next one: a round only vouches for reads that arrived before
-//! it began. So there is one round at a time for a range, however many reads wait.
+//! A round only covers reads that arrived before it began, so reads that arrive during a round are
+//! batched for the next. Each range has at most one round in flight, however many reads are
+//! waiting.
 
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{self, Error, GetAnswer, GetRequest, ScanAnswer, ScanRequest};
+use holdfast_common::proto::kv::{self, Error, GetRequest, GetResponse, ScanRequest, ScanResponse};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
 use parking_lot::Mutex;
 
 use super::{point, scan};
-use crate::metrics::{self, Op, Outcome, ReadPath};
+use crate::metrics::{self, Op, OpResult, ReadPath};
 use crate::replica::Replica;
 
-/// When a reader that was turned away for too much waiting may come again, milliseconds.
+/// Retry delay returned to a read that is rejected because the queue is full, in milliseconds.
 const BUSY_RETRY_MS: u32 = 20;
 
-/// A read that waits for a round.
-pub(crate) enum Waiting {
+/// A read waiting for a ReadIndex round.
+pub(crate) enum PendingRead {
     /// A point read.
     Get(GetRequest, Reply),
-    /// A page of a scan.
+    /// One page of a scan.
     Scan(ScanRequest, Reply),
-    /// A point read that is to be explained, and when it came.
+    /// A point read for the explain API, with its arrival time.
     Explain(GetRequest, Reply, Instant),
 }
 
-impl Waiting {
-    /// Whether it is of one key.
+impl PendingRead {
+    /// Returns true for a point read.
     pub(crate) fn is_get(&self) -> bool {
         matches!(self, Self::Get(..) | Self::Explain(..))
     }
 
-    /// The key, if it is of one.
+    /// Returns the key of a point read.
     pub(crate) fn key(&self) -> Option<&Key> {
         match self {
             Self::Get(request, _) | Self::Explain(request, ..) => Some(&request.key),
@@ -44,71 +45,71 @@ impl Waiting {
         }
     }
 
-    /// Answers with an error.
-    pub(crate) fn refuse(self, error: &Error) {
+    /// Responds with `error`.
+    pub(crate) fn reject(self, error: &Error) {
         match self {
             Self::Get(_, reply) | Self::Explain(_, reply, _) => {
-                metrics::ops(Op::Get, Outcome::of(error), 1);
-                reply.send(proto::encode(&Err::<GetAnswer, _>(error)));
+                metrics::record_ops(Op::Get, OpResult::from_error(error), 1);
+                reply.send(proto::encode(&Err::<GetResponse, _>(error)));
             }
             Self::Scan(_, reply) => {
-                metrics::ops(Op::Scan, Outcome::of(error), 1);
-                reply.send(proto::encode(&Err::<ScanAnswer, _>(error)));
+                metrics::record_ops(Op::Scan, OpResult::from_error(error), 1);
+                reply.send(proto::encode(&Err::<ScanResponse, _>(error)));
             }
         }
     }
 }
 
-/// The reads of one replica that wait.
+/// One replica's reads that are waiting for ReadIndex.
 #[derive(Default)]
-pub(crate) struct ReadRounds(Mutex<Gathering>);
+pub(crate) struct ReadIndexQueue(Mutex<ReadIndexBatch>);
 
 #[derive(Default)]
-struct Gathering {
-    waiting: Vec<(Instant, Waiting)>,
-    /// A task carries out rounds.
+struct ReadIndexBatch {
+    pending: Vec<(Instant, PendingRead)>,
+    /// True while a task is running rounds.
     running: bool,
 }
 
-impl ReadRounds {
-    /// Whether nothing waits, and no round is under way.
+impl ReadIndexQueue {
+    /// Returns true if no read is waiting and no round is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         !self.0.lock().running
     }
 }
 
 impl Replica {
-    /// Lets a read wait for the next round; answers it at once when too many wait.
-    pub(crate) fn join_round(self: &Arc<Self>, read: Waiting) {
-        let mut gathering = self.rounds.0.lock();
-        if gathering.waiting.len() >= self.site.waiting.items {
-            drop(gathering);
-            return read.refuse(&Error::Busy {
+    /// Queues a read for the next ReadIndex round. Rejects it immediately if the queue is full.
+    pub(crate) fn enqueue_read_index(self: &Arc<Self>, read: PendingRead) {
+        let mut batch = self.read_index_queue.0.lock();
+        if batch.pending.len() >= self.ctx.queue_limits.items {
+            drop(batch);
+            return read.reject(&Error::Busy {
                 retry_after_ms: BUSY_RETRY_MS,
             });
         }
-        gathering.waiting.push((clock::now(), read));
-        let is_first = !std::mem::replace(&mut gathering.running, true);
-        drop(gathering);
+        batch.pending.push((clock::now(), read));
+        let is_first = !std::mem::replace(&mut batch.running, true);
+        drop(batch);
         if is_first {
-            tokio::spawn(rounds(self.clone()));
+            tokio::spawn(run_rounds(self.clone()));
         }
     }
 }
 
-async fn rounds(replica: Arc<Replica>) {
+async fn run_rounds(replica: Arc<Replica>) {
     loop {
         let reads = {
-            let mut gathering = replica.rounds.0.lock();
-            if gathering.waiting.is_empty() {
-                gathering.running = false;
+            let mut batch = replica.read_index_queue.0.lock();
+            if batch.pending.is_empty() {
+                batch.running = false;
                 return;
             }
-            std::mem::take(&mut gathering.waiting)
+            std::mem::take(&mut batch.pending)
         };
-        let confirmed = replica.confirm().await;
+        let confirmed = replica.read_index().await;
         if let Some((oldest, _)) = reads.first() {
-            metrics::read_took(ReadPath::ReadIndex, oldest.elapsed());
+            metrics::record_read_duration(ReadPath::ReadIndex, oldest.elapsed());
         }
         let first_get = reads
             .iter()
@@ -116,16 +117,27 @@ async fn rounds(replica: Arc<Replica>) {
             .map(|(since, _)| *since);
         for (_, read) in reads {
             match (&confirmed, read) {
-                (Err(error), read) => read.refuse(error),
-                (Ok(()), Waiting::Get(request, reply)) => point::answer_confirmed(&replica, request, reply),
-                (Ok(()), Waiting::Scan(request, reply)) => scan::start(&replica, request, 0, reply),
-                (Ok(()), Waiting::Explain(request, reply, arrived)) => {
-                    point::explain(&replica, &request, 0, kv::ReadPath::ReadIndex, arrived, reply);
+                (Err(error), read) => read.reject(error),
+                (Ok(()), PendingRead::Get(request, reply)) => {
+                    point::serve_after_read_index(&replica, request, reply)
+                }
+                (Ok(()), PendingRead::Scan(request, reply)) => {
+                    scan::start(&replica, request, 0, reply)
+                }
+                (Ok(()), PendingRead::Explain(request, reply, arrived)) => {
+                    point::explain(
+                        &replica,
+                        &request,
+                        0,
+                        kv::ReadPath::ReadIndex,
+                        arrived,
+                        reply,
+                    );
                 }
             }
         }
         if let Some(since) = first_get.filter(|_| confirmed.is_ok()) {
-            metrics::op_took(Op::Get, since.elapsed());
+            metrics::record_op_duration(Op::Get, since.elapsed());
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The RPC service of a store: takes requests off connections and sends each on its way.
+//! The store's RPC service: decodes requests and dispatches them to replicas.
 //!
-//! `call` runs on the task that reads a connection, once for each request; `flush` once for all that one socket read
-//! brought. Reads and writes are gathered in between: writes of one range then share an entry, and reads of one range
-//! share a look at the lease.
+//! `call` runs once per request, on the task that reads the connection. `flush` runs once per
+//! socket read. Requests are batched between flushes, so writes to one range share a Raft entry and
+//! reads of one range share a lease check.
 
 mod reads;
 mod writes;
@@ -11,15 +11,22 @@ use std::sync::Arc;
 
 use dashmap::DashMap;
 use holdfast_common::env::clock;
-use holdfast_common::proto::consistency_check::{Check, Question, Report};
-use holdfast_common::proto::feed::{FeedRequest, Keep, Recall, Refused, Told};
-use holdfast_common::proto::hibernation::{AreYouThere, AskSupport, Sleep, Wake};
-use holdfast_common::proto::kv::{
-    Consistency, Error, ExplainWriteRequest, GetRequest, OnceRequest, ScanRequest, Target, WriteRequest,
+use holdfast_common::proto::consistency_check::{
+    CheckReport, ChecksumRequest, ConsistencyCheckRequest,
 };
-use holdfast_common::proto::merge::Absorb;
+use holdfast_common::proto::feed::{
+    FeedBatch, FeedCatchUpRequest, FeedError, FeedRequest, FeedRetainRequest,
+};
+use holdfast_common::proto::hibernation::{
+    HibernateRequest, PingRequest, SupportRequest, WakeRequest,
+};
+use holdfast_common::proto::kv::{
+    Consistency, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest, ScanRequest,
+    TargetRange, WriteRequest,
+};
+use holdfast_common::proto::merge::CommitMergeRequest;
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::proto::recovery::{Survey, Surveyed};
+use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
@@ -27,41 +34,42 @@ use holdfast_common::types::ids::{IdHash, StoreId};
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
-use self::reads::{answer_soon, stale};
+use self::reads::{serve_linearizable, serve_stale};
 use crate::feed;
 use crate::fsm::command::Write;
-use crate::fsm::state_machine::RangeMachine;
-use crate::health::peer_status::Complaints;
+use crate::fsm::state_machine::RangeStateMachine;
+use crate::health::peer_status::PeerStatus;
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::replica::read::read_index::Waiting as WaitingRead;
+use crate::replica::read::read_index::PendingRead;
 use crate::worker::export_snapshot;
 
-/// Most reads for which a connection has room ahead: it mostly brings as many as the last time.
-const EXPECTED_READS: usize = 64;
+/// Maximum number of read slots preallocated per connection. A batch is usually about as large as
+/// the previous one.
+const MAX_PREALLOCATED_READS: usize = 64;
 
-/// What one socket read has brought so far.
+/// Requests collected from one socket read.
 #[derive(Default)]
-struct Gathered {
-    reads: Vec<(Arc<Replica>, WaitingRead)>,
-    /// Replicas with new writes: mostly few.
+struct RequestBatch {
+    reads: Vec<(Arc<Replica>, PendingRead)>,
+    /// Replicas with newly queued writes; usually few.
     proposers: SmallVec<[Arc<Replica>; 4]>,
 }
 
-/// Answers for one store.
+/// RPC request handler of one store.
 pub(crate) struct StoreService {
     host: Arc<Host>,
-    raft: Inbound<RangeMachine>,
-    gathered: DashMap<ConnId, Gathered, IdHash>,
+    raft: Inbound<RangeStateMachine>,
+    batches: DashMap<ConnId, RequestBatch, IdHash>,
 }
 
 impl StoreService {
-    /// A service for the replicas of `host`, whose Raft messages go through `raft`.
-    pub(crate) fn new(host: Arc<Host>, raft: Inbound<RangeMachine>) -> Self {
+    /// Creates the service for the replicas of `host`. Raft messages are passed to `raft`.
+    pub(crate) fn new(host: Arc<Host>, raft: Inbound<RangeStateMachine>) -> Self {
         Self {
             host,
             raft,
-            gathered: DashMap::default(),
+            batches: DashMap::default(),
         }
     }
 
@@ -70,12 +78,14 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(get.target.range) else {
-            let error = missing(&self.host, get.target, get.key.as_bytes());
-            return WaitingRead::Get(get, reply).refuse(&error);
+            let error = range_not_found(&self.host, get.target, get.key.as_bytes());
+            return PendingRead::Get(get, reply).reject(&error);
         };
         match get.consistency {
-            Consistency::Linearizable => self.gather(request.conn, replica, WaitingRead::Get(get, reply)),
-            Consistency::Stale => stale(replica, WaitingRead::Get(get, reply)),
+            Consistency::Linearizable => {
+                self.batch_read(request.conn, replica, PendingRead::Get(get, reply))
+            }
+            Consistency::Stale => serve_stale(replica, PendingRead::Get(get, reply)),
         }
     }
 
@@ -84,14 +94,14 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(get.target.range) else {
-            let error = missing(&self.host, get.target, get.key.as_bytes());
-            return WaitingRead::Explain(get, reply, request.arrived).refuse(&error);
+            let error = range_not_found(&self.host, get.target, get.key.as_bytes());
+            return PendingRead::Explain(get, reply, request.arrived).reject(&error);
         };
         let consistency = get.consistency;
-        let read = WaitingRead::Explain(get, reply, request.arrived);
+        let read = PendingRead::Explain(get, reply, request.arrived);
         match consistency {
-            Consistency::Linearizable => self.gather(request.conn, replica, read),
-            Consistency::Stale => stale(replica, read),
+            Consistency::Linearizable => self.batch_read(request.conn, replica, read),
+            Consistency::Stale => serve_stale(replica, read),
         }
     }
 
@@ -100,28 +110,40 @@ impl StoreService {
             return;
         };
         let Some(replica) = self.host.replica(scan.target.range) else {
-            let error = missing(&self.host, scan.target, scan.span.start());
-            return WaitingRead::Scan(scan, reply).refuse(&error);
+            let error = range_not_found(&self.host, scan.target, scan.span.start());
+            return PendingRead::Scan(scan, reply).reject(&error);
         };
         match scan.consistency {
-            Consistency::Linearizable => self.gather(request.conn, replica, WaitingRead::Scan(scan, reply)),
-            Consistency::Stale => stale(replica, WaitingRead::Scan(scan, reply)),
+            Consistency::Linearizable => {
+                self.batch_read(request.conn, replica, PendingRead::Scan(scan, reply))
+            }
+            Consistency::Stale => serve_stale(replica, PendingRead::Scan(scan, reply)),
         }
     }
 
-    fn gather(&self, conn: ConnId, replica: Arc<Replica>, read: WaitingRead) {
-        self.gathered.entry(conn).or_default().reads.push((replica, read));
+    fn batch_read(&self, conn: ConnId, replica: Arc<Replica>, read: PendingRead) {
+        self.batches
+            .entry(conn)
+            .or_default()
+            .reads
+            .push((replica, read));
     }
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.take_write(request, write.target, write.into(), false, reply);
+            self.batch_write(request, write.target, write.into(), false, reply);
         }
     }
 
-    fn write_once(&self, request: &Request, reply: Reply) {
-        if let Some((once, reply)) = decode::<OnceRequest>(request, reply) {
-            self.take_write(request, once.write.target, once.into(), false, reply);
+    fn idempotent_write(&self, request: &Request, reply: Reply) {
+        if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
+            self.batch_write(
+                request,
+                idempotent.write.target,
+                idempotent.into(),
+                false,
+                reply,
+            );
         }
     }
 
@@ -129,24 +151,33 @@ impl StoreService {
         if let Some((explain, reply)) = decode::<ExplainWriteRequest>(request, reply) {
             let target = explain.write.target;
             let write = Write {
-                once: explain.once,
+                idempotency_key: explain.idempotency_key,
                 ..explain.write.into()
             };
-            self.take_write(request, target, write, true, reply);
+            self.batch_write(request, target, write, true, reply);
         }
     }
 
-    fn take_write(&self, request: &Request, target: Target, write: Write, is_explained: bool, reply: Reply) {
-        let Some(replica) = writes::take(&self.host, request, target, write, is_explained, reply) else {
+    fn batch_write(
+        &self,
+        request: &Request,
+        target: TargetRange,
+        write: Write,
+        is_explained: bool,
+        reply: Reply,
+    ) {
+        let Some(replica) =
+            writes::enqueue(&self.host, request, target, write, is_explained, reply)
+        else {
             return;
         };
-        let mut gathered = self.gathered.entry(request.conn).or_default();
-        if !gathered
+        let mut batch = self.batches.entry(request.conn).or_default();
+        if !batch
             .proposers
             .iter()
-            .any(|known| Arc::ptr_eq(known, &replica))
+            .any(|proposer| Arc::ptr_eq(proposer, &replica))
         {
-            gathered.proposers.push(replica);
+            batch.proposers.push(replica);
         }
     }
 
@@ -156,32 +187,32 @@ impl StoreService {
         };
         let host = self.host.clone();
         tokio::spawn(async move {
-            let taken: Result<(), StepError> = host.take_step(step).await;
-            reply.send(proto::encode(&taken));
+            let result: Result<(), StepError> = host.execute_step(step).await;
+            reply.send(proto::encode(&result));
         });
     }
 
-    fn absorb(&self, request: &Request, reply: Reply) {
-        let Some((absorb, reply)) = decode::<Absorb>(request, reply) else {
+    fn commit_merge(&self, request: &Request, reply: Reply) {
+        let Some((commit_merge, reply)) = decode::<CommitMergeRequest>(request, reply) else {
             return;
         };
         let host = self.host.clone();
         tokio::spawn(async move {
-            let absorbed: Result<(), StepError> = host.absorb(absorb).await;
-            reply.send(proto::encode(&absorbed));
+            let result: Result<(), StepError> = host.commit_merge(commit_merge).await;
+            reply.send(proto::encode(&result));
         });
     }
 }
 
 impl StoreService {
     fn survey(&self, request: &Request, reply: Reply) {
-        let Some((survey, reply)) = decode::<Survey>(request, reply) else {
+        let Some((survey, reply)) = decode::<RecoveryStatusRequest>(request, reply) else {
             return;
         };
         let host = self.host.clone();
         tokio::spawn(async move {
             match host.survey(&survey.ranges).await {
-                Ok(replicas) => reply.send(proto::encode(&Surveyed { replicas })),
+                Ok(replicas) => reply.send(proto::encode(&RecoveryStatusResponse { replicas })),
                 Err(error) => reply.fail(ErrorCode::Unavailable, &error.to_string()),
             }
         });
@@ -189,37 +220,39 @@ impl StoreService {
 }
 
 impl StoreService {
-    fn sleep(&self, request: &Request, reply: Reply) {
-        if let Some((sleep, reply)) = decode::<Sleep>(request, reply) {
+    fn hibernate(&self, request: &Request, reply: Reply) {
+        if let Some((hibernate, reply)) = decode::<HibernateRequest>(request, reply) {
             let host = self.host.clone();
-            tokio::spawn(async move { reply.send(proto::encode(&host.sleep(&sleep))) });
+            tokio::spawn(
+                async move { reply.send(proto::encode(&host.handle_hibernate(&hibernate))) },
+            );
         }
     }
 
     fn wake(&self, request: &Request, reply: Reply) {
-        if let Some((wake, reply)) = decode::<Wake>(request, reply) {
-            self.host.wake(wake);
+        if let Some((wake, reply)) = decode::<WakeRequest>(request, reply) {
+            self.host.handle_wake(wake);
             reply.send(proto::encode(&()));
         }
     }
 
-    fn alive(&self, request: &Request, reply: Reply) {
-        if let Some((AreYouThere {}, reply)) = decode(request, reply) {
-            match self.host.here_i_am(&request.peer) {
-                Some(here) => reply.send(proto::encode(&here)),
+    fn ping(&self, request: &Request, reply: Reply) {
+        if let Some((PingRequest {}, reply)) = decode(request, reply) {
+            match self.host.handle_ping(&request.peer) {
+                Some(pong) => reply.send(proto::encode(&pong)),
                 None => reply.fail(
                     ErrorCode::Unavailable,
-                    "what this store sends to the one that asks gets no answer",
+                    "this store cannot reach the caller, or its Raft log is stalled",
                 ),
             }
         }
     }
 
     fn support(&self, request: &Request, reply: Reply) {
-        if let Some((question, reply)) = decode::<AskSupport>(request, reply) {
-            match self.host.support(&question, clock::now()) {
-                Some(answer) => reply.send(proto::encode(&answer)),
-                None => reply.fail(ErrorCode::Unavailable, "a store that is not known here"),
+        if let Some((query, reply)) = decode::<SupportRequest>(request, reply) {
+            match self.host.handle_support(&query, clock::now()) {
+                Some(response) => reply.send(proto::encode(&response)),
+                None => reply.fail(ErrorCode::Unavailable, "unknown store"),
             }
         }
     }
@@ -227,26 +260,26 @@ impl StoreService {
 
 impl StoreService {
     fn check(&self, request: &Request, reply: Reply) {
-        let Some((check, reply)) = decode::<Check>(request, reply) else {
+        let Some((check, reply)) = decode::<ConsistencyCheckRequest>(request, reply) else {
             return;
         };
         let host = self.host.clone();
-        // Goes on even if nobody waits any more: what it finds has to be told.
+        // The check continues even if the caller goes away, because its result must be reported.
         tokio::spawn(async move {
-            let compared: Result<Report, StepError> = host.compare(check.range).await;
-            reply.send(proto::encode(&compared));
+            let result: Result<CheckReport, StepError> = host.check_consistency(check.range).await;
+            reply.send(proto::encode(&result));
         });
     }
 
-    fn sum(&self, request: &Request, reply: Reply) {
-        if let Some((question, reply)) = decode::<Question>(request, reply) {
-            reply.send(proto::encode(&self.host.answer(&question)));
+    fn checksum(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<ChecksumRequest>(request, reply) {
+            reply.send(proto::encode(&self.host.checksum_status(&query)));
         }
     }
 
-    fn compared(&self, request: &Request, reply: Reply) {
-        if let Some((report, reply)) = decode::<Report>(request, reply) {
-            self.host.learn(&report);
+    fn check_report(&self, request: &Request, reply: Reply) {
+        if let Some((report, reply)) = decode::<CheckReport>(request, reply) {
+            self.host.record_check_report(&report);
             reply.send(proto::encode(&()));
         }
     }
@@ -260,65 +293,76 @@ impl StoreService {
         match self.host.replica(watch.target.range) {
             Some(replica) => feed::serve(replica, watch, reply),
             None => {
-                let error = missing(&self.host, watch.target, watch.span.start());
-                // A stream of one item.
-                reply.send(proto::encode(&Err::<Told, Refused>(error.into())));
+                let error = range_not_found(&self.host, watch.target, watch.span.start());
+                // The error is the stream's only item.
+                reply.send(proto::encode(&Err::<FeedBatch, FeedError>(error.into())));
             }
         }
     }
 
-    fn keep(&self, request: &Request, reply: Reply) {
-        if let Some((keep, reply)) = decode::<Keep>(request, reply) {
-            self.host.keep(&keep);
+    fn retain_feed(&self, request: &Request, reply: Reply) {
+        if let Some((retain_feed, reply)) = decode::<FeedRetainRequest>(request, reply) {
+            self.host.enable_feeds(&retain_feed);
             reply.send(proto::encode(&()));
         }
     }
 
-    fn recall(&self, request: &Request, reply: Reply) {
-        let Some((recall, reply)) = decode::<Recall>(request, reply) else {
+    fn catch_up_feed(&self, request: &Request, reply: Reply) {
+        let Some((catch_up_feed, reply)) = decode::<FeedCatchUpRequest>(request, reply) else {
             return;
         };
-        match self.host.replica(recall.request.target.range) {
-            Some(replica) => feed::remind(replica, recall, reply),
-            None => reply.send(proto::encode(&Err::<Told, Refused>(Error::NoSuchRange.into()))),
+        match self.host.replica(catch_up_feed.request.target.range) {
+            Some(replica) => feed::serve_catch_up(replica, catch_up_feed, reply),
+            None => reply.send(proto::encode(&Err::<FeedBatch, FeedError>(
+                Error::NoSuchRange.into(),
+            ))),
         }
     }
 }
 
 impl StoreService {
-    /// What is asked for now and then. Much of it makes tasks, which pass over the stack on their way: 50 KiB that would lie below every
-    /// read, write and append if this were not out of line.
+    /// Dispatches infrequent methods. Many of them spawn tasks, whose futures are built on the
+    /// stack. If this were inlined, it would add 50 KiB to the stack frame of every read, write and
+    /// append.
     #[inline(never)]
-    fn call_seldom(&self, request: &Request, reply: Reply) {
+    fn call_rare(&self, request: &Request, reply: Reply) {
         match request.method {
             method::KV_EXPLAIN_GET => self.explain_get(request, reply),
             method::KV_EXPLAIN_WRITE => self.explain_write(request, reply),
             method::KV_FEED => self.feed(request, reply),
-            method::CUT_HOLD..=method::CUT_DECISION => export_snapshot::serve(&self.host, request, reply),
+            method::EXPORT_PAUSE_WRITES..=method::EXPORT_TXN_STATUS => {
+                export_snapshot::serve(&self.host, request, reply)
+            }
             method::STORE_STEP => self.step(request, reply),
-            method::STORE_ABSORB => self.absorb(request, reply),
-            method::STORE_SURVEY => self.survey(request, reply),
-            method::STORE_SLEEP => self.sleep(request, reply),
+            method::STORE_COMMIT_MERGE => self.commit_merge(request, reply),
+            method::STORE_RECOVERY_STATUS => self.survey(request, reply),
+            method::STORE_HIBERNATE => self.hibernate(request, reply),
             method::STORE_WAKE => self.wake(request, reply),
-            method::STORE_ALIVE => self.alive(request, reply),
+            method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
-            method::STORE_CHECK => self.check(request, reply),
-            method::STORE_SUM => self.sum(request, reply),
-            method::STORE_COMPARED => self.compared(request, reply),
-            method::STORE_KEEP => self.keep(request, reply),
-            method::STORE_RECALL => self.recall(request, reply),
-            method::STORE_SHORT => hear(&self.host.site.shortages, request, reply),
-            method::STORE_SLOW => hear(&self.host.site.slow_disks.elsewhere, request, reply),
-            method::STORE_LEAVING => hear(&self.host.site.leaving, request, reply),
-            _ => reply.fail(ErrorCode::UnknownMethod, "not a method of a store"),
+            method::STORE_CONSISTENCY_CHECK => self.check(request, reply),
+            method::STORE_CHECKSUM => self.checksum(request, reply),
+            method::STORE_CHECK_REPORT => self.check_report(request, reply),
+            method::STORE_FEED_RETAIN => self.retain_feed(request, reply),
+            method::STORE_FEED_CATCH_UP => self.catch_up_feed(request, reply),
+            method::STORE_DISK_ALMOST_FULL => {
+                update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
+            }
+            method::STORE_DISK_SLOW => {
+                update_peer_status(&self.host.ctx.slow_disks.peers, request, reply)
+            }
+            method::STORE_STOPPING => {
+                update_peer_status(&self.host.ctx.stopping_stores, request, reply)
+            }
+            _ => reply.fail(ErrorCode::UnknownMethod, "unknown store method"),
         }
     }
 }
 
-/// Another store says whether it has a trouble.
-fn hear(complaints: &Complaints, request: &Request, reply: Reply) {
-    if let Some((has_it, reply)) = decode::<bool>(request, reply) {
-        complaints.hear(StoreId(request.peer.node_id), has_it, clock::now());
+/// Records a status flag that another store set or cleared.
+fn update_peer_status(statuses: &PeerStatus, request: &Request, reply: Reply) {
+    if let Some((is_set, reply)) = decode::<bool>(request, reply) {
+        statuses.record(StoreId(request.peer.node_id), is_set, clock::now());
         reply.send(proto::encode(&()));
     }
 }
@@ -328,38 +372,39 @@ impl Service for StoreService {
         match request.method {
             method::KV_GET => self.get(&request, reply),
             method::KV_WRITE => self.write(&request, reply),
-            method::KV_WRITE_ONCE => self.write_once(&request, reply),
+            method::KV_WRITE_IDEMPOTENT => self.idempotent_write(&request, reply),
             method::KV_SCAN => self.scan(&request, reply),
             raft if is_raft(raft) => self.raft.handle(request, reply),
-            _ => self.call_seldom(&request, reply),
+            _ => self.call_rare(&request, reply),
         }
     }
 
     fn flush(&self, conn: ConnId) {
-        let Some(mut gathered) = self.gathered.get_mut(&conn) else {
+        let Some(mut batch) = self.batches.get_mut(&conn) else {
             return;
         };
-        let Gathered { reads, proposers } = std::mem::take(&mut *gathered);
-        gathered.reads.reserve(reads.len().min(EXPECTED_READS));
-        drop(gathered);
+        let RequestBatch { reads, proposers } = std::mem::take(&mut *batch);
+        batch.reads.reserve(reads.len().min(MAX_PREALLOCATED_READS));
+        drop(batch);
         for replica in proposers {
             replica.propose();
         }
         if !reads.is_empty() {
-            answer_soon(reads);
+            serve_linearizable(reads);
         }
     }
 
     fn closed(&self, conn: ConnId) {
-        self.gathered.remove(&conn);
+        self.batches.remove(&conn);
     }
 }
 
-/// What to say of a range that this store does not have. It may have gone into another one, which has `key` now: routers have to hear of
-/// that here, too, since the placement driver may not be there to tell them.
+/// Returns the error for a range that is not on this store. If the range was merged into a local
+/// range that now contains `key`, the error includes that range's descriptor, because the placement
+/// driver may be unavailable to update the router.
 #[cold]
-fn missing(host: &Host, target: Target, key: &[u8]) -> Error {
-    let current = host.site.ranges.around(target.range, key);
+fn range_not_found(host: &Host, target: TargetRange, key: &[u8]) -> Error {
+    let current = host.ctx.ranges.descriptors_for(target.range, key);
     if current.is_empty() {
         Error::NoSuchRange
     } else {
@@ -367,7 +412,7 @@ fn missing(host: &Host, target: Target, key: &[u8]) -> Error {
     }
 }
 
-/// Reads a message; one that is none is answered.
+/// Decodes a request body. On failure, responds with `BadRequest` and returns `None`.
 pub(crate) fn decode<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
     match proto::decode(&request.body) {
         Ok(message) => Some((message, reply)),

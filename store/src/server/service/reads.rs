@@ -1,4 +1,4 @@
-//! Answers to the reads that a connection has brought: at once, where neither the disk nor another replica has to be asked.
+//! Read dispatch. Reads are served inline unless they need the disk or another replica.
 
 use std::sync::Arc;
 
@@ -8,105 +8,110 @@ use holdfast_common::proto::kv;
 
 use crate::metrics::{self, Op, ReadPath};
 use crate::replica::Replica;
-use crate::replica::read::lease::Lease;
-use crate::replica::read::read_index::Waiting as WaitingRead;
+use crate::replica::read::lease::LeaseState;
+use crate::replica::read::read_index::PendingRead;
 use crate::replica::read::{point, scan};
 use crate::storage::keys;
 
-/// Answers linearizable reads that arrived together: those at once that need not wait for the disk.
-pub(super) fn answer_soon(reads: Vec<(Arc<Replica>, WaitingRead)>) {
+/// Serves a batch of linearizable reads. Reads that need no disk access are served immediately.
+pub(super) fn serve_linearizable(reads: Vec<(Arc<Replica>, PendingRead)>) {
     let arrived = clock::now();
-    let engine = reads.first().map(|(replica, _)| &replica.site.engine);
+    let engine = reads.first().map(|(replica, _)| &replica.ctx.engine);
     let Some(engine) = engine.filter(|engine| engine.is_slow()).cloned() else {
-        return answer_together(reads, arrived);
+        return serve_batch(reads, arrived);
     };
     let mut keys = Vec::new();
-    let (later, now): (Vec<_>, Vec<_>) = reads.into_iter().partition(|(_, read)| {
+    let (cold, cached): (Vec<_>, Vec<_>) = reads.into_iter().partition(|(_, read)| {
         let key = read.key().map(|key| keys::record(key.as_bytes()));
-        let missing = key.filter(|key| engine.must_search(key));
+        let missing = key.filter(|key| engine.needs_lookup(key));
         let is_missing = missing.is_some();
         keys.extend(missing);
         is_missing
     });
-    answer_together(now, arrived);
-    if !later.is_empty() {
-        // What may be answered, and by whom, is looked at after the wait.
+    serve_batch(cached, arrived);
+    if !cold.is_empty() {
+        // Leadership, lease and bounds are checked after the fetch.
         tokio::spawn(async move {
-            engine.fetch(keys).await;
-            answer_together(later, arrived);
+            engine.prefetch(keys).await;
+            serve_batch(cold, arrived);
         });
     }
 }
 
-/// Answers linearizable reads that arrived together, with one look at the lease of each range.
-fn answer_together(reads: Vec<(Arc<Replica>, WaitingRead)>, arrived: Instant) {
-    let mut looked: Option<(Arc<Replica>, Lease)> = None;
-    let (mut held, mut gets) = (false, false);
+/// Serves a batch of linearizable reads, with one lease check per range.
+fn serve_batch(reads: Vec<(Arc<Replica>, PendingRead)>, arrived: Instant) {
+    let mut last_check: Option<(Arc<Replica>, LeaseState)> = None;
+    let (mut any_lease_read, mut any_lease_get) = (false, false);
     for (replica, read) in reads {
-        let lease = match &looked {
-            Some((known, lease)) if Arc::ptr_eq(known, &replica) => *lease,
+        let lease = match &last_check {
+            Some((checked, lease)) if Arc::ptr_eq(checked, &replica) => *lease,
             _ => replica.lease(),
         };
         let is_get = read.is_get();
         match (lease, read) {
-            (Lease::Held, WaitingRead::Get(request, reply)) => point::answer(&replica, request, 0, reply),
-            (Lease::Held, WaitingRead::Scan(request, reply)) => scan::start(&replica, request, 0, reply),
-            (Lease::Held, WaitingRead::Explain(request, reply, arrived)) => {
+            (LeaseState::Valid, PendingRead::Get(request, reply)) => {
+                point::serve(&replica, request, 0, reply)
+            }
+            (LeaseState::Valid, PendingRead::Scan(request, reply)) => {
+                scan::start(&replica, request, 0, reply)
+            }
+            (LeaseState::Valid, PendingRead::Explain(request, reply, arrived)) => {
                 point::explain(&replica, &request, 0, kv::ReadPath::Lease, arrived, reply);
             }
-            (Lease::Lapsed, read) => join_round(&replica, read),
-            (Lease::NotLeader, read) => read.refuse(&replica.refer()),
+            (LeaseState::Expired, read) => queue_read_index(&replica, read),
+            (LeaseState::NotLeader, read) => read.reject(&replica.redirect()),
         }
-        held |= lease == Lease::Held;
-        gets |= is_get && lease == Lease::Held;
-        looked = Some((replica, lease));
+        any_lease_read |= lease == LeaseState::Valid;
+        any_lease_get |= is_get && lease == LeaseState::Valid;
+        last_check = Some((replica, lease));
     }
-    if held {
-        metrics::read_took(ReadPath::Lease, arrived.elapsed());
+    if any_lease_read {
+        metrics::record_read_duration(ReadPath::Lease, arrived.elapsed());
     }
-    if gets {
-        metrics::op_took(Op::Get, arrived.elapsed());
+    if any_lease_get {
+        metrics::record_op_duration(Op::Get, arrived.elapsed());
     }
 }
 
-/// See [`Replica::join_round`]. Out of line: a round is a task, which passes over the stack on its way, and reads under a lease need none.
+/// See [`Replica::join_round`]. Not inlined: a ReadIndex round spawns a task whose future is built
+/// on the stack, and lease reads should not pay for that.
 #[inline(never)]
-fn join_round(replica: &Arc<Replica>, read: WaitingRead) {
-    match replica.serves() {
-        true => replica.join_round(read),
-        false => read.refuse(&replica.not_leader()),
+fn queue_read_index(replica: &Arc<Replica>, read: PendingRead) {
+    match replica.is_serving_leader() {
+        true => replica.enqueue_read_index(read),
+        false => read.reject(&replica.not_leader()),
     }
 }
 
-/// Answers a stale read, at once when it is known how stale.
-pub(super) fn stale(replica: Arc<Replica>, read: WaitingRead) {
+/// Serves a stale read, immediately if the replica's staleness is known.
+pub(super) fn serve_stale(replica: Arc<Replica>, read: PendingRead) {
     let arrived = clock::now();
-    // The next one is to find it fresh.
-    replica.ask_for_freshness();
-    match replica.staleness_ms() {
-        Some(staleness_ms) => answer_stale(&replica, read, staleness_ms, arrived),
-        None => answer_when_known(replica, read, arrived),
+    // Request a refresh so that the next read finds the replica fresh.
+    replica.wake_for_stale_read();
+    match replica.cached_staleness_ms() {
+        Some(staleness_ms) => respond_stale(&replica, read, staleness_ms, arrived),
+        None => measure_staleness_and_respond(replica, read, arrived),
     }
 }
 
-/// Learns how stale the replica is before it answers. That takes a task, hence out of line, too.
+/// Determines the replica's staleness, then responds. Not inlined, because it also spawns a task.
 #[inline(never)]
-fn answer_when_known(replica: Arc<Replica>, read: WaitingRead, arrived: Instant) {
+fn measure_staleness_and_respond(replica: Arc<Replica>, read: PendingRead, arrived: Instant) {
     tokio::spawn(async move {
-        let staleness_ms = replica.learn_staleness_ms().await;
-        answer_stale(&replica, read, staleness_ms, arrived);
+        let staleness_ms = replica.refresh_staleness_ms().await;
+        respond_stale(&replica, read, staleness_ms, arrived);
     });
 }
 
-fn answer_stale(replica: &Arc<Replica>, read: WaitingRead, staleness_ms: u64, arrived: Instant) {
-    metrics::read_took(ReadPath::Stale, arrived.elapsed());
+fn respond_stale(replica: &Arc<Replica>, read: PendingRead, staleness_ms: u64, arrived: Instant) {
+    metrics::record_read_duration(ReadPath::Stale, arrived.elapsed());
     if read.is_get() {
-        metrics::op_took(Op::Get, arrived.elapsed());
+        metrics::record_op_duration(Op::Get, arrived.elapsed());
     }
     match read {
-        WaitingRead::Get(request, reply) => point::answer(replica, request, staleness_ms, reply),
-        WaitingRead::Scan(request, reply) => scan::start(replica, request, staleness_ms, reply),
-        WaitingRead::Explain(request, reply, arrived) => {
+        PendingRead::Get(request, reply) => point::serve(replica, request, staleness_ms, reply),
+        PendingRead::Scan(request, reply) => scan::start(replica, request, staleness_ms, reply),
+        PendingRead::Explain(request, reply, arrived) => {
             point::explain(
                 replica,
                 &request,

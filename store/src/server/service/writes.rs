@@ -1,124 +1,145 @@
-//! Writes, from their arrival to their range's queue.
+//! Write admission: validates a write, applies backpressure and queues it on its range's leader.
 
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Error, Target, WriteOutcome};
+use holdfast_common::proto::kv::{Error, TargetRange, WriteOutcome};
 use holdfast_common::rpc::{Reply, Request};
 
-use super::missing;
+use super::range_not_found;
 use crate::fsm::command::{Write, validation};
 use crate::host::Host;
-use crate::metrics::{self, Op, Outcome};
+use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::flow::Turn;
-use crate::replica::read::lease::Lease;
-use crate::replica::writes::Waiting;
-use crate::server::memory::Held;
+use crate::replica::flow::WriteAdmission;
+use crate::replica::read::lease::LeaseState;
+use crate::replica::writes::PendingWrite;
+use crate::server::memory::MemoryPermit;
 
-/// What a writer is told that the store has no room for, or no turn.
-const BUSY: Error = Error::Busy { retry_after_ms: 100 };
+/// Error for a write that exceeds the memory budget or is rejected by flow control.
+const BUSY: Error = Error::Busy {
+    retry_after_ms: 100,
+};
 
-/// Takes a write in, or answers it. The replica that is returned has it in its queue, and is to [propose](Replica::propose).
-pub(super) fn take(
+/// Admits and queues a write. Returns the replica on which the caller must call
+/// [`propose`](Replica::propose), or `None` if the write was rejected or delayed.
+pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
-    target: Target,
+    target: TargetRange,
     mut write: Write,
     is_explained: bool,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
-    if validation::only_reads(&write) {
-        // It is carried out anew when it is repeated: what it has read is not remembered, and may have changed.
-        write.once = None;
+    if validation::is_read_only(&write) {
+        // A retry executes again, because read results are not stored and may have changed.
+        write.idempotency_key = None;
     }
-    let (replica, held, turn) = match admit(host, request, target, &write) {
+    let (replica, permit, not_before) = match admit(host, request, target, &write) {
         Ok(admitted) => admitted,
         Err(error) => {
-            refuse(reply, error);
+            reject(reply, error);
             return None;
         }
     };
-    let waiting = Waiting {
+    let pending = PendingWrite {
         write,
         is_explained,
         reply,
         deadline: request.deadline,
         arrived: request.arrived,
-        held,
+        reservation: permit,
     };
-    if let Some(turn) = turn {
-        tokio::spawn(in_its_turn(host.clone(), target, waiting, turn));
+    if let Some(not_before) = not_before {
+        tokio::spawn(enqueue_after_delay(
+            host.clone(),
+            target,
+            pending,
+            not_before,
+        ));
         return None;
     }
-    replica.enqueue(waiting);
+    replica.enqueue(pending);
     Some(replica)
 }
 
-/// Whether a write may wait at this store: for which replica, in which room, and until when if it is not its turn yet.
+/// Decides whether to admit a write. Returns the replica, the write's memory reservation and, if
+/// flow control delays the write, the time at which it may proceed.
 fn admit(
     host: &Host,
     request: &Request,
-    target: Target,
+    target: TargetRange,
     write: &Write,
-) -> Result<(Arc<Replica>, Held, Option<Instant>), Error> {
-    let replica = leader(host, target, write)?;
+) -> Result<(Arc<Replica>, MemoryPermit, Option<Instant>), Error> {
+    let replica = find_proposer(host, target, write)?;
     let bytes = write.encoded_len();
-    let held = host.site.room.take(bytes).ok_or(BUSY)?;
-    if validation::frees_keys(write) {
-        return Ok((replica, held, None));
+    let permit = host.ctx.write_budget.try_acquire(bytes).ok_or(BUSY)?;
+    if validation::releases_locks(write) {
+        return Ok((replica, permit, None));
     }
-    match host.site.flow.turn(bytes, request.arrived, request.deadline) {
-        Turn::Now => Ok((replica, held, None)),
-        Turn::At(turn) => Ok((replica, held, Some(turn))),
-        Turn::Refused => Err(BUSY),
+    match host
+        .ctx
+        .flow
+        .admit(bytes, request.arrived, request.deadline)
+    {
+        WriteAdmission::Now => Ok((replica, permit, None)),
+        WriteAdmission::At(not_before) => Ok((replica, permit, Some(not_before))),
+        WriteAdmission::Rejected => Err(BUSY),
     }
 }
 
-async fn in_its_turn(host: Arc<Host>, target: Target, waiting: Waiting, turn: Instant) {
-    metrics::paced(turn.saturating_duration_since(waiting.arrived));
-    clock::sleep_until(turn).await;
-    // The range may have been split, or have moved, meanwhile.
-    match leader(&host, target, &waiting.write) {
+async fn enqueue_after_delay(
+    host: Arc<Host>,
+    target: TargetRange,
+    pending: PendingWrite,
+    not_before: Instant,
+) {
+    metrics::record_write_delay(not_before.saturating_duration_since(pending.arrived));
+    clock::sleep_until(not_before).await;
+    // The range may have split or moved in the meantime.
+    match find_proposer(&host, target, &pending.write) {
         Ok(replica) => {
-            replica.enqueue(waiting);
+            replica.enqueue(pending);
             replica.propose();
         }
-        Err(error) => refuse(waiting.reply, error),
+        Err(error) => reject(pending.reply, error),
     }
 }
 
-/// The replica that may propose a write now.
-fn leader(host: &Host, target: Target, write: &Write) -> Result<Arc<Replica>, Error> {
+/// Returns the replica that can propose the write now.
+fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<Replica>, Error> {
     let key = write.key.as_bytes();
     let replica = host.replica(target.range);
-    let replica = replica.ok_or_else(|| missing(host, target, key))?;
-    may_propose(&replica, target, write)?;
+    let replica = replica.ok_or_else(|| range_not_found(host, target, key))?;
+    check_can_propose(&replica, target, write)?;
     Ok(replica)
 }
 
-fn may_propose(replica: &Replica, target: Target, write: &Write) -> Result<(), Error> {
+fn check_can_propose(replica: &Replica, target: TargetRange, write: &Write) -> Result<(), Error> {
     let admitted = replica.admit_key(target, write.key.as_bytes())?;
-    if !replica.serves() {
-        return Err(replica.refer());
+    if !replica.is_serving_leader() {
+        return Err(replica.redirect());
     }
     validation::check(write).map_err(Error::Invalid)?;
-    // Without a lease the key may be free by now.
-    if let Some(Err(Error::Locked(holder))) = admitted.locks.map(|locks| locks.admit(write))
-        && replica.lease() == Lease::Held
-        && replica.site.meetings.may_refuse(replica.range, write, holder.txn)
+    // Without a lease, the lock may already have been released.
+    if let Some(Err(Error::Locked(holder))) = admitted.locks.map(|locks| locks.check_write(write))
+        && replica.lease() == LeaseState::Valid
+        && replica
+            .ctx
+            .lock_conflicts
+            .can_reject_early(replica.range, write, holder.txn)
     {
         return Err(Error::Locked(holder));
     }
-    if validation::takes_space(write) && replica.lacks_room() {
+    if validation::needs_disk_space(write) && replica.is_disk_full() {
         return Err(Error::DiskFull);
     }
     Ok(())
 }
 
-fn refuse(reply: Reply, error: Error) {
-    metrics::ops(Op::Write, Outcome::of(&error), 1);
+fn reject(reply: Reply, error: Error) {
+    metrics::record_ops(Op::Write, OpResult::from_error(&error), 1);
     reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
 }

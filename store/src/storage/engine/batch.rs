@@ -1,4 +1,4 @@
-//! A batch: rows that become visible, and durable, together.
+//! Write batches: rows that become visible and durable atomically.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -6,9 +6,9 @@ use smallvec::SmallVec;
 /// The stored key of a row. Most keys are short enough to need no allocation.
 pub(super) type RowKey = SmallVec<[u8; 24]>;
 
-/// Rows to write, in order; of several rows for one key the last counts.
+/// An ordered list of puts and deletes. The last row for a key wins.
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct WriteBatch {
     rows: Vec<Row>,
     bytes: usize,
 }
@@ -18,19 +18,21 @@ pub struct Batch {
 pub struct Row {
     /// The stored key ([`crate::storage::keys`]).
     pub key: RowKey,
-    /// The value; none removes the row.
+    /// The value, or `None` to delete the row.
     pub value: Option<Bytes>,
-    /// Promise of the writer: as the rows before this one leave it, the key has no value. None was ever written, or the last one was
-    /// deleted. If the row is deleted before it reached the disk, neither its value nor a tombstone has to; but an earlier deletion of the
-    /// key that has not reached it either still must.
-    pub first: bool,
+    /// The writer guarantees that the key has no value after the preceding rows: it was never
+    /// written, or was deleted. If this row is deleted before it is committed, neither the value
+    /// nor a tombstone needs to be written. An earlier uncommitted delete of the key must still be
+    /// written.
+    pub is_new: bool,
 }
 
-/// What a pending row costs beyond its key and value: its slots in the queue and in the overlay, about.
+/// Approximate memory overhead of a pending row: its slots in the queue and the overlay.
 const ROW_OVERHEAD_BYTES: usize = 160;
 
-/// How many of the last rows are looked through for one that a removal undoes. The data thread finds the others.
-const UNDONE_WITHIN_ROWS: usize = 16;
+/// Number of trailing rows searched for a put that a delete cancels. The data thread finds the rest
+/// when it coalesces.
+const CANCEL_WINDOW_ROWS: usize = 16;
 
 impl Row {
     fn bytes(&self) -> usize {
@@ -38,8 +40,8 @@ impl Row {
     }
 }
 
-impl Batch {
-    /// An empty batch with room for `rows` rows.
+impl WriteBatch {
+    /// Creates an empty batch with capacity for `rows` rows.
     pub fn with_capacity(rows: usize) -> Self {
         Self {
             rows: Vec::with_capacity(rows),
@@ -52,25 +54,25 @@ impl Batch {
         self.push(Row {
             key: RowKey::from_slice(key.as_ref()),
             value: Some(value),
-            first: false,
+            is_new: false,
         });
     }
 
-    /// Writes a row whose key has no value; see [`Row::first`].
-    pub fn put_first(&mut self, key: impl AsRef<[u8]>, value: Bytes) {
+    /// Writes a row whose key has no value; see [`Row::is_new`].
+    pub fn put_new(&mut self, key: impl AsRef<[u8]>, value: Bytes) {
         self.push(Row {
             key: RowKey::from_slice(key.as_ref()),
             value: Some(value),
-            first: true,
+            is_new: true,
         });
     }
 
-    /// Removes a row, which need not exist.
+    /// Deletes a row, which need not exist.
     pub fn delete(&mut self, key: impl AsRef<[u8]>) {
         self.push(Row {
             key: RowKey::from_slice(key.as_ref()),
             value: None,
-            first: false,
+            is_new: false,
         });
     }
 
@@ -85,31 +87,32 @@ impl Batch {
         self.rows.append(&mut other.rows);
     }
 
-    /// As [`Self::append`], but a [first](Row::first) row that is removed soon after is left out, and so is its removal.
-    pub(crate) fn follow_with(&mut self, later: Self) {
+    /// Like [`Self::append`], but omits both a [new](Row::is_new) row and a delete of it that
+    /// follows closely.
+    pub(crate) fn append_coalescing(&mut self, later: Self) {
         if self.is_empty() {
             *self = later;
             return;
         }
         for row in later.rows {
-            match self.undone_by(&row) {
-                Some(at) => self.bytes -= self.rows.remove(at).bytes(),
+            match self.cancelled_by(&row) {
+                Some(index) => self.bytes -= self.rows.remove(index).bytes(),
                 None => self.push(row),
             }
         }
     }
 
-    /// The place of the row that `next` leaves no trace of.
-    fn undone_by(&self, next: &Row) -> Option<usize> {
+    /// Returns the index of the new row that the delete `next` cancels, if any.
+    fn cancelled_by(&self, next: &Row) -> Option<usize> {
         if next.value.is_some() {
             return None;
         }
-        let mut last = self.rows.iter().enumerate().rev().take(UNDONE_WITHIN_ROWS);
-        let (at, row) = last.find(|(_, row)| *row.key == *next.key)?;
-        row.first.then_some(at)
+        let mut recent = self.rows.iter().enumerate().rev().take(CANCEL_WINDOW_ROWS);
+        let (index, row) = recent.find(|(_, row)| *row.key == *next.key)?;
+        row.is_new.then_some(index)
     }
 
-    /// The rows.
+    /// Returns the rows in order.
     pub fn rows(&self) -> &[Row] {
         &self.rows
     }
@@ -118,12 +121,12 @@ impl Batch {
         &mut self.rows
     }
 
-    /// Whether it has no rows.
+    /// Returns true if the batch has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Memory that it holds while it waits, about.
+    /// Returns the approximate memory that the batch uses while pending, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -133,12 +136,12 @@ impl Batch {
 mod tests {
     use super::*;
 
-    /// Rows of one key: `f` is a first one, `p` any other, `d` a removal.
-    fn batch(rows: &str) -> Batch {
-        let mut batch = Batch::default();
+    /// Builds rows for one key: `f` is a put of a new row, `p` any other put, `d` a delete.
+    fn batch(rows: &str) -> WriteBatch {
+        let mut batch = WriteBatch::default();
         for row in rows.chars() {
             match row {
-                'f' => batch.put_first(*b"key", "first".into()),
+                'f' => batch.put_new(*b"key", "first".into()),
                 'p' => batch.put(*b"key", "other".into()),
                 _ => batch.delete(*b"key"),
             }
@@ -147,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_left_out_only_with_a_first_row_that_it_meets() {
-        for (earlier, later, left) in [
+    fn delete_cancels_only_a_directly_preceding_new_row() {
+        for (earlier, later, expected) in [
             ("f", "d", ""),
             ("f", "df", "f"),
             ("df", "d", "d"),
@@ -156,11 +159,11 @@ mod tests {
             ("fp", "d", "fpd"),
             ("f", "p", "fp"),
         ] {
-            let mut both = batch(earlier);
-            both.follow_with(batch(later));
+            let mut combined = batch(earlier);
+            combined.append_coalescing(batch(later));
             assert_eq!(
-                format!("{both:?}"),
-                format!("{:?}", batch(left)),
+                format!("{combined:?}"),
+                format!("{:?}", batch(expected)),
                 "{earlier} {later}"
             );
         }

@@ -1,8 +1,8 @@
-//! The data thread: the only caller of commit, snapshot and sync.
+//! The data thread: the only caller of the database's commit, snapshot and sync (group commit).
 //!
-//! It sleeps until something is written, lets more gather, and commits it all as one batch. Requests (views, syncs) and
-//! many bytes end the gathering at once. Under a steady load nobody has to wake it: it finds new writes after each
-//! commit and goes straight on to gathering.
+//! It sleeps until the first write, waits for more, and commits them all as one batch. A request
+//! for a snapshot or sync, or enough pending bytes, ends the wait immediately. Under steady load it
+//! needs no wake-up: it finds new writes after each commit and starts the next batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -13,94 +13,95 @@ use bytes::Bytes;
 use fjall::PersistMode;
 use holdfast_common::env::clock;
 use holdfast_common::storage::lsm::{Change, Database};
-use holdfast_common::storage::stats::TableWatch;
-use holdfast_common::storage::wal::{Acknowledged, SEAL_KEY, Seal};
+use holdfast_common::storage::stats::SstStatsTracker;
+use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
-use super::batch::Batch;
+use super::batch::WriteBatch;
 use super::data_thread::DataThread;
 use super::error::Error;
-use super::pending::{Drained, Pending, Sequence};
-use super::read_pool::{Fetches, Pace};
-use super::snapshot::View;
+use super::pending::{DrainedBatches, PendingWrites, Sequence};
+use super::read_pool::{ReadLatency, ReadPool};
+use super::snapshot::EngineSnapshot;
 use super::{DATA, Options, Reply};
-use crate::metrics::{self, Stall};
+use crate::metrics::{self, StallCause};
 use crate::storage::keys;
 
-/// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU, but
-/// occupy a core for longer and raise tail latency.
+/// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU,
+/// but occupy a core for longer and raise tail latency.
 const COMMIT_THRESHOLD_BYTES: usize = 2 << 20;
 
 /// Maximum bytes in one commit, unless a single batch is larger.
 const MAX_COMMIT_BYTES: usize = 8 << 20;
 
-/// Rows retired under one hold of the lock, so that readers never wait long.
+/// Maximum rows retired per lock acquisition, so that readers never wait long.
 const RETIRE_ROWS: usize = 64;
 
-/// What the data thread and its clients share.
-pub(super) struct Shared {
+/// State shared between the data thread and the engine handles.
+pub(super) struct EngineShared {
     pub(super) db: Arc<dyn Database>,
-    pub(super) pending: RwLock<Pending>,
-    pub(super) tables: Mutex<TableWatch>,
-    pub(super) pace: Pace,
-    pub(super) fetches: Fetches,
+    pub(super) pending: RwLock<PendingWrites>,
+    pub(super) sst_stats: Mutex<SstStatsTracker>,
+    pub(super) read_latency: ReadLatency,
+    pub(super) read_pool: ReadPool,
     pub(super) failure: watch::Sender<Option<Error>>,
-    /// Records removed so far.
-    pub(super) removed: AtomicU64,
-    requests: Mutex<Requests>,
+    /// Number of records deleted so far.
+    pub(super) deleted_records: AtomicU64,
+    requests: Mutex<RequestQueue>,
     /// Bytes in `pending`.
     bytes: AtomicUsize,
     /// [`COMMIT_THRESHOLD_BYTES`], or less if writers would stall before they reach it.
     commit_threshold: usize,
-    /// The thread waits for the first write.
+    /// The data thread is parked until the next write.
     idle: AtomicBool,
-    /// The thread should not go on gathering.
+    /// The data thread should commit without further delay.
     urgent: AtomicBool,
-    room: Notify,
+    capacity_freed: Notify,
 }
 
-/// Requests that wait, each behind the batch that was the newest when it was made.
+/// Queued requests, each with the sequence number of the newest batch when it was made.
 #[derive(Default)]
-struct Requests {
-    waiting: Vec<(Sequence, Request)>,
-    /// The last handle is gone: commit what is left and end.
+struct RequestQueue {
+    waiting: Vec<(Sequence, CommitterRequest)>,
+    /// The last handle was dropped: commit the remaining writes and exit.
     abandoned: bool,
-    /// The thread has ended: nobody will answer.
-    ended: bool,
+    /// The data thread has exited and serves no more requests.
+    stopped: bool,
 }
 
-/// What is done between commits, once everything written before has been committed.
-pub(super) enum Request {
-    View(Reply<View>),
+/// An operation that runs between commits, once all earlier writes are committed.
+pub(super) enum CommitterRequest {
+    Snapshot(Reply<EngineSnapshot>),
     Persist(Reply<()>),
-    /// Tells the asker that the thread stands still, and holds it until the second channel says (or is dropped).
+    /// Replies once the data thread is paused, and keeps it paused until the second channel
+    /// receives a message or is closed.
     Pause(Reply<()>, std::sync::mpsc::Receiver<()>),
     Close(Reply<()>),
 }
 
-/// The handle of the data thread.
+/// Handle to the data thread.
 pub(super) struct Committer(DataThread);
 
-impl Shared {
+impl EngineShared {
     pub(super) fn new(db: Arc<dyn Database>, options: &Options) -> Self {
         Self {
-            tables: Mutex::new(TableWatch::new(&db.stats(DATA))),
-            pace: Pace::default(),
-            fetches: Fetches::default(),
+            sst_stats: Mutex::new(SstStatsTracker::new(&db.stats(DATA))),
+            read_latency: ReadLatency::default(),
+            read_pool: ReadPool::default(),
             db,
-            pending: RwLock::new(Pending::new(options.row_cache_bytes)),
+            pending: RwLock::new(PendingWrites::new(options.row_cache_bytes)),
             failure: watch::Sender::new(None),
-            removed: AtomicU64::new(0),
+            deleted_records: AtomicU64::new(0),
             requests: Mutex::default(),
             bytes: AtomicUsize::new(0),
             commit_threshold: COMMIT_THRESHOLD_BYTES.min(options.overlay_bytes / 4),
             idle: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
         }
     }
 
@@ -108,24 +109,25 @@ impl Shared {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether more may gather, as far as it is not a matter of time.
-    fn gathers(&self) -> bool {
+    /// Returns true if only the commit delay limits further batching.
+    fn can_keep_batching(&self) -> bool {
         !self.urgent.load(Ordering::SeqCst) && self.pending_bytes() <= self.commit_threshold
     }
 
-    /// Why requests are not answered any more.
-    pub(super) fn failed(&self) -> Error {
+    /// Returns the error for requests that the data thread no longer serves.
+    pub(super) fn stop_error(&self) -> Error {
         self.failure.borrow().clone().unwrap_or(Error::Closed)
     }
 
-    pub(super) async fn room(&self, bound: usize) {
-        if self.pending_bytes() > bound {
-            metrics::stalled(Stall::Overlay);
+    pub(super) async fn wait_for_capacity(&self, limit: usize) {
+        if self.pending_bytes() > limit {
+            metrics::record_write_stall(StallCause::Overlay);
         }
-        while self.pending_bytes() > bound {
-            let notified = self.room.notified();
-            // Checked again once registered: the last bytes, or the thread, may have gone in between.
-            if self.pending_bytes() <= bound || self.requests.lock().ended {
+        while self.pending_bytes() > limit {
+            let notified = self.capacity_freed.notified();
+            // Check again after registering: the bytes may have been committed, or the thread may
+            // have exited, in between.
+            if self.pending_bytes() <= limit || self.requests.lock().stopped {
                 return;
             }
             notified.await;
@@ -134,16 +136,16 @@ impl Shared {
 }
 
 impl Committer {
-    /// Starts the thread on a database that holds `commits` batches, all of them on disk.
+    /// Starts the data thread on a database that holds `commits` batches, all durable.
     pub(super) fn start(
-        shared: Arc<Shared>,
+        shared: Arc<EngineShared>,
         options: &Options,
         commits: u64,
-        acknowledged: Acknowledged,
+        acknowledged: AckFile,
     ) -> io::Result<Self> {
-        let worker = Worker {
+        let worker = CommitWorker {
             shared,
-            gather: options.gather,
+            commit_delay: options.commit_delay,
             commits,
             durable: commits,
             acknowledged,
@@ -151,23 +153,25 @@ impl Committer {
         DataThread::start(worker).map(Self)
     }
 
-    pub(super) fn write(&self, shared: &Shared, batch: Batch) {
-        // Counted before it is queued: the thread may commit it, and count it off, at once.
+    pub(super) fn write(&self, shared: &EngineShared, batch: WriteBatch) {
+        // Count the bytes before queueing: the data thread may commit and subtract them
+        // immediately.
         let added = batch.bytes();
         let bytes = shared.bytes.fetch_add(added, Ordering::Relaxed) + added;
         shared.pending.write().write(batch);
-        let enough = bytes > shared.commit_threshold && !shared.urgent.swap(true, Ordering::SeqCst);
+        let over_threshold =
+            bytes > shared.commit_threshold && !shared.urgent.swap(true, Ordering::SeqCst);
         let idle = shared.idle.load(Ordering::SeqCst) && shared.idle.swap(false, Ordering::SeqCst);
-        if enough || idle {
+        if over_threshold || idle {
             self.0.wake();
         }
     }
 
-    pub(super) fn request(&self, shared: &Shared, request: Request) {
+    pub(super) fn request(&self, shared: &EngineShared, request: CommitterRequest) {
         let after = shared.pending.read().last();
         let mut requests = shared.requests.lock();
-        if requests.ended {
-            return; // Dropping the request answers it.
+        if requests.stopped {
+            return; // Dropping the request fails its receiver.
         }
         requests.waiting.push((after, request));
         drop(requests);
@@ -175,88 +179,92 @@ impl Committer {
         self.0.wake();
     }
 
-    /// Waits for the thread, which has answered [`Request::Close`].
+    /// Joins the data thread after it has replied to [`CommitterRequest::Close`].
     pub(super) fn join(&self) {
         self.0.join();
     }
 }
 
 impl Committer {
-    /// Tells the thread that the last handle is gone.
-    pub(super) fn abandon(&self, shared: &Shared) {
+    /// Notifies the data thread that the last handle was dropped.
+    pub(super) fn abandon(&self, shared: &EngineShared) {
         shared.requests.lock().abandoned = true;
         self.0.wake();
     }
 }
 
-/// The data thread's own state.
-pub(super) struct Worker {
-    shared: Arc<Shared>,
-    gather: Duration,
-    /// Batches committed over the life of the directory.
+/// State owned by the data thread.
+pub(super) struct CommitWorker {
+    shared: Arc<EngineShared>,
+    commit_delay: Duration,
+    /// Number of batches committed over the life of the directory.
     commits: u64,
-    /// How many of them are known to be on disk.
+    /// Number of those batches known to be durable.
     durable: u64,
-    /// Where that is noted.
-    acknowledged: Acknowledged,
+    /// The file that records the durable count.
+    acknowledged: AckFile,
 }
 
-impl Worker {
+impl CommitWorker {
     pub(super) fn run(mut self) {
-        let outcome = self.serve();
-        self.end(outcome);
+        let result = self.serve();
+        self.finish(result);
     }
 
-    fn end(&self, outcome: Result<(), Error>) {
-        if let Err(error) = outcome {
-            super::note(&self.shared.failure, error);
+    fn finish(&self, result: Result<(), Error>) {
+        if let Err(error) = result {
+            super::record_failure(&self.shared.failure, error);
         }
         let mut requests = self.shared.requests.lock();
-        requests.ended = true;
+        requests.stopped = true;
         requests.waiting.clear();
         drop(requests);
-        self.shared.room.notify_waiters();
+        self.shared.capacity_freed.notify_waiters();
     }
 
     fn serve(&mut self) -> Result<(), Error> {
-        while self.wait() {
-            if self.round()? {
+        while self.wait_for_work() {
+            if self.commit_round()? {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Commits what there is and answers who waited for that. True when the thread is to end.
-    fn round(&mut self) -> Result<bool, Error> {
+    /// Commits pending writes and completes the requests that waited for them. Returns true if the
+    /// thread must exit.
+    fn commit_round(&mut self) -> Result<bool, Error> {
         let mut drained = self.shared.pending.write().drain(MAX_COMMIT_BYTES);
         self.commit(&mut drained)?;
-        self.answer(drained.upto)
+        self.complete_requests(drained.upto)
     }
 
-    /// Waits for the first write or request, then for more writes. False when nothing will ever come.
-    fn wait(&self) -> bool {
+    /// Waits for the first write or request, then for more writes to batch. Returns false if no
+    /// more work can arrive.
+    fn wait_for_work(&self) -> bool {
         let shared = &*self.shared;
         while !self.has_work() {
             if shared.requests.lock().abandoned {
                 return false;
             }
             shared.idle.store(true, Ordering::SeqCst);
-            // Checked again: a write that came before the flag did not wake us. (Being abandoned always does.)
+            // Check again: a write made before the flag was set did not wake this thread. Dropping
+            // the last handle always does.
             if !self.has_work() {
                 thread::park();
             }
             shared.idle.store(false, Ordering::SeqCst);
         }
-        let deadline = clock::now() + self.gather;
-        while shared.gathers() {
-            let left = deadline.saturating_duration_since(clock::now());
-            if left.is_zero() {
+        let deadline = clock::now() + self.commit_delay;
+        while shared.can_keep_batching() {
+            let remaining = deadline.saturating_duration_since(clock::now());
+            if remaining.is_zero() {
                 break;
             }
-            thread::park_timeout(left);
+            thread::park_timeout(remaining);
         }
-        // Whoever set it has queued its request or batch before, so this round takes care of it.
+        // The flag is set only after its request or batch is queued, so this round covers that
+        // work.
         shared.urgent.store(false, Ordering::SeqCst);
         true
     }
@@ -266,9 +274,9 @@ impl Worker {
         written || !self.shared.requests.lock().waiting.is_empty()
     }
 
-    fn commit(&mut self, drained: &mut Drained) -> Result<(), Error> {
-        let (held, upto) = (drained.bytes, drained.upto);
-        if held == 0 {
+    fn commit(&mut self, drained: &mut DrainedBatches) -> Result<(), Error> {
+        let (pending_bytes, upto) = (drained.bytes, drained.upto);
+        if pending_bytes == 0 {
             return Ok(());
         }
         let shared = &*self.shared;
@@ -279,16 +287,17 @@ impl Worker {
             value,
         };
         let mut batch = Vec::with_capacity(coalesced.len() + 1);
-        let seal = Bytes::copy_from_slice(&self.seal().encode());
-        batch.push(change(Bytes::from_static(SEAL_KEY), Some(seal)));
-        let (mut bytes, mut removed) = (0, 0);
-        let apart = crate::failpoint::applied_is_written_apart();
+        let marker = Bytes::copy_from_slice(&self.next_marker().encode());
+        batch.push(change(Bytes::from_static(MARKER_KEY), Some(marker)));
+        let (mut bytes, mut deleted_records) = (0, 0);
+        let split_commit = crate::failpoint::applied_index_is_written_early();
         let mut rest = Vec::new();
         for row in coalesced.rows() {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-            removed += u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
-            let is_of_range = keys::range_of_row(&row.key).is_some();
-            let batch = if apart && !is_of_range {
+            deleted_records +=
+                u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
+            let is_range_row = keys::decode_range_row_key(&row.key).is_some();
+            let batch = if split_commit && !is_range_row {
                 &mut rest
             } else {
                 &mut batch
@@ -296,90 +305,101 @@ impl Worker {
             batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
         shared.db.commit(batch)?;
-        if apart {
+        if split_commit {
             shared.db.commit(rest)?;
         }
         shared.db.persist(PersistMode::Buffer)?;
         failpoint::reached(Step::DataWritten);
         self.commits += 1;
-        shared.removed.fetch_add(removed, Ordering::Relaxed);
-        disk::written(disk::Kind::Wal, bytes as u64);
+        shared
+            .deleted_records
+            .fetch_add(deleted_records, Ordering::Relaxed);
+        disk::record_write(disk::DiskIoKind::Wal, bytes as u64);
 
-        // Once even if no row passes: it is also where the overlay learns how far the database is.
-        let mut passing = coalesced.passing().peekable();
+        // Run at least once even with no evictable rows: this also advances the overlay's committed
+        // sequence number.
+        let mut evictable = coalesced.evictable().peekable();
         loop {
-            let rows = passing.by_ref().take(RETIRE_ROWS);
+            let rows = evictable.by_ref().take(RETIRE_ROWS);
             shared.pending.write().retire(rows, upto);
-            if passing.peek().is_none() {
+            if evictable.peek().is_none() {
                 break;
             }
         }
-        while shared.pending.write().tidy() {}
-        shared.bytes.fetch_sub(held, Ordering::Relaxed);
-        shared.room.notify_waiters();
+        while shared.pending.write().evict_excess() {}
+        shared.bytes.fetch_sub(pending_bytes, Ordering::Relaxed);
+        shared.capacity_freed.notify_waiters();
         Ok(())
     }
 
-    /// Ties the next batch to its place in the journal.
-    fn seal(&self) -> Seal {
-        Seal {
-            commit: self.commits + 1,
-            durable: self.acknowledged.attest(self.durable),
-            floor: self.shared.db.seqno(),
+    /// Returns the sequence marker that ties the next batch to its position in the WAL.
+    fn next_marker(&self) -> SequenceMarker {
+        SequenceMarker {
+            batch_number: self.commits + 1,
+            masked_durable: self.acknowledged.mask(self.durable),
+            min_seqno: self.shared.db.seqno(),
         }
     }
 
-    /// Answers the requests that everything up to `upto` satisfies. True when the thread is to end.
-    fn answer(&mut self, upto: Sequence) -> Result<bool, Error> {
-        let due = {
+    /// Completes the requests that need only the batches up to `upto`. Returns true if the thread
+    /// must exit.
+    fn complete_requests(&mut self, upto: Sequence) -> Result<bool, Error> {
+        let ready = {
             let waiting = &mut self.shared.requests.lock().waiting;
-            let (due, later) = mem::take(waiting)
+            let (ready, later) = mem::take(waiting)
                 .into_iter()
                 .partition(|(after, _)| *after <= upto);
             *waiting = later;
             if !waiting.is_empty() {
                 self.shared.urgent.store(true, Ordering::SeqCst);
             }
-            due
+            ready
         };
-        self.perform(due)
+        self.perform(ready)
     }
 
-    /// One sync and one snapshot serve all who ask together. A receiver that is gone needs no answer.
-    fn perform(&mut self, due: Vec<(Sequence, Request)>) -> Result<bool, Error> {
-        let Shared { db, failure, .. } = &*self.shared;
-        let is_asked = due
-            .iter()
-            .any(|(_, request)| matches!(request, Request::Persist(_) | Request::Close(_)));
-        // A store that starts asks once for each of its ranges, and has written nothing.
-        if is_asked && self.durable < self.commits {
+    /// Executes requests, sharing one sync and one snapshot among them. Dropped receivers are
+    /// ignored.
+    fn perform(&mut self, ready: Vec<(Sequence, CommitterRequest)>) -> Result<bool, Error> {
+        let EngineShared { db, failure, .. } = &*self.shared;
+        let needs_sync = ready.iter().any(|(_, request)| {
+            matches!(
+                request,
+                CommitterRequest::Persist(_) | CommitterRequest::Close(_)
+            )
+        });
+        // Skip redundant syncs: a starting store requests one per range without having written
+        // anything.
+        if needs_sync && self.durable < self.commits {
             db.persist(PersistMode::SyncData)?;
             failpoint::reached(Step::DataSynced);
             self.durable = self.commits;
             self.acknowledged
                 .record(self.durable)
                 .map_err(|error| Error::File {
-                    what: "noting what is on disk".to_owned(),
+                    context: "failed to record the durable commit count".to_owned(),
                     error: error.into(),
                 })?;
         }
-        let mut view = None;
+        let mut snapshot = None;
         let mut closing = Vec::new();
-        for (_, request) in due {
+        for (_, request) in ready {
             match request {
-                Request::Persist(reply) => drop(reply.send(Ok(()))),
-                Request::View(reply) => {
-                    let view = view.get_or_insert_with(|| View::new(db.snapshot(DATA), failure.clone()));
-                    drop(reply.send(Ok(view.clone())));
+                CommitterRequest::Persist(reply) => drop(reply.send(Ok(()))),
+                CommitterRequest::Snapshot(reply) => {
+                    let snapshot = snapshot.get_or_insert_with(|| {
+                        EngineSnapshot::new(db.snapshot(DATA), failure.clone())
+                    });
+                    drop(reply.send(Ok(snapshot.clone())));
                 }
-                Request::Pause(reply, resume) => {
-                    // Views opened before and after a pause differ.
-                    view = None;
+                CommitterRequest::Pause(reply, resume) => {
+                    // The data may change during a pause, so later requests need a new snapshot.
+                    snapshot = None;
                     if reply.send(Ok(())).is_ok() {
                         let _ = resume.recv();
                     }
                 }
-                Request::Close(reply) => closing.push(reply),
+                CommitterRequest::Close(reply) => closing.push(reply),
             }
         }
         let close = !closing.is_empty();
@@ -391,11 +411,11 @@ impl Worker {
 }
 
 #[cfg(feature = "simulation")]
-impl Worker {
-    /// As [`run`](Self::run), in a task.
+impl CommitWorker {
+    /// Like [`run`](Self::run), but as a task in the simulation.
     pub(super) async fn run_simulated(mut self, woken: Arc<Notify>) {
-        let outcome = self.serve_simulated(&woken).await;
-        self.end(outcome);
+        let result = self.serve_simulated(&woken).await;
+        self.finish(result);
     }
 
     async fn serve_simulated(&mut self, woken: &Notify) -> Result<(), Error> {
@@ -408,15 +428,15 @@ impl Worker {
                 woken.notified().await;
             }
             let shared = self.shared.clone();
-            let gathering = async {
-                while shared.gathers() {
+            let batching = async {
+                while shared.can_keep_batching() {
                     woken.notified().await;
                 }
             };
-            // When it takes too long, that is enough.
-            let _ = clock::timeout(self.gather, gathering).await;
+            // A timeout just ends the batch.
+            let _ = clock::timeout(self.commit_delay, batching).await;
             shared.urgent.store(false, Ordering::SeqCst);
-            if self.round()? {
+            if self.commit_round()? {
                 return Ok(());
             }
         }

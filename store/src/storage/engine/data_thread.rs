@@ -1,32 +1,32 @@
-//! Where the data thread's work is done: on that thread, or in a task of a simulated machine.
+//! Runs the data thread as an OS thread, or as a task in the simulation.
 
 use std::io;
 use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
 
-use super::committer::Worker;
+use super::committer::CommitWorker;
 
-/// The data thread, to be woken and waited for.
+/// Handle for waking and joining the data thread.
 pub(super) enum DataThread {
-    /// A thread.
+    /// An OS thread.
     Thread {
         thread: thread::Thread,
         handle: Mutex<Option<JoinHandle<()>>>,
     },
-    /// A task.
+    /// A task in the simulation.
     #[cfg(feature = "simulation")]
     Task(std::sync::Arc<tokio::sync::Notify>),
 }
 
 impl DataThread {
-    /// Starts it.
+    /// Starts the data thread.
     ///
     /// # Errors
-    /// The operating system gave no thread.
-    pub(super) fn start(worker: Worker) -> io::Result<Self> {
+    /// Fails if the OS cannot spawn a thread.
+    pub(super) fn start(worker: CommitWorker) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
-        if holdfast_common::testing::simulation::is_on() {
+        if holdfast_common::testing::simulation::is_active() {
             let woken = std::sync::Arc::<tokio::sync::Notify>::default();
             tokio::spawn(worker.run_simulated(woken.clone()));
             return Ok(Self::Task(woken));
@@ -40,7 +40,7 @@ impl DataThread {
         })
     }
 
-    /// Has it look for something to do.
+    /// Wakes the data thread to check for work.
     pub(super) fn wake(&self) {
         match self {
             Self::Thread { thread, .. } => thread.unpark(),
@@ -49,12 +49,12 @@ impl DataThread {
         }
     }
 
-    /// Waits for its end, which it was told to come to.
+    /// Waits for the data thread to exit. It must already have been asked to.
     pub(super) fn join(&self) {
         match self {
             Self::Thread { handle, .. } => {
                 if let Some(handle) = handle.lock().take() {
-                    // A panic of the thread has been reported where it happened.
+                    // The thread has already reported any panic.
                     let _ = handle.join();
                 }
             }

@@ -1,4 +1,4 @@
-//! What can go wrong with the data database.
+//! Errors of the data engine.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use holdfast_common::storage::wal;
 
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 
-/// A failed operation. All but [`Error::Closed`] mean that the process has to exit: what was written may or may not be
-/// on disk, and only a fresh start, from the disk and the log, tells.
+/// A failed engine operation. Every variant except [`Error::Closed`] is fatal: writes may or may
+/// not be on disk, and only a restart that recovers from the disk and the Raft log resolves that.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// The database failed.
-    #[error("data database: {0}")]
+    #[error("data engine: {0}")]
     Database(Arc<fjall::Error>),
-    /// Stored bytes do not decode.
+    /// Stored bytes failed to decode.
     #[error(transparent)]
-    Damaged(#[from] Damage),
-    /// A file outside the database failed.
-    #[error("{what}: {error}")]
+    Corrupt(#[from] Corruption),
+    /// I/O on a file outside the database failed.
+    #[error("{context}: {error}")]
     File {
-        /// What was done with which file.
-        what: String,
-        /// The failure.
+        /// Description of the operation and the file.
+        context: String,
+        /// The I/O error.
         error: Arc<io::Error>,
     },
     /// The engine was closed.
@@ -32,11 +32,11 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Database(error) => wal::is_damage(error),
-            Self::Damaged(_) => true,
+            Self::Database(error) => wal::is_corruption(error),
+            Self::Corrupt(_) => true,
             Self::File { .. } | Self::Closed => false,
         }
     }
@@ -51,7 +51,7 @@ impl From<fjall::Error> for Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         let kind = match &error {
-            Error::Damaged(_) => io::ErrorKind::InvalidData,
+            Error::Corrupt(_) => io::ErrorKind::InvalidData,
             Error::File { error, .. } => error.kind(),
             Error::Closed => io::ErrorKind::NotConnected,
             Error::Database(_) => io::ErrorKind::Other,
@@ -61,39 +61,39 @@ impl From<Error> for io::Error {
 }
 
 impl OpenError {
-    /// Whether it says that what is on disk is not what was written.
-    pub fn is_damage(&self) -> bool {
+    /// Returns true if the error indicates on-disk corruption.
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Self::Journal(error) => matches!(error, wal::OpenError::Damaged { .. }),
-            Self::Damaged(_) => true,
-            Self::Refused { error, .. } => wal::is_damage(error),
+            Self::Wal(error) => matches!(error, wal::OpenError::Corrupt { .. }),
+            Self::Corrupt(_) => true,
+            Self::Database { error, .. } => wal::is_corruption(error),
             Self::Thread(_) => false,
         }
     }
 }
 
-/// Why the database does not open.
+/// A failure to open the database.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its journal: somebody else has it open, or synced writes are lost.
+    /// The WAL check failed: another process has the database open, or synced writes were lost.
     #[error(transparent)]
-    Journal(#[from] wal::OpenError),
-    /// A stored row of the engine's own does not decode.
+    Wal(#[from] wal::OpenError),
+    /// One of the engine's internal rows failed to decode.
     #[error(transparent)]
-    Damaged(#[from] Damage),
-    /// The database refuses.
+    Corrupt(#[from] Corruption),
+    /// The database itself failed to open.
     #[error(
-        "the database at {} does not open ({error}): move the store's directory aside and start with an empty one; the \
-         store rejoins as a new one",
+        "failed to open the database at {} ({error}): move the data directory aside and start with \
+         an empty one; the store then rejoins as a new store",
         path.display()
     )]
-    Refused {
-        /// Where it lies.
+    Database {
+        /// The database directory.
         path: PathBuf,
-        /// What the database says.
+        /// The database's error.
         error: fjall::Error,
     },
     /// The data thread could not be started.
-    #[error("starting the data thread: {0}")]
+    #[error("failed to start the data thread: {0}")]
     Thread(io::Error),
 }

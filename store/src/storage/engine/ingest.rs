@@ -1,8 +1,8 @@
-//! Replacing whole intervals: how a snapshot becomes a range's data.
+//! SST ingestion: atomically replaces whole key intervals, to install a Raft snapshot.
 //!
-//! The rows are written straight into new tables, with tombstones for existing rows that are not among them. The tables
-//! then enter the database's manifest in one synced step: before it nothing has changed, after it everything has. So a
-//! crash leaves either the old rows or the new ones, whole, and no record of intent is needed to tell which.
+//! The rows are written directly to new SSTs, with tombstones for the existing rows that they do
+//! not overwrite. The SSTs are then added to the manifest in one synced step. A crash therefore
+//! leaves either all old rows or all new ones, and no intent record is needed.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -14,103 +14,110 @@ use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::Step;
 use tokio::sync::oneshot;
 
-use super::committer::Request;
+use super::committer::CommitterRequest;
 use super::error::Error;
-use super::snapshot::View;
+use super::snapshot::EngineSnapshot;
 use super::{DATA, Engine};
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 use crate::storage::keys::Interval;
 
-/// Rows to put in place of whatever some intervals hold.
+/// Rows that replace the entire contents of some intervals.
 ///
-/// Nobody may write to the intervals from the call of [`Engine::replace`] until it returns; views opened meanwhile see
-/// them as they were or as they will be, whole.
-pub struct Replacement {
-    /// What is replaced: ascending and disjoint.
+/// The intervals must not be written from the call to [`Engine::ingest`] until it returns.
+/// Snapshots opened in the meantime see either all old rows or all new ones.
+pub struct IngestRequest {
+    /// The intervals to replace, ascending and disjoint.
     pub intervals: Vec<Interval>,
-    /// The new rows: ascending, each in one of the intervals. Any error among them leaves everything as it was.
+    /// The new rows, ascending and each within one of the intervals. An error from the iterator
+    /// leaves the database unchanged.
     pub rows: Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send>,
 }
 
-/// Writes the tables on a thread of its own, beside the data thread, which stands still only for the last step.
-pub(super) async fn run(engine: &Engine, replacement: Replacement) -> Result<(), Error> {
-    let view = engine.view().await?;
+/// Writes the SSTs on a blocking thread. The data thread is paused only for the final step.
+pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), Error> {
+    let snapshot = engine.snapshot().await?;
     let engine = engine.clone();
-    // The thread lets go of the engine before it answers: who closes that next frees the directory.
-    let written = blocking::run(move || write(&engine, view, replacement));
-    written.await.unwrap_or(Err(Error::Closed))
+    // The thread drops its engine handle before it returns, so that closing the engine next unlocks
+    // the directory.
+    let result = blocking::run(move || write(&engine, snapshot, request));
+    result.await.unwrap_or(Err(Error::Closed))
 }
 
-fn write(engine: &Engine, view: View, replacement: Replacement) -> Result<(), Error> {
+fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> Result<(), Error> {
     let shared = &engine.0.shared;
-    let intervals = replacement.intervals.clone();
+    let intervals = request.intervals.clone();
     let mut ingestion = shared.db.ingest(DATA)?;
-    for row in merge(&view, replacement)? {
+    for row in merge_rows(&snapshot, request)? {
         let (key, value) = row?;
         ingestion.write(&key, value)?;
     }
-    drop(view);
+    drop(snapshot);
     failpoint::reached(Step::SnapshotStaged);
 
     let _paused = pause(engine)?;
-    // Everything in the intervals has been committed and nothing is being written, so this leaves none of their rows.
-    shared.pending.write().forget(&intervals);
+    // All rows in the intervals are committed and none is being written, so this removes all of
+    // them from the overlay.
+    shared.pending.write().invalidate(&intervals);
     ingestion.finish()?;
     Ok(())
 }
 
-/// Holds the data thread still until the sender that is returned is dropped.
+/// Pauses the data thread until the returned sender is dropped.
 fn pause(engine: &Engine) -> Result<mpsc::Sender<()>, Error> {
     let (resume, resumed) = mpsc::channel();
     #[cfg(feature = "simulation")]
-    if holdfast_common::testing::simulation::is_on() {
-        return Ok(resume); // It has the one thread that there is, so nobody else is at work.
+    if holdfast_common::testing::simulation::is_active() {
+        return Ok(resume); // The simulation is single-threaded, so nothing else is running.
     }
     let (reply, paused) = oneshot::channel();
     engine
         .0
         .committer
-        .request(&engine.0.shared, Request::Pause(reply, resumed));
+        .request(&engine.0.shared, CommitterRequest::Pause(reply, resumed));
     paused
         .blocking_recv()
-        .unwrap_or_else(|_| Err(engine.0.shared.failed()))?;
+        .unwrap_or_else(|_| Err(engine.0.shared.stop_error()))?;
     Ok(resume)
 }
 
-/// The new rows, and removals of existing rows that are not among them, in ascending order.
-fn merge(view: &View, replacement: Replacement) -> Result<Merge, Error> {
-    let ordered = replacement
+/// Returns the new rows merged with tombstones for the existing rows that they do not overwrite, in
+/// key order.
+fn merge_rows(snapshot: &EngineSnapshot, request: IngestRequest) -> Result<IngestRows, Error> {
+    let ordered = request
         .intervals
         .windows(2)
         .all(|pair| pair[0].end <= pair[1].start);
     if !ordered {
-        return Err(Damage::new("replacement", "its intervals are not ascending and disjoint").into());
+        return Err(
+            Corruption::new("ingest request", "intervals are not ascending and disjoint").into(),
+        );
     }
-    let view = view.clone();
-    let intervals = replacement.intervals.clone();
+    let snapshot = snapshot.clone();
+    let intervals = request.intervals.clone();
     let existing = intervals
         .into_iter()
-        .flat_map(move |interval| view.rows(&interval));
-    let existing: Box<dyn Iterator<Item = _> + Send> = Box::new(existing.map(|row| row.map(|(key, _)| key)));
-    let rows = replacement.rows.peekable();
-    Ok(Merge {
-        intervals: replacement.intervals,
+        .flat_map(move |interval| snapshot.rows(&interval));
+    let existing: Box<dyn Iterator<Item = _> + Send> =
+        Box::new(existing.map(|row| row.map(|(key, _)| key)));
+    let rows = request.rows.peekable();
+    Ok(IngestRows {
+        intervals: request.intervals,
         existing: existing.peekable(),
         rows,
-        last: None,
+        last_key: None,
     })
 }
 
 type Fallible<T> = Box<dyn Iterator<Item = Result<T, Error>> + Send>;
 
-struct Merge {
+struct IngestRows {
     intervals: Vec<Interval>,
     existing: Peekable<Fallible<Bytes>>,
     rows: Peekable<Fallible<(Bytes, Bytes)>>,
-    last: Option<Bytes>,
+    last_key: Option<Bytes>,
 }
 
-impl Iterator for Merge {
+impl Iterator for IngestRows {
     type Item = Result<(Bytes, Option<Bytes>), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -129,20 +136,32 @@ impl Iterator for Merge {
         if order == Ordering::Equal {
             self.existing.next();
         }
-        self.rows.next().map(|row| row.and_then(|row| self.checked(row)))
+        self.rows
+            .next()
+            .map(|row| row.and_then(|row| self.validate(row)))
     }
 }
 
-impl Merge {
-    /// What comes from a file is checked before it reaches the database, which takes unordered rows badly.
-    fn checked(&mut self, (key, value): (Bytes, Bytes)) -> Result<(Bytes, Option<Bytes>), Error> {
-        if self.last.as_ref().is_some_and(|last| *last >= key) {
-            return Err(Damage::new("replacement", "its rows are not ascending").into());
+impl IngestRows {
+    /// Validates a row read from a file, since the database does not tolerate unordered input.
+    fn validate(&mut self, (key, value): (Bytes, Bytes)) -> Result<(Bytes, Option<Bytes>), Error> {
+        if self
+            .last_key
+            .as_ref()
+            .is_some_and(|last_key| *last_key >= key)
+        {
+            return Err(
+                Corruption::new("ingest request", "rows are not in ascending order").into(),
+            );
         }
-        if !self.intervals.iter().any(|interval| interval.contains(&key)) {
-            return Err(Damage::new("replacement", "a row lies outside its intervals").into());
+        if !self
+            .intervals
+            .iter()
+            .any(|interval| interval.contains(&key))
+        {
+            return Err(Corruption::new("ingest request", "a row is outside the intervals").into());
         }
-        self.last = Some(key.clone());
+        self.last_key = Some(key.clone());
         Ok((key, Some(value)))
     }
 }

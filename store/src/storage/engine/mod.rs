@@ -1,14 +1,17 @@
-//! The engine: all ranges' data in one ordered database. The only module that touches fjall's data.
+//! The data engine: the data of all ranges in one ordered LSM database (fjall). No other module
+//! accesses that database.
 //!
-//! Writes are visible at once and committed a moment later. [`Engine::write`] puts a batch into an overlay in memory and
-//! returns; the *data thread* ([`committer`]) gathers what has come within half a second, keeps the newest version of
-//! each row, and commits that as one batch, unsynced. Losing it in a crash costs nothing: each range's applied position
-//! lies in the same batch as the rows it describes, and the Raft log, which *is* synced, is replayed from there. The
-//! log may forget an entry only once the data behind it is durable: see [`Engine::persist`].
+//! Writes are visible immediately and committed shortly afterwards. [`Engine::write`] puts a batch
+//! into an in-memory overlay and returns. The *data thread* ([`committer`]) batches the writes of
+//! up to half a second, keeps the newest version of each row, and commits them as one batch without
+//! fsync. A crash may safely lose that batch: each range's applied index is in the same batch as
+//! the rows it describes, and the Raft log, which *is* synced, is replayed from there. A log entry
+//! may be truncated only once its data is durable; see [`Engine::persist`].
 //!
-//! Point reads see the newest write; those of rows written lately are answered from the overlay, which keeps them for a
-//! while, and those that only tables have are [fetched](read_pool) first while tables are slow to answer. Everything else
-//! reads through a [`View`], which the data thread opens once the earlier writes are committed.
+//! Point reads see the newest write. The overlay doubles as a row cache for recently written rows.
+//! While SST reads are slow, other rows are first prefetched by the [read pool](read_pool). All
+//! other reads use an [`EngineSnapshot`], which the data thread opens once earlier writes are
+//! committed.
 
 mod batch;
 mod committer;
@@ -26,15 +29,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-pub use batch::{Batch, Row};
+pub use batch::{Row, WriteBatch};
 use bytes::Bytes;
-use committer::{Committer, Request, Shared};
+use committer::{Committer, CommitterRequest, EngineShared};
 pub use error::{Error, OpenError};
 use holdfast_common::env::clock;
-use holdfast_common::storage::lsm::{KeyspaceId, Stats};
-use holdfast_common::storage::stats::Backlog;
-pub use ingest::Replacement;
-pub use snapshot::{Rows, View};
+use holdfast_common::storage::lsm::{KeyspaceId, KeyspaceStats};
+use holdfast_common::storage::stats::CompactionBacklog;
+pub use ingest::IngestRequest;
+pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 
 use crate::metrics::{self, Cache};
@@ -42,22 +45,24 @@ use crate::metrics::{self, Cache};
 /// The only keyspace of the database.
 const DATA: KeyspaceId = 0;
 
-/// How an engine is opened.
+/// Options for opening an engine.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Memory for blocks of tables, bytes.
+    /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// Bytes of writes that may be visible and not committed before [`Engine::admit`] makes writers wait.
+    /// Limit for visible but uncommitted writes, in bytes. Above it, [`Engine::admit`] applies
+    /// backpressure.
     pub overlay_bytes: usize,
-    /// Memory for rows written lately, which answer point reads without a search, bytes; those not yet committed count, and stay
-    /// whatever they take.
+    /// Size of the cache of recently written rows, in bytes. It serves point reads without an LSM
+    /// lookup. Uncommitted rows count toward the size but are never evicted.
     pub row_cache_bytes: usize,
-    /// Size at which a memtable is written out, bytes; at least 1 MiB.
+    /// Size at which a memtable is flushed, in bytes. At least 1 MiB.
     pub memtable_bytes: u64,
-    /// How long the data thread lets writes gather before it commits. Nobody waits for it: answers go out before, and
-    /// views and syncs cut it short. The longer, the less is written: the newest version of a row is enough, and what a
-    /// range remembers of an entry's outcomes is mostly forgotten again before it got here.
-    pub gather: Duration,
+    /// Maximum time that the data thread batches writes before it commits. It adds no latency:
+    /// responses are sent before the commit, and snapshots and syncs end the delay early. A longer
+    /// delay writes less, because only the newest version of a row is committed and most outcome
+    /// rows are deleted before they reach the database.
+    pub commit_delay: Duration,
 }
 
 impl Default for Options {
@@ -67,62 +72,68 @@ impl Default for Options {
             overlay_bytes: 64 << 20,
             row_cache_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
-            gather: Duration::from_millis(500),
+            commit_delay: Duration::from_millis(500),
         }
     }
 }
 
-/// All ranges' data. Cheap to clone.
+/// Handle to the data of all ranges. Cheap to clone.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<EngineShared>,
     overlay_bytes: usize,
     memtable_bytes: u64,
     committer: Committer,
 }
 
-/// Disk and memory that the engine takes.
+/// The engine's disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Bytes on disk, journal included.
+pub struct EngineUsage {
+    /// Total bytes on disk, including the WAL.
     pub disk_bytes: u64,
-    /// Bytes of the journal.
-    pub journal_bytes: u64,
-    /// Tables on disk.
-    pub tables: usize,
+    /// Size of the WAL, in bytes.
+    pub wal_bytes: u64,
+    /// Number of SSTs.
+    pub ssts: usize,
 }
 
-/// How far behind the engine's background work is.
+/// Backlog of the engine's commits, flushes and compactions, for flow control.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pressure {
+pub struct EnginePressure {
     /// Bytes of visible, uncommitted writes.
     pub overlay_bytes: usize,
-    /// Their bound.
+    /// Limit for `overlay_bytes`.
     pub overlay_limit: usize,
-    /// Runs of tables that wait to be merged; commits stop at 30. A snapshot that was installed is one run of many tables.
+    /// Number of L0 sorted runs awaiting compaction. Commits stall at 30. An ingested Raft snapshot
+    /// is one run of many SSTs.
     pub l0_runs: usize,
-    /// What is to be merged.
-    pub backlog: Backlog,
+    /// Estimate of the pending compaction work.
+    pub backlog: CompactionBacklog,
     /// Unflushed data in memtable sizes while a flush runs, otherwise 0. Commits stall at 4.
     pub sealed_memtables: usize,
 }
 
 impl Drop for Inner {
-    /// Nobody can write or ask any more: the data thread commits what is left and ends.
+    /// Tells the data thread to commit the remaining writes and exit, since no handle is left.
     fn drop(&mut self) {
         self.committer.abandon(&self.shared);
     }
 }
 
 impl Engine {
-    /// Opens or creates the database in `dir`. What a crash left unfinished at the end of its journal is dropped; the log
-    /// makes up for it. Reads the journal: blocks for as long as that takes.
+    /// Opens or creates the database in `dir`. An incomplete WAL tail left by a crash is dropped;
+    /// Raft log replay restores those writes. Blocks while it reads the WAL.
     pub fn open(dir: &Path, options: Options) -> Result<Engine, OpenError> {
         let opened = open::open(dir, &options)?;
-        let shared = Arc::new(Shared::new(opened.db, &options));
-        let committer = Committer::start(shared.clone(), &options, opened.commits, opened.acknowledged);
+        let shared = Arc::new(EngineShared::new(opened.db, &options));
+        let committer = Committer::start(
+            shared.clone(),
+            &options,
+            opened.commits,
+            opened.acknowledged,
+        );
         let committer = committer.map_err(OpenError::Thread)?;
         Ok(Engine(Arc::new(Inner {
             shared,
@@ -132,87 +143,95 @@ impl Engine {
         })))
     }
 
-    /// The newest value under `key`; the last one committed if it is a range's [note](crate::storage::keys::is_note), which is to be read
-    /// through a [`View`].
+    /// Returns the newest value of `key`. For [range
+    /// metadata](crate::storage::keys::is_range_metadata) it returns only the last committed value,
+    /// so read those rows through an [`EngineSnapshot`].
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let shared = &self.0.shared;
-        // The order matters: see `pending`.
+        // The overlay must be read before the database; see the `pending` module.
         if let Some(pending) = shared.pending.read().get(key) {
-            metrics::cache(Cache::Rows, 1, 0);
+            metrics::record_cache_requests(Cache::Rows, 1, 0);
             return Ok(pending);
         }
-        metrics::cache(Cache::Rows, 0, 1);
-        let begun = clock::now();
+        metrics::record_cache_requests(Cache::Rows, 0, 1);
+        let started = clock::now();
         let stored = shared
             .db
             .get(DATA, key)
-            .map_err(|error| self.distrust(error.into()))?;
-        if !shared.pace.is_slow() {
-            // Else those that fetch see how long it takes: what is read here lies in the cache then.
-            shared.pace.note(begun.elapsed());
+            .map_err(|error| self.report_failure(error.into()))?;
+        if !shared.read_latency.is_slow() {
+            // While reads are slow, only the read pool measures latency: reads here then hit the
+            // cache that it has filled.
+            shared.read_latency.record(started.elapsed());
         }
         Ok(stored)
     }
 
-    /// Notes an error that says that the database can't be relied upon any more: see [`Engine::failure`].
-    pub fn distrust(&self, error: Error) -> Error {
-        note(&self.0.shared.failure, error)
+    /// Records an error after which the database can no longer be trusted, and returns it. See
+    /// [`Engine::failure`].
+    pub fn report_failure(&self, error: Error) -> Error {
+        record_failure(&self.0.shared.failure, error)
     }
 
-    /// Makes a batch visible, all of it to views and each of its rows to [`Engine::get`], and has it committed.
+    /// Makes a batch visible and queues it for commit. Snapshots see the batch atomically;
+    /// [`Engine::get`] sees it row by row.
     ///
-    /// Never blocks; bound what is pending with [`Engine::admit`]. After a failure (see [`Engine::failure`]) writes stay
-    /// in memory.
-    pub fn write(&self, batch: Batch) {
+    /// Never blocks; use [`Engine::admit`] to bound the pending writes. After a failure (see
+    /// [`Engine::failure`]) writes stay in memory.
+    pub fn write(&self, batch: WriteBatch) {
         if !batch.is_empty() {
             self.0.committer.write(&self.0.shared, batch);
         }
     }
 
-    /// Waits until the writes that are visible and not committed are within their bound; returns at once when they are.
+    /// Backpressure: waits until the uncommitted writes are within [`Options::overlay_bytes`].
+    /// Returns immediately if they already are.
     pub async fn admit(&self) {
-        self.0.shared.room(self.0.overlay_bytes).await;
+        self.0.shared.wait_for_capacity(self.0.overlay_bytes).await;
     }
 
-    /// A view of everything written before the call.
-    pub async fn view(&self) -> Result<View, Error> {
-        self.request(Request::View).await
+    /// Returns a snapshot that includes every write made before the call.
+    pub async fn snapshot(&self) -> Result<EngineSnapshot, Error> {
+        self.request(CommitterRequest::Snapshot).await
     }
 
-    /// Syncs everything written before the call to disk. What is durable then may be dropped from the log.
+    /// Syncs every write made before the call to disk. The log entries of those writes may then be
+    /// truncated.
     pub async fn persist(&self) -> Result<(), Error> {
-        self.request(Request::Persist).await
+        self.request(CommitterRequest::Persist).await
     }
 
-    /// Replaces the rows of some intervals, atomically and durably; see [`Replacement`].
-    pub async fn replace(&self, replacement: Replacement) -> Result<(), Error> {
-        ingest::run(self, replacement).await
+    /// Replaces the rows of some intervals atomically and durably by ingesting SSTs. See
+    /// [`IngestRequest`].
+    pub async fn ingest(&self, request: IngestRequest) -> Result<(), Error> {
+        ingest::run(self, request).await
     }
 
-    /// Resolves to the first failure of the data thread or of a read, if there is one: the process must exit.
+    /// Subscribes to the first failure of the data thread or of a read. After a failure the process
+    /// must exit.
     pub fn failure(&self) -> watch::Receiver<Option<Error>> {
         self.0.shared.failure.subscribe()
     }
 
-    /// What the engine takes. Blocks while its journal is written or synced.
-    pub fn usage(&self) -> Usage {
-        let tables = self.stats().tables;
-        let journal_bytes = self.0.shared.db.journal_bytes().unwrap_or(0);
-        Usage {
-            disk_bytes: journal_bytes + tables.iter().map(|table| table.bytes).sum::<u64>(),
-            journal_bytes,
-            tables: tables.len(),
+    /// Returns the disk usage. Blocks while the WAL is being written or synced.
+    pub fn usage(&self) -> EngineUsage {
+        let ssts = self.stats().ssts;
+        let wal_bytes = self.0.shared.db.wal_bytes().unwrap_or(0);
+        EngineUsage {
+            disk_bytes: wal_bytes + ssts.iter().map(|sst| sst.bytes).sum::<u64>(),
+            wal_bytes,
+            ssts: ssts.len(),
         }
     }
 
     /// The state of the memtables and SSTs. Never waits for the disk.
-    pub(crate) fn stats(&self) -> Stats {
+    pub(crate) fn stats(&self) -> KeyspaceStats {
         self.0.shared.db.stats(DATA)
     }
 
-    /// Records removed since the engine was opened.
-    pub(crate) fn removed(&self) -> u64 {
-        self.0.shared.removed.load(Ordering::Relaxed)
+    /// Returns the number of records deleted since the engine was opened.
+    pub(crate) fn deleted_records(&self) -> u64 {
+        self.0.shared.deleted_records.load(Ordering::Relaxed)
     }
 
     /// Frees the disk space of all rows that were deleted or overwritten before the call, by
@@ -222,42 +241,51 @@ impl Engine {
         self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
     }
 
-    /// Counts what the tables and their cache did since the last call.
-    pub(crate) fn observe(&self) {
-        let work = self.0.shared.tables.lock().observe(&self.stats());
-        work.count();
-        metrics::cache(Cache::Blocks, work.blocks_cached, work.blocks_loaded);
+    /// Adds the SST and block cache activity since the last call to the metrics.
+    pub(crate) fn record_metrics(&self) {
+        let activity = self.0.shared.sst_stats.lock().observe(&self.stats());
+        activity.record_metrics();
+        metrics::record_cache_requests(
+            Cache::Blocks,
+            activity.blocks_cached,
+            activity.blocks_loaded,
+        );
     }
 
-    /// Size at which a memtable is written out, bytes.
+    /// Returns the size at which a memtable is flushed, in bytes.
     pub(crate) fn memtable_bytes(&self) -> u64 {
         self.0.memtable_bytes
     }
 
-    /// How far behind it is. Never waits for the disk.
-    pub fn pressure(&self) -> Pressure {
+    /// Returns the backlog of background work. Never waits for the disk.
+    pub fn pressure(&self) -> EnginePressure {
         let stats = self.stats();
-        Pressure {
+        EnginePressure {
             overlay_bytes: self.0.shared.pending_bytes(),
             overlay_limit: self.0.overlay_bytes,
             l0_runs: stats.l0_runs,
-            backlog: Backlog::of(&stats),
+            backlog: CompactionBacklog::of(&stats),
             sealed_memtables: stats.full_memtables,
         }
     }
 
-    /// Commits and syncs what is pending and ends the data thread. Other handles answer [`Error::Closed`] from then on;
-    /// the directory is free for another process once all of them are dropped.
+    /// Commits and syncs pending writes, then stops the data thread. Other handles return
+    /// [`Error::Closed`] afterwards. The directory is unlocked once all handles are dropped.
     pub async fn close(self) {
-        // A failure was reported through `failure`, and closing has nobody else to tell.
-        let _ = self.request(Request::Close).await;
+        // Any error has already been reported through `failure`.
+        let _ = self.request(CommitterRequest::Close).await;
         self.0.committer.join();
     }
 
-    async fn request<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, Error> {
-        let (reply, answer) = oneshot::channel();
+    async fn request<T>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> CommitterRequest,
+    ) -> Result<T, Error> {
+        let (reply, response) = oneshot::channel();
         self.0.committer.request(&self.0.shared, request(reply));
-        answer.await.unwrap_or_else(|_| Err(self.0.shared.failed()))
+        response
+            .await
+            .unwrap_or_else(|_| Err(self.0.shared.stop_error()))
     }
 }
 
@@ -267,8 +295,8 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-/// The first failure stands.
-fn note(failure: &watch::Sender<Option<Error>>, error: Error) -> Error {
+/// Records `error` unless an earlier failure is recorded, and returns it.
+fn record_failure(failure: &watch::Sender<Option<Error>>, error: Error) -> Error {
     failure.send_if_modified(|first| {
         let is_first = first.is_none();
         first.get_or_insert_with(|| error.clone());
@@ -277,7 +305,7 @@ fn note(failure: &watch::Sender<Option<Error>>, error: Error) -> Error {
     error
 }
 
-/// Where a request's outcome goes.
+/// Channel for the result of a request to the data thread.
 type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
 #[cfg(test)]

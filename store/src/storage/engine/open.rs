@@ -1,41 +1,43 @@
-//! Opening the database.
+//! Opens the data engine's database and verifies its WAL.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::storage::lsm::Database;
-use holdfast_common::storage::wal::{Acknowledged, SEAL_KEY, Seal};
+use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_common::storage::{lsm, wal};
 
 use super::error::OpenError;
 use super::{DATA, Options};
-use crate::storage::corruption::Damage;
+use crate::storage::corruption::Corruption;
 
 /// Name of the keyspace.
 const KEYSPACE: &str = "data";
 
 /// An open database.
-pub(super) struct Opened {
+pub(super) struct OpenedDatabase {
     pub(super) db: Arc<dyn Database>,
-    /// Batches committed over the life of the directory; all that are left are on disk.
+    /// Number of batches committed over the life of the directory. All that survived are durable.
     pub(super) commits: u64,
-    /// Where it is noted which of them were known to be.
-    pub(super) acknowledged: Acknowledged,
+    /// The file that records how many batches were known to be durable.
+    pub(super) acknowledged: AckFile,
 }
 
-/// Checks the journal, cuts off what a crash left unfinished, and opens or creates the database.
+/// Verifies the WAL, truncates an incomplete tail left by a crash, and opens or creates the
+/// database.
 ///
-/// Losing the unsynced end of the journal is nothing bad here. Losing what had been synced is: the check sees it by the
-/// seal that every batch carries, and that nothing is missing at the end tells the note of what was synced last.
-pub(super) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
+/// Losing the unsynced tail of the WAL is harmless. Losing synced batches is an error: the sequence
+/// marker in every batch reveals gaps, and the recorded durable count reveals missing batches at
+/// the end.
+pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, OpenError> {
     wal::check(dir, 1)?.require_intact()?;
-    let refused = |error| match error {
+    let map_error = |error| match error {
         // A full disk is no reason to advise discarding the directory.
         fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
             wal::OpenError::io(dir, error).into()
         }
-        error => OpenError::Refused {
+        error => OpenError::Database {
             path: dir.to_owned(),
             error,
         },
@@ -46,17 +48,17 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         memtable_bytes: options.memtable_bytes.max(1 << 20),
         compression: true,
     };
-    let db = lsm::open(dir, &options).map_err(refused)?;
-    let commits = match db.get(DATA, SEAL_KEY).map_err(refused)? {
+    let db = lsm::open(dir, &options).map_err(map_error)?;
+    let commits = match db.get(DATA, MARKER_KEY).map_err(map_error)? {
         None => 0,
         Some(row) => {
-            Seal::decode(&row)
-                .ok_or_else(|| Damage::new("seal", "it makes no sense"))?
-                .commit
+            SequenceMarker::decode(&row)
+                .ok_or_else(|| Corruption::new("batch sequence marker", "invalid encoding"))?
+                .batch_number
         }
     };
-    let acknowledged = Acknowledged::open(dir, commits)?;
-    Ok(Opened {
+    let acknowledged = AckFile::open(dir, commits)?;
+    Ok(OpenedDatabase {
         db,
         commits,
         acknowledged,

@@ -1,14 +1,15 @@
-//! The overlay: rows that are newer than the database's, and recent ones that are as new. Pure.
+//! The overlay: an in-memory write buffer and row cache in front of the database. Performs no I/O.
 //!
-//! A row enters when it is written and stays at least until it is committed. A committed record may stay on, as a cache of
-//! what was written lately: it answers point reads, and the read before every write, without a search of the database.
-//! Nothing else enters, so what is here is never older than what the database holds. What ranges note down for
-//! themselves, several rows an entry, does not enter at all: it is only read through views, which see what is committed.
+//! A row enters when it is written and stays at least until it is committed. A committed record may
+//! stay longer as a cache entry, which serves point reads, including the read before every write,
+//! without an LSM lookup. Only writes insert rows, so the overlay is never older than the database.
+//! Range metadata, several rows per log entry, bypasses the overlay: it is read only through engine
+//! snapshots, which see committed data.
 //!
-//! Rows are looked up by the hundred thousand a second while other work takes the processor's caches, so each visit to one
-//! costs a wait for memory. That a record is committed is therefore not noted with it, but follows from when it was
-//! written; and what goes first is not kept in a line, but looked for when there is too much: the least recently written of
-//! a few neighbours in the table.
+//! The overlay serves hundreds of thousands of lookups per second while other work evicts the CPU
+//! caches, so touching an entry costs a cache miss. Entries therefore have no committed flag; that
+//! follows from their sequence number. There is no LRU list either: eviction samples a few adjacent
+//! hash buckets and drops the least recently written entry.
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -20,42 +21,43 @@ use super::pending::Sequence;
 use crate::storage::keys;
 use crate::storage::keys::{Interval, RECORD};
 
-/// What a row costs beyond its key and value, about.
+/// Approximate memory overhead of an entry beyond its key and value.
 const OVERHEAD_BYTES: usize = 160;
 
-/// Neighbours in the table of which one goes.
-const CANDIDATES: usize = 8;
+/// Number of adjacent buckets sampled per eviction.
+const EVICTION_CANDIDATES: usize = 8;
 
-/// Most times that is done under one hold of the lock, so that readers never wait long.
-const MAX_LOOKS: usize = 64;
+/// Maximum eviction attempts per lock acquisition, so that readers never wait long.
+const MAX_EVICTION_ROUNDS: usize = 64;
 
-/// See the module.
+/// Hash table of uncommitted rows and recently written records.
 pub(crate) struct Overlay {
-    rows: HashTable<Version>,
-    /// Random, because clients choose the keys and must not be able to choose collisions.
+    rows: HashTable<OverlayEntry>,
+    /// Random hash seed, so that clients cannot choose colliding keys.
     seed: u64,
-    /// The database holds everything that was written up to here.
+    /// All batches up to this sequence number are committed.
     committed: Sequence,
-    /// What the rows take that may stay when they are committed.
+    /// Total size of the cacheable rows, committed or not.
     cached_bytes: usize,
     limit: CacheLimit,
-    /// Where in the table the next one to go is looked for.
+    /// Clock hand: the bucket at which the next eviction starts.
     hand: usize,
 }
 
-/// The most bytes of records that are kept although they are committed, those that are not yet included.
+/// Size limit of the row cache, in bytes. Uncommitted records count toward it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CacheLimit(usize);
 
-struct Version {
-    /// A copy of its own: a slice would keep the first entry that wrote it in memory. Most are short, and here.
+struct OverlayEntry {
+    /// An owned copy, inline for most keys. A slice would pin the first log entry that wrote the
+    /// key.
     key: RowKey,
-    written: Sequence,
+    sequence: Sequence,
     value: Option<Bytes>,
 }
 
 impl Overlay {
-    /// An overlay that lets committed rows go when its records take more than `cache_limit` bytes.
+    /// Creates an overlay that evicts committed rows when its records exceed `cache_limit` bytes.
     pub(crate) fn new(cache_limit: usize) -> Self {
         Self {
             rows: HashTable::new(),
@@ -67,112 +69,129 @@ impl Overlay {
         }
     }
 
-    /// The value of `key`, or its removal; none when only the database knows.
+    /// Returns `Some(value)`, `Some(None)` for a deleted key, or `None` if the database must be
+    /// consulted.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        let version = self
-            .rows
-            .find(xxh3_64_with_seed(key, self.seed), |version| version.is_of(key));
-        Some(version?.value.clone())
+        let entry = self.rows.find(xxh3_64_with_seed(key, self.seed), |entry| {
+            entry.has_key(key)
+        });
+        Some(entry?.value.clone())
     }
 
-    /// Enters a row of the batch numbered `written`, which is the newest.
-    pub(crate) fn insert(&mut self, row: &Row, written: Sequence) {
-        if row.key.first().is_some_and(|tag| keys::is_note(*tag)) {
+    /// Inserts a row of the newest batch, which has number `sequence`.
+    pub(crate) fn insert(&mut self, row: &Row, sequence: Sequence) {
+        if row
+            .key
+            .first()
+            .is_some_and(|tag| keys::is_range_metadata(*tag))
+        {
             return;
         }
         let (key, value) = (&row.key[..], row.value.clone());
         let (seed, limit) = (self.seed, self.limit);
         match self
             .rows
-            .find_mut(xxh3_64_with_seed(key, seed), |version| version.is_of(key))
+            .find_mut(xxh3_64_with_seed(key, seed), |entry| entry.has_key(key))
         {
-            Some(version) => {
-                self.cached_bytes -= version.cached_bytes(limit);
-                (version.written, version.value) = (written, value);
-                self.cached_bytes += version.cached_bytes(limit);
+            Some(entry) => {
+                self.cached_bytes -= entry.cached_bytes(limit);
+                (entry.sequence, entry.value) = (sequence, value);
+                self.cached_bytes += entry.cached_bytes(limit);
             }
             None => {
                 let key = row.key.clone();
-                let version = Version { key, written, value };
-                self.cached_bytes += version.cached_bytes(limit);
-                let hash_of = |version: &Version| xxh3_64_with_seed(&version.key, seed);
+                let entry = OverlayEntry {
+                    key,
+                    sequence,
+                    value,
+                };
+                self.cached_bytes += entry.cached_bytes(limit);
+                let hash_of = |entry: &OverlayEntry| xxh3_64_with_seed(&entry.key, seed);
                 self.rows
-                    .insert_unique(xxh3_64_with_seed(&version.key, seed), version, hash_of);
+                    .insert_unique(xxh3_64_with_seed(&entry.key, seed), entry, hash_of);
             }
         }
     }
 
-    /// Which rows may stay when they are committed.
+    /// Returns the limit that decides which rows are cacheable.
     pub(crate) fn limit(&self) -> CacheLimit {
         self.limit
     }
 
-    /// The database holds everything up to `upto`: rows among these that are of no use as a cache go, if nothing newer has
-    /// taken their place.
+    /// Marks all batches up to `upto` as committed. Removes those of `rows` that are not cacheable,
+    /// unless a newer write has replaced them.
     pub(crate) fn retire<'a>(&mut self, rows: impl Iterator<Item = &'a Row>, upto: Sequence) {
         self.committed = self.committed.max(upto);
         let limit = self.limit;
         for row in rows {
             let key = &row.key[..];
-            let found = self
+            let slot = self
                 .rows
-                .find_entry(xxh3_64_with_seed(key, self.seed), |version| version.is_of(key));
-            if let Ok(found) = found
-                && found.get().written <= upto
-                && found.get().cached_bytes(limit) == 0
+                .find_entry(xxh3_64_with_seed(key, self.seed), |entry| {
+                    entry.has_key(key)
+                });
+            if let Ok(slot) = slot
+                && slot.get().sequence <= upto
+                && slot.get().cached_bytes(limit) == 0
             {
-                found.remove();
+                slot.remove();
             }
         }
     }
 
-    /// Lets committed rows go while there is too much. True when it is to be called again, since no call takes long.
-    pub(crate) fn tidy(&mut self) -> bool {
+    /// Evicts committed rows while the cache is over its limit. Each call does bounded work and
+    /// returns true if it should be called again.
+    pub(crate) fn evict_excess(&mut self) -> bool {
         let mut evicted = false;
-        for _ in 0..MAX_LOOKS {
+        for _ in 0..MAX_EVICTION_ROUNDS {
             if self.cached_bytes <= self.limit.0 {
                 return false;
             }
-            evicted |= self.evict();
+            evicted |= self.evict_one();
         }
         evicted
     }
 
-    /// Lets go of the least recently written of the next few committed rows; false when there is none among them.
-    fn evict(&mut self) -> bool {
+    /// Evicts the least recently written committed row in the next few buckets. Returns false if
+    /// they have none.
+    fn evict_one(&mut self) -> bool {
         let buckets = self.rows.num_buckets();
         let start = if self.hand < buckets { self.hand } else { 0 };
-        self.hand = start + CANDIDATES;
+        self.hand = start + EVICTION_CANDIDATES;
         let candidates = (start..buckets.min(self.hand)).filter_map(|bucket| {
-            let version = self.rows.get_bucket(bucket)?;
-            let may_go = version.written <= self.committed && version.cached_bytes(self.limit) > 0;
-            may_go.then_some((version.written, bucket))
+            let entry = self.rows.get_bucket(bucket)?;
+            let evictable = entry.sequence <= self.committed && entry.cached_bytes(self.limit) > 0;
+            evictable.then_some((entry.sequence, bucket))
         });
         let Some((_, oldest)) = candidates.min() else {
             return false;
         };
-        let Ok(found) = self.rows.get_bucket_entry(oldest) else {
+        let Ok(slot) = self.rows.get_bucket_entry(oldest) else {
             return false;
         };
-        let (version, _) = found.remove();
-        self.cached_bytes -= version.cached_bytes(self.limit);
+        let (entry, _) = slot.remove();
+        self.cached_bytes -= entry.cached_bytes(self.limit);
         true
     }
 
-    /// Lets go of the committed rows of an interval, which is about to change in the database behind the overlay's back.
-    pub(crate) fn forget(&mut self, intervals: &[Interval]) {
+    /// Drops the committed rows in `intervals`, which an ingestion is about to change directly in
+    /// the database.
+    pub(crate) fn invalidate(&mut self, intervals: &[Interval]) {
         let (committed, limit) = (self.committed, self.limit);
-        let forgotten = self.rows.extract_if(|version| {
-            version.written <= committed && intervals.iter().any(|interval| interval.contains(&version.key))
+        let removed = self.rows.extract_if(|entry| {
+            entry.sequence <= committed
+                && intervals
+                    .iter()
+                    .any(|interval| interval.contains(&entry.key))
         });
-        self.cached_bytes -= forgotten
-            .map(|version| version.cached_bytes(limit))
+        self.cached_bytes -= removed
+            .map(|entry| entry.cached_bytes(limit))
             .sum::<usize>();
     }
 }
 
-impl Version {
-    fn is_of(&self, key: &[u8]) -> bool {
+impl OverlayEntry {
+    fn has_key(&self, key: &[u8]) -> bool {
         self.key[..] == *key
     }
 
@@ -182,13 +201,19 @@ impl Version {
 }
 
 impl CacheLimit {
-    /// What a row takes that may stay when it is committed, given the first byte of its key and the length of that; zero if
-    /// it may not. Rows of ranges and outcomes are not read; large values would push out many small ones.
-    pub(super) fn cached_bytes(self, first: Option<&u8>, key: usize, value: Option<&Bytes>) -> usize {
-        let Some(value) = value.filter(|_| first == Some(&RECORD)) else {
+    /// Returns a row's size in the cache, or zero if it is not cacheable. `tag` is the first byte
+    /// of its key. Range and outcome rows get no point reads, and large values would evict many
+    /// small ones.
+    pub(super) fn cached_bytes(
+        self,
+        tag: Option<&u8>,
+        key_len: usize,
+        value: Option<&Bytes>,
+    ) -> usize {
+        let Some(value) = value.filter(|_| tag == Some(&RECORD)) else {
             return 0;
         };
-        let bytes = key + value.len() + OVERHEAD_BYTES;
+        let bytes = key_len + value.len() + OVERHEAD_BYTES;
         if bytes <= self.0 / 64 { bytes } else { 0 }
     }
 }
@@ -202,7 +227,7 @@ mod tests {
         Row {
             key: Bytes::from(key)[..].into(),
             value: value.map(|value| value.to_owned().into()),
-            first: false,
+            is_new: false,
         }
     }
 
@@ -210,27 +235,27 @@ mod tests {
         overlay.get(&record(key, None).key)
     }
 
-    /// Room for `rows` rows with keys of `key` bytes and values of one.
-    fn room_for(rows: usize, key: usize) -> Overlay {
-        Overlay::new((rows * (OVERHEAD_BYTES + 1 + key + 1)).max(64 * 200))
+    /// Creates an overlay sized for `rows` rows with keys of `key_len` bytes and one-byte values.
+    fn overlay_for(rows: usize, key_len: usize) -> Overlay {
+        Overlay::new((rows * (OVERHEAD_BYTES + 1 + key_len + 1)).max(64 * 200))
     }
 
     fn commit(overlay: &mut Overlay, row: Row, sequence: Sequence) {
         overlay.insert(&row, sequence);
         overlay.retire([row].iter(), sequence);
-        while overlay.tidy() {}
+        while overlay.evict_excess() {}
     }
 
     #[test]
-    fn committed_records_stay_for_a_while_and_removals_do_not() {
-        let mut overlay = room_for(100, 1);
+    fn committed_records_are_cached_but_deletes_are_not() {
+        let mut overlay = overlay_for(100, 1);
         overlay.insert(&record("a", Some("1")), 1);
         overlay.insert(&record("b", None), 1);
         overlay.insert(
             &Row {
                 key: (*b"\x01range")[..].into(),
                 value: Some("1".into()),
-                first: false,
+                is_new: false,
             },
             2,
         );
@@ -238,52 +263,57 @@ mod tests {
         overlay.retire(rows.iter(), 1);
         assert_eq!(value(&overlay, "a"), Some(Some("1".into())));
         assert_eq!(value(&overlay, "b"), None);
-        assert_eq!(overlay.get(b"\x01range"), None, "only views read it");
+        assert_eq!(
+            overlay.get(b"\x01range"),
+            None,
+            "range metadata bypasses the overlay"
+        );
     }
 
     #[test]
-    fn what_was_written_lately_stays() {
+    fn eviction_keeps_recently_written_rows() {
         const ROWS: usize = 20_000;
-        let mut overlay = room_for(ROWS, 5);
-        let key = |at: usize| format!("{at:05}");
+        let mut overlay = overlay_for(ROWS, 5);
+        let key = |index: usize| format!("{index:05}");
         let mut sequence = 0;
         let mut write = |overlay: &mut Overlay, rows: std::ops::Range<usize>| {
-            for at in rows {
+            for index in rows {
                 sequence += 1;
-                commit(overlay, record(&key(at), Some("1")), sequence);
+                commit(overlay, record(&key(index), Some("1")), sequence);
                 assert!(overlay.cached_bytes <= overlay.limit.0);
             }
         };
-        let left = |overlay: &Overlay, rows: std::ops::Range<usize>| {
-            rows.filter(|at| value(overlay, &key(*at)).is_some()).count()
+        let cached = |overlay: &Overlay, rows: std::ops::Range<usize>| {
+            rows.filter(|index| value(overlay, &key(*index)).is_some())
+                .count()
         };
         write(&mut overlay, 0..ROWS);
-        assert_eq!(left(&overlay, 0..ROWS), ROWS);
+        assert_eq!(cached(&overlay, 0..ROWS), ROWS);
         write(&mut overlay, 0..ROWS / 2);
         write(&mut overlay, ROWS..ROWS + ROWS / 4);
-        assert_eq!(left(&overlay, 0..2 * ROWS), ROWS);
-        // Who goes is the oldest of a few: nearly always one of those that were not written again.
-        let lately = left(&overlay, 0..ROWS / 2) + left(&overlay, ROWS..2 * ROWS);
-        assert!(lately > ROWS * 3 / 4 * 95 / 100, "{lately}");
+        assert_eq!(cached(&overlay, 0..2 * ROWS), ROWS);
+        // Sampled eviction nearly always picks a row that was not rewritten.
+        let recent = cached(&overlay, 0..ROWS / 2) + cached(&overlay, ROWS..2 * ROWS);
+        assert!(recent > ROWS * 3 / 4 * 95 / 100, "{recent}");
     }
 
     #[test]
-    fn what_is_not_committed_stays_however_much_it_is() {
-        let mut overlay = room_for(100, 3);
+    fn uncommitted_rows_are_never_evicted() {
+        let mut overlay = overlay_for(100, 3);
         let rows: Vec<Row> = (0..500)
-            .map(|at| record(&format!("{at:03}"), Some("1")))
+            .map(|index| record(&format!("{index:03}"), Some("1")))
             .collect();
         rows.iter().for_each(|row| overlay.insert(row, 1));
         overlay.retire([].iter(), 0);
-        assert!(!overlay.tidy());
+        assert!(!overlay.evict_excess());
         assert_eq!(overlay.rows.len(), 500);
         overlay.retire([].iter(), 1);
-        while overlay.tidy() {}
+        while overlay.evict_excess() {}
         assert_eq!(overlay.rows.len(), 100);
     }
 
     #[test]
-    fn a_row_that_was_written_again_is_not_evicted_before_its_commit() {
+    fn rewritten_row_is_kept_until_its_commit() {
         let mut overlay = Overlay::new(0);
         overlay.insert(&record("a", Some("1")), 1);
         overlay.insert(&record("a", Some("2")), 2);
@@ -294,8 +324,8 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_is_forgotten_but_for_what_is_not_committed() {
-        let mut overlay = room_for(100, 1);
+    fn invalidate_keeps_uncommitted_rows() {
+        let mut overlay = overlay_for(100, 1);
         for (key, sequence) in [("a", 1), ("b", 1), ("c", 2)] {
             overlay.insert(&record(key, Some("1")), sequence);
         }
@@ -305,7 +335,7 @@ mod tests {
             start: Bytes::copy_from_slice(&record("b", None).key),
             end: Bytes::copy_from_slice(&record("z", None).key),
         };
-        overlay.forget(&[interval]);
+        overlay.invalidate(&[interval]);
         assert_eq!(value(&overlay, "a"), Some(Some("1".into())));
         assert_eq!(value(&overlay, "b"), None);
         assert_eq!(value(&overlay, "c"), Some(Some("1".into())));
@@ -313,18 +343,18 @@ mod tests {
     }
 
     #[test]
-    fn rows_written_over_and_over_take_the_room_of_one() {
-        let mut overlay = room_for(100, 1);
+    fn rewritten_row_is_counted_once() {
+        let mut overlay = overlay_for(100, 1);
         for sequence in 1..10_000 {
             let row = record(&format!("{:03}", sequence % 10), Some("1"));
             commit(&mut overlay, row, sequence);
         }
         assert_eq!(overlay.rows.len(), 10);
-        assert!((0..10).all(|at| value(&overlay, &format!("{at:03}")).is_some()));
+        assert!((0..10).all(|index| value(&overlay, &format!("{index:03}")).is_some()));
         let bytes: usize = overlay
             .rows
             .iter()
-            .map(|version| version.cached_bytes(overlay.limit))
+            .map(|entry| entry.cached_bytes(overlay.limit))
             .sum();
         assert_eq!(bytes, overlay.cached_bytes);
     }

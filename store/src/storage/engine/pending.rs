@@ -1,46 +1,48 @@
-//! Writes that are visible but not committed: in the overlay over the database, and in the queue behind it. Pure.
+//! Pending writes: visible but uncommitted batches, held in the overlay and in the commit queue.
+//! Performs no I/O.
 //!
-//! A write enters both at once. A reader looks into the overlay, then into the database. The data thread takes batches
-//! off the queue in order, commits them, and only then retires their rows from the overlay, each only if no newer write
-//! of that key has come meanwhile. So between the two lookups of a reader a value is never missing from both.
+//! A write enters both atomically. A reader checks the overlay, then the database. The data thread
+//! takes batches off the queue in order, commits them, and only then retires their rows from the
+//! overlay, skipping keys that have a newer write. So a value is never missing from both between a
+//! reader's two lookups.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::batch::{Batch, Row};
+use super::batch::{Row, WriteBatch};
 use super::overlay::{CacheLimit, Overlay};
 use crate::storage::keys;
 use crate::storage::keys::Interval;
 
-/// Counts batches; a batch is at most as new as a later one.
+/// Sequence number of a batch. Later batches have higher numbers.
 pub(crate) type Sequence = u64;
 
-/// Batches that follow each other in the queue are joined up to this size, bytes. So the memory of a small one is used again while a cache has
-/// it, and the data thread finds rows side by side.
-const JOINED_BYTES: usize = 32 << 10;
+/// Consecutive queued batches are concatenated up to this size. A small batch's allocation is then
+/// reused while it is still in the CPU cache, and the data thread reads contiguous rows.
+const MAX_MERGED_BATCH_BYTES: usize = 32 << 10;
 
-/// Visible writes that the database does not hold yet.
-pub(crate) struct Pending {
+/// Visible writes that are not yet committed to the database.
+pub(crate) struct PendingWrites {
     overlay: Overlay,
-    /// Each with the number of the first of the batches that were joined in it.
-    queue: VecDeque<(Sequence, Batch)>,
+    /// Concatenated batches, each with the sequence number of its first batch.
+    queue: VecDeque<(Sequence, WriteBatch)>,
     last: Sequence,
 }
 
 /// Batches taken off the queue, to be committed together.
 #[derive(Default)]
-pub(crate) struct Drained {
-    batches: Vec<Batch>,
-    /// The last batch among them, or the last that was taken before when there is none.
+pub(crate) struct DrainedBatches {
+    batches: Vec<WriteBatch>,
+    /// Sequence number of the last batch drained, by this drain or, if it is empty, an earlier one.
     pub(crate) upto: Sequence,
-    /// What they hold in memory.
+    /// Memory used by the batches.
     pub(crate) bytes: usize,
     limit: CacheLimit,
 }
 
-impl Pending {
-    /// Keeps at most `cache_limit` bytes of rows that are committed.
+impl PendingWrites {
+    /// Creates an empty queue whose overlay caches at most `cache_limit` bytes of committed rows.
     pub(crate) fn new(cache_limit: usize) -> Self {
         Self {
             overlay: Overlay::new(cache_limit),
@@ -49,39 +51,42 @@ impl Pending {
         }
     }
 
-    /// The newest value of `key`, or its removal; none when only the database knows.
+    /// Returns `Some(value)`, `Some(None)` for a deleted key, or `None` if the database must be
+    /// consulted.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.overlay.get(key)
     }
 
     /// Makes a batch visible and queues it.
-    pub(crate) fn write(&mut self, batch: Batch) {
+    pub(crate) fn write(&mut self, batch: WriteBatch) {
         self.last += 1;
         for row in batch.rows() {
             self.overlay.insert(row, self.last);
         }
         match self.queue.back_mut() {
-            Some((_, before)) if before.bytes() + batch.bytes() <= JOINED_BYTES => before.append(batch),
+            Some((_, tail)) if tail.bytes() + batch.bytes() <= MAX_MERGED_BATCH_BYTES => {
+                tail.append(batch)
+            }
             _ => self.queue.push_back((self.last, batch)),
         }
     }
 
-    /// The newest batch.
+    /// Returns the sequence number of the newest batch.
     pub(crate) fn last(&self) -> Sequence {
         self.last
     }
 
-    /// Whether nothing waits to be committed.
+    /// Returns true if the commit queue is empty.
     pub(crate) fn is_drained(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Takes the oldest batches, as many as fit `max_bytes` but at least one if any wait.
-    pub(crate) fn drain(&mut self, max_bytes: usize) -> Drained {
-        let mut drained = Drained {
+    /// Takes the oldest batches up to `max_bytes`, and at least one unless the queue is empty.
+    pub(crate) fn drain(&mut self, max_bytes: usize) -> DrainedBatches {
+        let mut drained = DrainedBatches {
             upto: self.last,
             limit: self.overlay.limit(),
-            ..Drained::default()
+            ..DrainedBatches::default()
         };
         while let Some((sequence, batch)) = self.queue.front() {
             if drained.bytes > 0 && drained.bytes + batch.bytes() > max_bytes {
@@ -96,95 +101,103 @@ impl Pending {
         drained
     }
 
-    /// The database holds everything up to `upto`, and these rows are of no use any more; see [`Overlay::retire`].
+    /// Marks all batches up to `upto` as committed and drops `rows`; see [`Overlay::retire`].
     pub(crate) fn retire<'a>(&mut self, rows: impl Iterator<Item = &'a Row>, upto: Sequence) {
         self.overlay.retire(rows, upto);
     }
 
-    /// See [`Overlay::tidy`].
-    pub(crate) fn tidy(&mut self) -> bool {
-        self.overlay.tidy()
+    /// See [`Overlay::evict_excess`].
+    pub(crate) fn evict_excess(&mut self) -> bool {
+        self.overlay.evict_excess()
     }
 
-    /// See [`Overlay::forget`].
-    pub(crate) fn forget(&mut self, intervals: &[Interval]) {
-        self.overlay.forget(intervals);
+    /// See [`Overlay::invalidate`].
+    pub(crate) fn invalidate(&mut self, intervals: &[Interval]) {
+        self.overlay.invalidate(intervals);
     }
 }
 
-impl Drained {
-    /// The rows to commit: the newest of each key, without rows that were born and removed in between.
-    pub(crate) fn coalesce(&mut self) -> Coalesced<'_> {
+impl DrainedBatches {
+    /// Returns the rows to commit: the newest version of each key, except rows that were both
+    /// created and deleted within these batches.
+    pub(crate) fn coalesce(&mut self) -> CoalescedRows<'_> {
         let limit = self.limit;
         let count = self.batches.iter().map(|batch| batch.rows().len()).sum();
-        let mut versions: Vec<Version<'_>> = Vec::with_capacity(count);
-        let in_order = self.batches.iter_mut().flat_map(Batch::rows_mut);
-        versions.extend(in_order.zip(0..).map(|(row, at)| Version {
-            is_known: !row.first,
+        let mut versions: Vec<RowVersion<'_>> = Vec::with_capacity(count);
+        let in_order = self.batches.iter_mut().flat_map(WriteBatch::rows_mut);
+        versions.extend(in_order.zip(0..).map(|(row, position)| RowVersion {
+            may_exist: !row.is_new,
             row,
-            at,
+            position,
         }));
-        // The newest of a key first. They must be in the order of their keys anyway: neighbours are found faster in the
-        // memtable one after the other.
-        versions.sort_unstable_by(|a, b| a.row.key.cmp(&b.row.key).then(b.at.cmp(&a.at)));
+        // Sort by key, newest version first. Key order is wanted anyway: it speeds up memtable
+        // inserts.
+        versions
+            .sort_unstable_by(|a, b| a.row.key.cmp(&b.row.key).then(b.position.cmp(&a.position)));
         versions.dedup_by(|older, newest| {
             let is_same = older.row.key == newest.row.key;
             if is_same {
-                // The database has what the oldest of them met. One that came later may have met nothing because of a removal among them,
-                // which the database has yet to see.
-                newest.is_known = older.is_known;
+                // Only the oldest version shows whether the database has the key. A later one may
+                // be marked new because of a delete in these batches, which the database has not
+                // seen yet.
+                newest.may_exist = older.may_exist;
             }
             is_same
         });
         let newest = versions.into_iter().map(|version| {
-            let Version { row, is_known, .. } = version;
+            let RowVersion { row, may_exist, .. } = version;
             let cached = limit.cached_bytes(row.key.first(), row.key.len(), row.value.as_ref());
-            Newest {
-                lives: row.value.is_some() || is_known,
-                passes: cached == 0 && !row.key.first().is_some_and(|tag| keys::is_note(*tag)),
+            NewestRow {
+                must_write: row.value.is_some() || may_exist,
+                is_evictable: cached == 0
+                    && !row
+                        .key
+                        .first()
+                        .is_some_and(|tag| keys::is_range_metadata(*tag)),
                 row,
             }
         });
-        Coalesced(newest.collect())
+        CoalescedRows(newest.collect())
     }
 }
 
 /// One version of a row.
-struct Version<'a> {
+struct RowVersion<'a> {
     row: &'a mut Row,
-    /// Its place among all that were drained.
-    at: usize,
+    /// Position among all drained rows.
+    position: usize,
     /// The database may have the key.
-    is_known: bool,
+    may_exist: bool,
 }
 
-/// What is left of drained batches: the newest row of every key.
-pub(crate) struct Coalesced<'a>(Vec<Newest<'a>>);
+/// The newest row of every key in the drained batches.
+pub(crate) struct CoalescedRows<'a>(Vec<NewestRow<'a>>);
 
-struct Newest<'a> {
+struct NewestRow<'a> {
     row: &'a mut Row,
-    /// The database must see it.
-    lives: bool,
-    /// It is of no use once it is committed.
-    passes: bool,
+    /// The row must be written to the database.
+    must_write: bool,
+    /// The row is in the overlay and is not cacheable after the commit.
+    is_evictable: bool,
 }
 
-impl Coalesced<'_> {
-    /// The rows that the database must see, in the order of their keys. The caller may take their values.
+impl CoalescedRows<'_> {
+    /// Returns the rows to write to the database, in key order. The caller may take their values.
     pub(crate) fn rows(&mut self) -> impl Iterator<Item = &mut Row> {
-        let living = self.0.iter_mut().filter(|newest| newest.lives);
-        living.map(|newest| &mut *newest.row)
+        let to_write = self.0.iter_mut().filter(|newest| newest.must_write);
+        to_write.map(|newest| &mut *newest.row)
     }
 
-    /// How many rows [`Self::rows`] gives.
+    /// Returns the number of rows that [`Self::rows`] yields.
     pub(crate) fn len(&self) -> usize {
-        self.0.iter().filter(|newest| newest.lives).count()
+        self.0.iter().filter(|newest| newest.must_write).count()
     }
 
-    /// The rows that are of no use once they are committed, those that cancelled out among them. Their values may have been taken.
-    pub(crate) fn passing(&self) -> impl Iterator<Item = &Row> {
-        let passing = self.0.iter().filter(|newest| newest.passes);
-        passing.map(|newest| &*newest.row)
+    /// Returns the rows to drop from the overlay after the commit, including those that cancelled
+    /// out. Their values may have been taken.
+    pub(crate) fn evictable(&self) -> impl Iterator<Item = &Row> {
+        let evictable = self.0.iter().filter(|newest| newest.is_evictable);
+        evictable.map(|newest| &*newest.row)
     }
 }
 
@@ -197,8 +210,8 @@ mod tests {
 
     use super::*;
 
-    fn batch(rows: &[(&'static str, Option<&'static str>)]) -> Batch {
-        let mut batch = Batch::default();
+    fn batch(rows: &[(&'static str, Option<&'static str>)]) -> WriteBatch {
+        let mut batch = WriteBatch::default();
         for (key, value) in rows {
             match value {
                 Some(value) => batch.put(
@@ -211,33 +224,37 @@ mod tests {
         batch
     }
 
-    fn committed(drained: &mut Drained) -> Vec<(&str, Option<&str>)> {
+    fn committed(drained: &mut DrainedBatches) -> Vec<(&str, Option<&str>)> {
         let text = |bytes| std::str::from_utf8(bytes).unwrap();
-        let living = drained.coalesce().0.into_iter().filter(|newest| newest.lives);
-        let rows = living.map(|newest| &*newest.row);
+        let to_write = drained
+            .coalesce()
+            .0
+            .into_iter()
+            .filter(|newest| newest.must_write);
+        let rows = to_write.map(|newest| &*newest.row);
         rows.map(|row| (text(&row.key), row.value.as_deref().map(text)))
             .collect()
     }
 
-    fn retire(pending: &mut Pending, drained: &mut Drained) {
+    fn retire(pending: &mut PendingWrites, drained: &mut DrainedBatches) {
         let upto = drained.upto;
-        pending.retire(drained.coalesce().passing(), upto);
+        pending.retire(drained.coalesce().evictable(), upto);
     }
 
     #[test]
-    fn a_value_stays_until_it_is_committed() {
-        let mut pending = Pending::new(0);
+    fn value_stays_visible_until_committed() {
+        let mut pending = PendingWrites::new(0);
         pending.write(batch(&[("a", Some("1")), ("b", None)]));
         let mut drained = pending.drain(usize::MAX);
         assert_eq!(
             pending.get(b"a"),
             Some(Some("1".into())),
-            "drained is not committed"
+            "drained but not yet committed"
         );
         assert_eq!(
             pending.get(b"b"),
             Some(None),
-            "a removal hides what the database holds"
+            "a delete hides the database's value"
         );
         retire(&mut pending, &mut drained);
         assert_eq!(pending.get(b"a"), None);
@@ -245,8 +262,8 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_outlives_the_commit_of_an_older_one() {
-        let mut pending = Pending::new(0);
+    fn newer_version_survives_the_commit_of_an_older_one() {
+        let mut pending = PendingWrites::new(0);
         pending.write(batch(&[("a", Some("1"))]));
         let mut drained = pending.drain(usize::MAX);
         pending.write(batch(&[("a", Some("2"))]));
@@ -259,7 +276,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_version_is_committed() {
-        let mut pending = Pending::new(0);
+        let mut pending = PendingWrites::new(0);
         pending.write(batch(&[("a", Some("1")), ("b", Some("1"))]));
         pending.write(batch(&[("a", Some("2")), ("c", None)]));
         pending.write(batch(&[("a", Some("3"))]));
@@ -271,11 +288,11 @@ mod tests {
     }
 
     #[test]
-    fn a_row_born_and_removed_in_one_commit_leaves_no_trace() {
-        let mut pending = Pending::new(0);
-        let mut born = batch(&[("kept", Some("1"))]);
-        born.put_first(*b"once", "1".into());
-        pending.write(born);
+    fn row_created_and_deleted_in_one_commit_is_skipped() {
+        let mut pending = PendingWrites::new(0);
+        let mut created = batch(&[("kept", Some("1"))]);
+        created.put_new(*b"once", "1".into());
+        pending.write(created);
         pending.write(batch(&[("once", None), ("kept", None)]));
         let mut drained = pending.drain(usize::MAX);
         assert_eq!(committed(&mut drained), [("kept", None)]);
@@ -284,45 +301,49 @@ mod tests {
     }
 
     #[test]
-    fn a_row_born_in_an_earlier_commit_gets_its_tombstone() {
-        let mut pending = Pending::new(0);
-        let mut born = Batch::default();
-        born.put_first(*b"once", "1".into());
-        pending.write(born);
+    fn row_created_in_an_earlier_commit_gets_a_tombstone() {
+        let mut pending = PendingWrites::new(0);
+        let mut created = WriteBatch::default();
+        created.put_new(*b"once", "1".into());
+        pending.write(created);
         pending.drain(usize::MAX);
         pending.write(batch(&[("once", None)]));
         assert_eq!(committed(&mut pending.drain(usize::MAX)), [("once", None)]);
     }
 
-    /// As a lock that is taken again and again.
+    /// Models a lock that is acquired and released repeatedly.
     #[test]
-    fn a_row_that_comes_back_leaves_a_trace_only_where_there_was_one() {
-        let came = |pending: &mut Pending| {
-            let mut born = Batch::default();
-            born.put_first(*b"again", "1".into());
-            pending.write(born);
+    fn recreated_row_needs_a_tombstone_only_if_committed() {
+        let create = |pending: &mut PendingWrites| {
+            let mut created = WriteBatch::default();
+            created.put_new(*b"again", "1".into());
+            pending.write(created);
         };
-        let went = |pending: &mut Pending| pending.write(batch(&[("again", None)]));
-        let mut pending = Pending::new(0);
+        let delete = |pending: &mut PendingWrites| pending.write(batch(&[("again", None)]));
+        let mut pending = PendingWrites::new(0);
         for _ in 0..3 {
-            came(&mut pending);
-            went(&mut pending);
+            create(&mut pending);
+            delete(&mut pending);
         }
         assert!(committed(&mut pending.drain(usize::MAX)).is_empty());
-        came(&mut pending);
-        assert_eq!(committed(&mut pending.drain(usize::MAX)), [("again", Some("1"))]);
-        // The database has it, and must not keep it because it was written anew before it went for good.
-        went(&mut pending);
-        came(&mut pending);
-        went(&mut pending);
+        create(&mut pending);
+        assert_eq!(
+            committed(&mut pending.drain(usize::MAX)),
+            [("again", Some("1"))]
+        );
+        // The database has the row. Recreating it before the final delete must not cancel the
+        // tombstone.
+        delete(&mut pending);
+        create(&mut pending);
+        delete(&mut pending);
         assert_eq!(committed(&mut pending.drain(usize::MAX)), [("again", None)]);
     }
 
     #[test]
-    fn a_drain_is_bounded_and_in_order_and_tells_exactly_how_far_it_goes() {
-        let mut pending = Pending::new(0);
+    fn drain_is_bounded_ordered_and_reports_its_sequence() {
+        let mut pending = PendingWrites::new(0);
         for number in 1..=1_000 {
-            let mut batch = Batch::default();
+            let mut batch = WriteBatch::default();
             batch.put(*b"a", number.to_string().into());
             pending.write(batch);
         }
@@ -330,7 +351,7 @@ mod tests {
         while !pending.is_drained() {
             assert_eq!(pending.get(b"a"), Some(Some("1000".into())));
             let mut drained = pending.drain(1);
-            assert!(drained.bytes <= JOINED_BYTES && drained.upto > upto);
+            assert!(drained.bytes <= MAX_MERGED_BATCH_BYTES && drained.upto > upto);
             upto = drained.upto;
             assert_eq!(committed(&mut drained), [("a", Some(&*upto.to_string()))]);
             retire(&mut pending, &mut drained);
@@ -338,7 +359,7 @@ mod tests {
         assert_eq!((upto, pending.get(b"a")), (1_000, None));
     }
 
-    /// Keys that differ late, early, or in length alone.
+    /// Generates keys that differ in the last byte, the first byte or only in length.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![Just(0), Just(1), Just(255)];
         (0..30_usize, byte.clone(), byte).prop_map(|(zeroes, first, last)| {
@@ -351,13 +372,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_newest_version_of_each_key_is_left_in_the_order_of_keys(
+        fn coalesce_yields_newest_versions_in_key_order(
             versions in vec((key(), any::<u8>()), 0..60),
         ) {
-            let mut pending = Pending::new(0);
+            let mut pending = PendingWrites::new(0);
             let mut expected = BTreeMap::new();
             for (key, value) in versions {
-                let mut batch = Batch::default();
+                let mut batch = WriteBatch::default();
                 batch.put(Bytes::from(key.clone()), vec![value].into());
                 pending.write(batch);
                 expected.insert(key, vec![value]);

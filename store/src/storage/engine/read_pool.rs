@@ -1,10 +1,10 @@
-//! Rows that have to come from the disk: fetched side by side, by threads that may wait, before they are read.
+//! Read pool: prefetches cold rows into the block cache concurrently on blocking threads.
 //!
-//! What a store does, it does on one thread, which searches tables by itself: as long as their blocks are in memory, the
-//! engine's or the system's, a search takes a few microseconds, and another thread would take longer to wake. Once they are
-//! not, each search holds all ranges up until the disk has answered, and the disk is asked one thing at a time. So while
-//! searches have been slow, rows are fetched first: then their blocks lie in the cache when the row is read. That is all a
-//! fetch does; what is read, and when, stays the reader's business.
+//! A store does its work on one thread, which normally reads SSTs directly. While their blocks are
+//! in the block cache or page cache, a lookup takes a few microseconds, less than waking another
+//! thread. Otherwise each lookup stalls all ranges until the disk responds, and the disk sees a
+//! queue depth of one. So while lookups are slow, rows are prefetched first, and the actual read
+//! hits the cache. A prefetch only warms the cache; it does not affect what is read or when.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,70 +19,75 @@ use tokio::sync::oneshot;
 use super::{DATA, Engine};
 use crate::metrics;
 
-/// Searches take this long on average when the disk is in play, nanoseconds: one of four that takes the 300 µs of a good disk.
+/// Mean lookup latency above which reads count as slow. It corresponds to about one lookup in four
+/// taking the 300 µs of a good disk.
 const SLOW_NS: u64 = 80_000;
-/// Searches take this long on average once it is not any more, nanoseconds.
+/// Mean lookup latency below which reads count as fast again.
 const FAST_NS: u64 = 25_000;
-/// What a single search counts for at most, nanoseconds: it may have been the processor that was elsewhere.
-const MOST_NS: u64 = 1_000_000;
-/// A search counts for one in so many.
-const MEMORY: u64 = 64;
-/// Threads that fetch: a disk that is read like this is rarely faster for more, and each costs memory.
+/// Cap on a single sample, since the thread may have been descheduled.
+const MAX_SAMPLE_NS: u64 = 1_000_000;
+/// Each sample has a weight of one over this in the moving average.
+const EWMA_WINDOW: u64 = 64;
+/// Maximum number of pool threads. More rarely speeds up this access pattern, and each costs
+/// memory.
 const MAX_THREADS: usize = 8;
 
-/// How fast tables answer.
+/// Exponentially weighted moving average of SST lookup latency.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct ReadLatency {
     mean_ns: AtomicU64,
     is_slow: AtomicBool,
 }
 
-impl Pace {
-    /// Whether searches have been slow lately.
+impl ReadLatency {
+    /// Returns true if recent lookups were slow.
     pub(super) fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// Takes note of a search. Of two at the same moment one may be lost.
-    pub(super) fn note(&self, took: Duration) {
-        let took = u64::try_from(took.as_nanos()).unwrap_or(MOST_NS).min(MOST_NS);
+    /// Records a lookup's latency. One of two concurrent samples may be lost.
+    pub(super) fn record(&self, elapsed: Duration) {
+        let elapsed = u64::try_from(elapsed.as_nanos())
+            .unwrap_or(MAX_SAMPLE_NS)
+            .min(MAX_SAMPLE_NS);
         let mean = self.mean_ns.load(Ordering::Relaxed);
-        let mean = mean - mean / MEMORY + took / MEMORY;
+        let mean = mean - mean / EWMA_WINDOW + elapsed / EWMA_WINDOW;
         self.mean_ns.store(mean, Ordering::Relaxed);
         let limit = if self.is_slow() { FAST_NS } else { SLOW_NS };
         self.is_slow.store(mean > limit, Ordering::Relaxed);
     }
 }
 
-/// Rows to fetch, and the threads that do it. As many wait as entries being applied and reads being answered name: both are bounded.
+/// The prefetch queue and its thread count. The queue holds only keys of entries being applied and
+/// reads being served, both of which are bounded.
 #[derive(Default)]
-pub(super) struct Fetches(Mutex<Queue>);
+pub(super) struct ReadPool(Mutex<PrefetchQueue>);
 
 #[derive(Default)]
-struct Queue {
-    waiting: VecDeque<Fetch>,
+struct PrefetchQueue {
+    waiting: VecDeque<PrefetchTask>,
     threads: usize,
 }
 
-/// A row to fetch, for somebody who waits until the last of these is gone that came together.
-struct Fetch {
+/// A row to prefetch. The caller wakes when the last task of its request is dropped.
+struct PrefetchTask {
     key: Bytes,
-    _last: Arc<oneshot::Sender<()>>,
+    _done: Arc<oneshot::Sender<()>>,
 }
 
-impl Fetches {
-    /// Queues fetches. How many more threads are wanted.
-    fn add(&self, fetches: impl Iterator<Item = Fetch>) -> usize {
+impl ReadPool {
+    /// Queues tasks and returns the number of additional threads to start.
+    fn add(&self, tasks: impl Iterator<Item = PrefetchTask>) -> usize {
         let mut queue = self.0.lock();
-        queue.waiting.extend(fetches);
+        queue.waiting.extend(tasks);
         let wanted = queue.waiting.len().min(MAX_THREADS);
-        let more = wanted.saturating_sub(queue.threads);
-        queue.threads += more;
-        more
+        let extra = wanted.saturating_sub(queue.threads);
+        queue.threads += extra;
+        extra
     }
 
-    /// The next, for a thread that is done with its last one; without any, the thread counts as gone.
-    fn next(&self) -> Option<Fetch> {
+    /// Returns a pool thread's next task. On `None` the thread is no longer counted and must exit.
+    fn next(&self) -> Option<PrefetchTask> {
         let mut queue = self.0.lock();
         let next = queue.waiting.pop_front();
         queue.threads -= usize::from(next.is_none());
@@ -91,58 +96,62 @@ impl Fetches {
 }
 
 impl Engine {
-    /// Whether a row that was not written lately has to be waited for: then [`fetch`](Self::fetch) it before it is read on
-    /// a thread that others need.
+    /// Returns true if lookups are waiting for the disk. If so, [`prefetch`](Self::prefetch) rows
+    /// before reading them on a shared thread.
     pub(crate) fn is_slow(&self) -> bool {
-        self.0.shared.pace.is_slow()
+        self.0.shared.read_latency.is_slow()
     }
 
-    /// Whether [`get`](Self::get) has to search the tables.
-    pub(crate) fn must_search(&self, key: &[u8]) -> bool {
+    /// Returns true if [`get`](Self::get) would miss the overlay and need an LSM lookup.
+    pub(crate) fn needs_lookup(&self, key: &[u8]) -> bool {
         self.0.shared.pending.read().get(key).is_none()
     }
 
-    /// Brings the rows under these keys into memory, as many side by side as the disk takes. What fails here fails again
-    /// when the row is read, and is told then.
-    pub(crate) async fn fetch(&self, keys: Vec<Bytes>) {
-        let keys: Vec<Bytes> = keys.into_iter().filter(|key| self.must_search(key)).collect();
+    /// Loads the rows for these keys into the block cache concurrently. Errors are ignored here;
+    /// they recur, and are reported, when the row is read.
+    pub(crate) async fn prefetch(&self, keys: Vec<Bytes>) {
+        let keys: Vec<Bytes> = keys
+            .into_iter()
+            .filter(|key| self.needs_lookup(key))
+            .collect();
         if keys.is_empty() {
             return;
         }
-        metrics::fetched(keys.len());
-        let (last, all) = oneshot::channel();
-        let last = Arc::new(last);
-        let fetches = keys.into_iter().map(|key| Fetch {
+        metrics::record_read_pool_rows(keys.len());
+        let (done, all_done) = oneshot::channel();
+        let done = Arc::new(done);
+        let tasks = keys.into_iter().map(|key| PrefetchTask {
             key,
-            _last: last.clone(),
+            _done: done.clone(),
         });
-        for _ in 0..self.0.shared.fetches.add(fetches) {
+        for _ in 0..self.0.shared.read_pool.add(tasks) {
             let shared = self.0.shared.clone();
-            blocking::start(move || {
-                while let Some(fetch) = shared.fetches.next() {
-                    let begun = clock::now();
-                    let _ = shared.db.get(DATA, &fetch.key);
-                    shared.pace.note(begun.elapsed());
+            blocking::spawn(move || {
+                while let Some(task) = shared.read_pool.next() {
+                    let started = clock::now();
+                    let _ = shared.db.get(DATA, &task.key);
+                    shared.read_latency.record(started.elapsed());
                 }
             });
         }
-        drop(last);
-        // An error is what is waited for: nobody is left to send anything.
-        let _ = all.await;
+        drop(done);
+        // Completion shows as a receive error, once all senders are dropped.
+        let _ = all_done.await;
     }
 }
 
 #[cfg(test)]
 impl Engine {
-    /// How long a search takes on average, nanoseconds. While searches are slow only fetches change it.
-    pub(crate) fn mean_search_ns(&self) -> u64 {
-        self.0.shared.pace.mean_ns.load(Ordering::Relaxed)
+    /// Returns the mean lookup latency in nanoseconds. While reads are slow, only prefetches update
+    /// it.
+    pub(crate) fn mean_lookup_ns(&self) -> u64 {
+        self.0.shared.read_latency.mean_ns.load(Ordering::Relaxed)
     }
 
-    /// As if its disk had been slow for a while.
-    pub(crate) fn seem_slow(&self) {
-        for _ in 0..10 * MEMORY {
-            self.0.shared.pace.note(Duration::from_millis(1));
+    /// Records samples as if the disk had been slow for a while.
+    pub(crate) fn simulate_slow_reads(&self) {
+        for _ in 0..10 * EWMA_WINDOW {
+            self.0.shared.read_latency.record(Duration::from_millis(1));
         }
     }
 }
@@ -151,66 +160,75 @@ impl Engine {
 mod tests {
     use super::*;
 
-    fn after(pace: &Pace, searches: usize, micros: u64) -> bool {
-        for _ in 0..searches {
-            pace.note(Duration::from_micros(micros));
+    fn is_slow_after(latency: &ReadLatency, lookups: usize, micros: u64) -> bool {
+        for _ in 0..lookups {
+            latency.record(Duration::from_micros(micros));
         }
-        pace.is_slow()
+        latency.is_slow()
     }
 
     #[test]
-    fn slow_is_what_takes_long_often_and_only_then() {
-        let pace = Pace::default();
-        assert!(!after(&pace, 10_000, 10), "from memory");
-        assert!(!after(&pace, 1, 50_000), "one that the processor left");
-        assert!(after(&pace, 100, 300), "from the disk");
+    fn only_sustained_latency_counts_as_slow() {
+        let latency = ReadLatency::default();
+        assert!(!is_slow_after(&latency, 10_000, 10), "cache hits");
+        assert!(
+            !is_slow_after(&latency, 1, 50_000),
+            "a single descheduled lookup"
+        );
+        assert!(is_slow_after(&latency, 100, 300), "disk reads");
     }
 
     #[test]
-    fn one_of_a_few_from_the_disk_is_slow() {
-        let pace = Pace::default();
+    fn one_disk_read_in_three_counts_as_slow() {
+        let latency = ReadLatency::default();
         for _ in 0..200 {
-            after(&pace, 2, 10);
-            after(&pace, 1, 300);
+            is_slow_after(&latency, 2, 10);
+            is_slow_after(&latency, 1, 300);
         }
-        assert!(pace.is_slow());
+        assert!(latency.is_slow());
     }
 
     #[test]
-    fn slow_ends_when_nearly_all_come_from_memory() {
-        let pace = Pace::default();
-        assert!(after(&pace, 200, 300));
-        assert!(after(&pace, 1_000, 40), "between the two bounds nothing changes");
-        assert!(!after(&pace, 1_000, 10));
-        assert!(!after(&pace, 1_000, 40), "between the two bounds nothing changes");
+    fn slow_state_has_hysteresis() {
+        let latency = ReadLatency::default();
+        assert!(is_slow_after(&latency, 200, 300));
+        assert!(
+            is_slow_after(&latency, 1_000, 40),
+            "no change between the thresholds"
+        );
+        assert!(!is_slow_after(&latency, 1_000, 10));
+        assert!(
+            !is_slow_after(&latency, 1_000, 40),
+            "no change between the thresholds"
+        );
     }
 
-    fn fetches(count: usize) -> impl Iterator<Item = Fetch> {
-        let last = Arc::new(oneshot::channel().0);
-        (0..count).map(move |key| Fetch {
+    fn tasks(count: usize) -> impl Iterator<Item = PrefetchTask> {
+        let done = Arc::new(oneshot::channel().0);
+        (0..count).map(move |key| PrefetchTask {
             key: Bytes::from(key.to_string()),
-            _last: last.clone(),
+            _done: done.clone(),
         })
     }
 
     #[test]
-    fn there_are_as_many_threads_as_fetches_up_to_a_bound() {
-        let queue = Fetches::default();
-        assert_eq!(queue.add(fetches(2)), 2);
-        assert_eq!(queue.add(fetches(1)), 1, "nothing was taken yet");
-        assert_eq!(queue.add(fetches(100)), MAX_THREADS - 3);
-        assert_eq!(queue.add(fetches(1)), 0);
+    fn pool_starts_one_thread_per_task_up_to_the_limit() {
+        let queue = ReadPool::default();
+        assert_eq!(queue.add(tasks(2)), 2);
+        assert_eq!(queue.add(tasks(1)), 1, "no task was taken yet");
+        assert_eq!(queue.add(tasks(100)), MAX_THREADS - 3);
+        assert_eq!(queue.add(tasks(1)), 0);
     }
 
     #[test]
-    fn a_thread_that_finds_nothing_is_replaced_when_something_comes() {
-        let queue = Fetches::default();
-        assert_eq!(queue.add(fetches(2)), 2);
+    fn exited_thread_is_replaced_on_demand() {
+        let queue = ReadPool::default();
+        assert_eq!(queue.add(tasks(2)), 2);
         assert_eq!(queue.next().unwrap().key, "0");
         assert_eq!(queue.next().unwrap().key, "1");
         assert!(queue.next().is_none());
-        assert_eq!(queue.add(fetches(1)), 0, "the other thread is still there");
+        assert_eq!(queue.add(tasks(1)), 0, "the other thread is still running");
         assert!(queue.next().is_some() && queue.next().is_none());
-        assert_eq!(queue.add(fetches(1)), 1);
+        assert_eq!(queue.add(tasks(1)), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Views: the database at one moment.
+//! Engine snapshots: point-in-time read views of the database.
 
 use std::fmt;
 use std::ops::Bound;
@@ -12,76 +12,79 @@ use tokio::sync::watch;
 use super::error::Error;
 use crate::storage::keys::Interval;
 
-/// The database at one moment: whole batches, and every batch that was written before the view was asked for.
+/// A point-in-time view of the database. It contains only whole batches, including every batch
+/// written before it was requested.
 ///
-/// A view keeps what there was at its moment: memtables, up to [`Options::memtable_bytes`](super::Options::memtable_bytes) each, in memory, and
-/// tables on disk, also when they are merged. So hold it for seconds at most, and never across the network; cuts, which are read for longer,
-/// are few, and end when the disk has little left.
+/// A snapshot pins memtables, up to [`Options::memtable_bytes`](super::Options::memtable_bytes)
+/// each, and SSTs, even after they are compacted. Hold it for seconds at most, and never across
+/// network calls. Export snapshots live longer, so they are limited in number and released when
+/// disk space is low.
 #[derive(Clone)]
-pub struct View {
-    snapshot: Arc<dyn Snapshot>,
+pub struct EngineSnapshot {
+    inner: Arc<dyn Snapshot>,
     failure: watch::Sender<Option<Error>>,
 }
 
-impl View {
-    pub(super) fn new(snapshot: Arc<dyn Snapshot>, failure: watch::Sender<Option<Error>>) -> Self {
-        Self { snapshot, failure }
+impl EngineSnapshot {
+    pub(super) fn new(inner: Arc<dyn Snapshot>, failure: watch::Sender<Option<Error>>) -> Self {
+        Self { inner, failure }
     }
 
-    /// The value under `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let stored = self.snapshot.get(key);
-        stored.map_err(|error| super::note(&self.failure, error.into()))
+        let stored = self.inner.get(key);
+        stored.map_err(|error| super::record_failure(&self.failure, error.into()))
     }
 
-    /// The rows of an interval, in order from either end.
-    pub fn rows(&self, interval: &Interval) -> Rows {
+    /// Returns a double-ended iterator over the rows of an interval.
+    pub fn rows(&self, interval: &Interval) -> RowIter {
         self.range(&interval.start, &interval.end)
     }
 
-    /// The rows of `[start, end)`, in order from either end.
-    pub fn range(&self, start: &[u8], end: &[u8]) -> Rows {
-        // An iterator over an inverted interval panics deep inside the database.
+    /// Returns a double-ended iterator over the rows of `[start, end)`.
+    pub fn range(&self, start: &[u8], end: &[u8]) -> RowIter {
+        // The database panics on an inverted interval.
         let end = if end < start { start } else { end };
-        Rows {
+        RowIter {
             rows: self
-                .snapshot
+                .inner
                 .range((Bound::Included(start), Bound::Excluded(end))),
             failure: self.failure.clone(),
         }
     }
 }
 
-impl fmt::Debug for View {
+impl fmt::Debug for EngineSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("View")
+        f.write_str("EngineSnapshot")
     }
 }
 
-/// Rows of a view. It keeps what it iterates alive by itself.
-pub struct Rows {
+/// Iterator over a snapshot's rows. It keeps the underlying data alive and may outlive the
+/// snapshot.
+pub struct RowIter {
     rows: lsm::Iter,
     failure: watch::Sender<Option<Error>>,
 }
 
-impl Rows {
-    fn read(&self, row: fjall::Result<(Bytes, Bytes)>) -> Result<(Bytes, Bytes), Error> {
-        row.map_err(|error| super::note(&self.failure, error.into()))
+impl RowIter {
+    fn check_row(&self, row: fjall::Result<(Bytes, Bytes)>) -> Result<(Bytes, Bytes), Error> {
+        row.map_err(|error| super::record_failure(&self.failure, error.into()))
     }
 }
 
-impl Iterator for Rows {
+impl Iterator for RowIter {
     type Item = Result<(Bytes, Bytes), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let row = self.rows.next()?;
-        Some(self.read(row))
+        Some(self.check_row(row))
     }
 }
 
-impl DoubleEndedIterator for Rows {
+impl DoubleEndedIterator for RowIter {
     fn next_back(&mut self) -> Option<Self::Item> {
         let row = self.rows.next_back()?;
-        Some(self.read(row))
+        Some(self.check_row(row))
     }
 }

@@ -1,209 +1,226 @@
-//! What was merged away, and snapshots that come in its place.
+//! Tests of snapshots that displace replicas of merged ranges.
 
 use std::sync::atomic::Ordering;
 
 use holdfast_common::proto::placement::Step;
-use holdfast_common::raft::network::Groups;
+use holdfast_common::raft::network::RaftGroups;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 
 use super::super::split::RIGHT;
 use super::super::{Cluster, FIRST, eventually, replica};
-use super::halves;
+use super::two_ranges;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::snapshot;
 use crate::server::node::Store;
 use crate::storage::keys;
 
 #[tokio::test]
-async fn a_store_that_was_away_for_too_long_makes_way_for_a_snapshot() {
-    let mut cluster = halves().await;
-    cluster.give_up().await;
+async fn snapshot_displaces_source_on_lagging_store() {
+    let mut cluster = two_ranges().await;
+    cluster.freeze_and_yield().await;
     let leader = cluster.await_leader(RIGHT).await;
     let left = cluster.await_leader(FIRST).await;
-    let away = (1..=3).find(|store| ![leader, left].contains(store)).unwrap();
-    cluster.stop(away).await;
-    cluster.keep_from_driving(false);
+    let offline = (1..=3)
+        .find(|store| ![leader, left].contains(store))
+        .unwrap();
+    cluster.stop(offline).await;
+    cluster.pause_merges(false);
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     for (_, store) in cluster.running() {
-        purge(store).await;
+        purge_log(store).await;
     }
-    cluster.start(away).await;
+    cluster.start(offline).await;
     cluster.await_one_range().await;
     assert_eq!(cluster.read("z").await.as_deref(), Some("again"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn those_that_were_taken_over_one_after_another_make_way_for_a_snapshot_over_all() {
-    let mut cluster = halves().await;
-    cluster.part(RIGHT, 2, "p", RangeId(3)).await;
-    cluster.part(RangeId(3), 3, "t", RangeId(4)).await;
+async fn snapshot_displaces_a_chain_of_merged_ranges() {
+    let mut cluster = two_ranges().await;
+    cluster.split_range(RIGHT, 2, "p", RangeId(3)).await;
+    cluster.split_range(RangeId(3), 3, "t", RangeId(4)).await;
     for (range, bounds) in [(RIGHT, 3), (RangeId(3), 4), (RangeId(4), 4)] {
-        cluster.give_up_of(range, bounds).await;
+        cluster.freeze_and_yield_range(range, bounds).await;
     }
     let left = cluster.await_leader(FIRST).await;
-    let away = (1..=3).find(|store| *store != left).unwrap();
-    cluster.stop(away).await;
-    cluster.keep_from_driving(false);
+    let offline = (1..=3).find(|store| *store != left).unwrap();
+    cluster.stop(offline).await;
+    cluster.pause_merges(false);
     cluster.await_one_range().await;
     for (_, store) in cluster.running() {
-        purge(store).await;
+        purge_log(store).await;
     }
-    // None of the three can go before the one to its left, into which it may have gone here.
-    cluster.start(away).await;
+    // None of the three can be removed before its left neighbour, which may still have to subsume
+    // it locally.
+    cluster.start(offline).await;
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
-/// The right range was taken over while the store of its leader was cut off, which knows nothing of it: the cluster, who leads
-/// what came of it, and that store.
-async fn merged_behind_its_leaders_back() -> (Cluster, usize, usize) {
-    let cluster = halves().await;
+/// Merges the right range while its leader's store is partitioned and unaware of the merge. Returns
+/// the cluster, the merged range's leader and the partitioned store.
+async fn merge_with_isolated_source_leader() -> (Cluster, usize, usize) {
+    let cluster = two_ranges().await;
     let left = cluster.await_leader(FIRST).await;
-    let to = (1..=3).find(|store| *store != left).unwrap();
-    cluster.lead(RIGHT, to).await;
-    cluster.give_up().await;
-    assert_eq!(cluster.leader(RIGHT), Some(to));
-    cluster.keep_from_driving(true);
-    cluster.cut_off(to).await;
-    for (_, store) in cluster.all_but(to) {
+    let isolated = (1..=3).find(|store| *store != left).unwrap();
+    cluster.transfer_leader_to(RIGHT, isolated).await;
+    cluster.freeze_and_yield().await;
+    assert_eq!(cluster.leader(RIGHT), Some(isolated));
+    cluster.pause_merges(true);
+    cluster.isolate(isolated).await;
+    for (_, store) in cluster.running_except(isolated) {
         let replica = store.host.replica(RIGHT).unwrap();
-        replica.driving.store(false, Ordering::Release);
-        replica.merging.notify_one();
+        replica.merge_in_progress.store(false, Ordering::Release);
+        replica.merge_changed.notify_one();
     }
-    eventually("one range on the others", || async {
-        let mut others = cluster.all_but(to);
-        others.all(|(_, store)| has_taken_over(store)).then_some(())
+    eventually("the other stores to merge", || async {
+        let mut others = cluster.running_except(isolated);
+        others.all(|(_, store)| has_merged(store)).then_some(())
     })
     .await;
-    (cluster, left, to)
+    (cluster, left, isolated)
 }
 
-/// The right range's replica ends before the entry that takes it over is applied, and the engine has what comes of that later still.
-fn has_taken_over(store: &Store) -> bool {
-    let row = store.host.site.engine.get(&keys::range_row(FIRST)).unwrap();
+/// Checks the range row as well, because the source replica stops before the merge entry is applied
+/// and the engine sees the result later still.
+fn has_merged(store: &Store) -> bool {
+    let row = store.host.ctx.engine.get(&keys::range_row(FIRST)).unwrap();
     let row = RangeRow::decode(row.unwrap()).unwrap();
     row.span == Span::everything() && store.host.replica(RIGHT).is_none()
 }
 
 #[tokio::test]
-async fn the_last_of_a_merged_range_makes_way_though_it_leads() {
-    let (cluster, _, to) = merged_behind_its_leaders_back().await;
-    for (_, store) in cluster.all_but(to) {
-        purge(store).await;
+async fn stale_source_leader_is_displaced() {
+    let (cluster, _, isolated) = merge_with_isolated_source_leader().await;
+    for (_, store) in cluster.running_except(isolated) {
+        purge_log(store).await;
     }
-    let last = cluster.held_by(to, RIGHT).unwrap();
-    assert!(last.leads(), "nobody told it otherwise");
-    cluster.introduce().await;
+    let stale_source = cluster.replica_on(isolated, RIGHT).unwrap();
+    assert!(
+        stale_source.is_leader(),
+        "the isolated replica still considers itself leader"
+    );
+    cluster.connect_all().await;
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
-/// Who sent it is lost then, and the next leader has the log that the last one lacked.
+/// The sender may fail, and the next leader may still have the log, so the source must remain
+/// available for the merge.
 #[tokio::test]
-async fn a_snapshot_that_is_not_installed_leaves_what_has_yet_to_be_taken_over() {
-    let (cluster, left, to) = merged_behind_its_leaders_back().await;
-    let (_dir, file) = cluster.spooled(left).await;
-    let host = &cluster.store(to).host;
-    eventually("the snapshot is let in", || async {
-        host.accept_file(FIRST, replica(FIRST, to), &file).ok()
+async fn uninstalled_snapshot_keeps_source_replica() {
+    let (cluster, left, isolated) = merge_with_isolated_source_leader().await;
+    let (_dir, file) = cluster.snapshot_file(left).await;
+    let host = &cluster.store(isolated).host;
+    eventually("the snapshot to be accepted", || async {
+        host.accept_file(FIRST, replica(FIRST, isolated), &file)
+            .ok()
     })
     .await;
-    cluster.introduce().await;
+    cluster.connect_all().await;
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn what_was_about_to_give_way_to_a_snapshot_is_taken_over_after_a_restart() {
-    let (mut cluster, left, to) = merged_behind_its_leaders_back().await;
-    let (_dir, file) = cluster.spooled(left).await;
+async fn interrupted_displacement_merges_after_restart() {
+    let (mut cluster, left, isolated) = merge_with_isolated_source_leader().await;
+    let (_dir, file) = cluster.snapshot_file(left).await;
     let row = snapshot::read_header(&file).unwrap().row;
-    let host = cluster.store(to).host.clone();
-    let displaced = host.displace(replica(FIRST, to), &row).await.unwrap();
+    let host = cluster.store(isolated).host.clone();
+    let displaced = host.displace(replica(FIRST, isolated), &row).await.unwrap();
     assert_eq!(displaced, [(RIGHT, Span::new("m", "").unwrap())]);
-    assert!(host.replica(RIGHT).is_none(), "it has ended");
+    assert!(
+        host.replica(RIGHT).is_none(),
+        "the source replica must be stopped"
+    );
     drop(host);
-    cluster.stop(to).await;
-    cluster.start(to).await;
+    cluster.stop(isolated).await;
+    cluster.start(isolated).await;
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
-/// The merged range was split again, elsewhere than before.
+/// The merged range was split again at a different key.
 #[tokio::test]
-async fn what_gives_way_to_a_snapshot_leaves_nothing_beyond_it() {
-    let (cluster, _, to) = merged_behind_its_leaders_back().await;
-    cluster.part(FIRST, 4, "p", RangeId(3)).await;
-    for (_, store) in cluster.all_but(to) {
-        purge(store).await;
+async fn displaced_data_outside_snapshot_is_deleted() {
+    let (cluster, _, isolated) = merge_with_isolated_source_leader().await;
+    cluster.split_range(FIRST, 4, "p", RangeId(3)).await;
+    for (_, store) in cluster.running_except(isolated) {
+        purge_log(store).await;
     }
-    cluster.introduce().await;
+    cluster.connect_all().await;
     eventually("the snapshot", || async {
-        let left = cluster.held_by(to, FIRST)?.descriptor()?;
+        let left = cluster.replica_on(isolated, FIRST)?.descriptor()?;
         (left.epoch.bounds == 5).then_some(())
     })
     .await;
-    let engine = &cluster.store(to).host.site.engine;
+    let engine = &cluster.store(isolated).host.ctx.engine;
     assert_eq!(engine.get(&keys::record(b"z")).unwrap(), None);
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn what_was_taken_over_and_split_off_again_is_not_taken_over_twice() {
+async fn resplit_range_is_not_merged_twice() {
     split_off_again(false).await;
 }
 
-/// Nothing in the bounds of the left range's replica says then that it has the merge behind it.
+/// In this case, the bounds version of the left replica does not show that it is past the merge.
 #[tokio::test]
-async fn what_was_taken_over_makes_way_for_one_that_has_had_more_splits_since() {
+async fn stale_source_is_displaced_after_further_splits() {
     split_off_again(true).await;
 }
 
-/// What was taken over behind its leader's back is split off again, and once more if so wished, before that comes back.
-async fn split_off_again(once_more: bool) {
+/// Splits the merged span off again, once or twice, before the partitioned source leader returns.
+async fn split_off_again(split_twice: bool) {
     let third = RangeId(3);
-    let (cluster, left, to) = merged_behind_its_leaders_back().await;
-    cluster.part(FIRST, 4, "m", third).await;
-    if once_more {
-        cluster.part(third, 5, "t", RangeId(4)).await;
+    let (cluster, left, isolated) = merge_with_isolated_source_leader().await;
+    cluster.split_range(FIRST, 4, "m", third).await;
+    if split_twice {
+        cluster.split_range(third, 5, "t", RangeId(4)).await;
     }
-    for (_, store) in cluster.all_but(to) {
-        purge(store).await;
+    for (_, store) in cluster.running_except(isolated) {
+        purge_log(store).await;
     }
-    // It gets the left part by snapshot, in which nothing tells of the merge, and the right part as one that has missed the split.
-    cluster.introduce().await;
+    // The store receives the left range in a snapshot that shows no trace of the merge, and the
+    // right range as a replica that missed the split.
+    cluster.connect_all().await;
     let create = Step::CreateReplica {
         range: third,
-        replica: replica(third, to),
+        replica: replica(third, isolated),
     };
-    cluster.step(to, create).await;
-    let last = cluster.held_by(to, RIGHT).unwrap();
-    last.driving.store(false, Ordering::Release);
-    last.merging.notify_one();
-    eventually("three replicas of both", || async {
-        let bounds = |store, range| Some(cluster.held_by(store, range)?.descriptor()?.epoch.bounds);
-        let both = |store| bounds(store, FIRST) == bounds(left, FIRST) && bounds(store, third).is_some();
-        ((1..=3).all(both) && cluster.held_by(to, RIGHT).is_none()).then_some(())
+    cluster.step(isolated, create).await;
+    let stale_source = cluster.replica_on(isolated, RIGHT).unwrap();
+    stale_source
+        .merge_in_progress
+        .store(false, Ordering::Release);
+    stale_source.merge_changed.notify_one();
+    eventually("three replicas of both ranges", || async {
+        let bounds =
+            |store, range| Some(cluster.replica_on(store, range)?.descriptor()?.epoch.bounds);
+        let both =
+            |store| bounds(store, FIRST) == bounds(left, FIRST) && bounds(store, third).is_some();
+        ((1..=3).all(both) && cluster.replica_on(isolated, RIGHT).is_none()).then_some(())
     })
     .await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
-/// Has a store's replica of the first range make a snapshot of all that it applied, and forget that part of its log.
-async fn purge(store: &Store) {
+/// Makes the store's replica of the first range take a snapshot and purge its applied log entries.
+async fn purge_log(store: &Store) {
     let replica = store.host.replica(FIRST).unwrap();
     let applied = replica.shared.get().applied.unwrap().index;
     replica.raft.trigger().snapshot().await.unwrap();
     eventually("the purge", || async {
-        // Not before the snapshot is there.
+        // The purge takes effect only once the snapshot exists.
         replica.raft.trigger().purge_log(applied).await.unwrap();
         let bounds = store.log.log_bounds(FIRST, replica.id).unwrap();
         bounds

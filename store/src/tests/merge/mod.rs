@@ -1,4 +1,4 @@
-//! Merges: nothing is lost or done twice, whoever dies in the middle.
+//! Tests of merges: no write is lost or applied twice, whichever store fails midway.
 
 mod displacement;
 
@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use holdfast_common::proto::kv::{Consistency, Error, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::raft::types::{SnapshotData, Told};
+use holdfast_common::raft::types::{ApplyResult, SnapshotData};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Replica as Member, Role};
@@ -16,32 +16,35 @@ use tempfile::TempDir;
 
 use super::split::RIGHT;
 use super::{Cluster, FIRST, eventually, key};
-use crate::fsm::apply::MergeAnswer;
+use crate::fsm::apply::MergeResult;
 use crate::fsm::command::Command;
 use crate::fsm::snapshot;
-use crate::fsm::state::Merge;
+use crate::fsm::state::MergeState;
 use crate::replica::Replica;
 use crate::server::node::Store;
 
-/// Two ranges that meet at `m`, with something on both sides.
-pub(super) async fn halves() -> Cluster {
+/// Starts a cluster with two ranges split at `m`, each with one key.
+pub(super) async fn two_ranges() -> Cluster {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "left").await;
     cluster.write("z", "right").await;
-    cluster.part(FIRST, 1, "m", RIGHT).await;
+    cluster.split_range(FIRST, 1, "m", RIGHT).await;
     cluster
 }
 
 pub(super) fn merge(bounds: u64) -> Step {
-    Step::Merge { range: RIGHT, bounds }
+    Step::Merge {
+        range: RIGHT,
+        bounds,
+    }
 }
 
 impl Cluster {
-    fn held_by(&self, store: usize, range: RangeId) -> Option<Arc<Replica>> {
+    fn replica_on(&self, store: usize, range: RangeId) -> Option<Arc<Replica>> {
         self.store(store).host.replica(range)
     }
 
-    /// Waits until all running stores have the first range alone, over everything.
+    /// Waits until every running store has only the first range, covering the whole key space.
     pub(super) async fn await_one_range(&self) {
         eventually("one range everywhere", || async {
             let merged = self.running().all(|(_, store)| {
@@ -54,41 +57,43 @@ impl Cluster {
         .await;
     }
 
-    fn all_but(&self, store: usize) -> impl Iterator<Item = (StoreId, &Store)> {
+    fn running_except(&self, store: usize) -> impl Iterator<Item = (StoreId, &Store)> {
         self.running().filter(move |(id, _)| id.0 as usize != store)
     }
 
-    /// Hands the leadership of a range to a store's replica: again if another has taken over in its place.
-    pub(super) async fn lead(&self, range: RangeId, store: usize) {
+    /// Transfers the leadership of `range` to `store`, retrying if another replica wins.
+    pub(super) async fn transfer_leader_to(&self, range: RangeId, store: usize) {
         let to = super::replica(range, store);
         eventually("the new leader", || async {
             if self.leader(range)? != store {
-                self.led_step(range, Step::TransferLeader { range, to }).await;
+                self.step_on_leader(range, Step::TransferLeader { range, to })
+                    .await;
             }
             (self.leader(range)? == store).then_some(())
         })
         .await;
     }
 
-    /// Splits a range whose version of the bounds is `bounds`.
-    pub(super) async fn part(&self, range: RangeId, bounds: u64, at: &str, right: RangeId) {
+    /// Splits a range whose bounds version is `bounds`.
+    pub(super) async fn split_range(&self, range: RangeId, bounds: u64, at: &str, right: RangeId) {
         let replicas = (1..=3).map(|store| (StoreId(store as u64), super::replica(right, store)));
-        let parted = Step::Split {
+        let step = Step::Split {
             range,
             bounds,
             at: Some(key(at)),
             right,
             replicas: replicas.collect(),
         };
-        self.led_step(range, parted).await;
+        self.step_on_leader(range, step).await;
         self.await_leader(right).await;
     }
 
-    /// A file with what a store has of the first range: what its leader sends to one that lacks the log.
-    async fn spooled(&self, store: usize) -> (TempDir, PathBuf) {
-        let engine = &self.store(store).host.site.engine;
-        let taken = snapshot::take(engine, FIRST).await.unwrap().unwrap();
-        let SnapshotData::Local(spool) = taken.snapshot else {
+    /// Writes the store's snapshot of the first range to a file, as a leader would for a lagging
+    /// follower.
+    async fn snapshot_file(&self, store: usize) -> (TempDir, PathBuf) {
+        let engine = &self.store(store).host.ctx.engine;
+        let snapshot = snapshot::take(engine, FIRST).await.unwrap().unwrap();
+        let SnapshotData::Local(spool) = snapshot.snapshot else {
             panic!("not local")
         };
         let dir = TempDir::new().unwrap();
@@ -97,7 +102,7 @@ impl Cluster {
         (dir, file)
     }
 
-    async fn await_serving(&self) {
+    async fn assert_serving(&self) {
         for (name, value) in [("a", "left"), ("z", "right")] {
             assert_eq!(self.read(name).await.as_deref(), Some(value));
         }
@@ -105,92 +110,106 @@ impl Cluster {
         assert_eq!(self.read("z").await.as_deref(), Some("again"));
     }
 
-    /// Has a range's leader propose a command, with nobody driving the merge.
-    async fn undriven(&self, range: RangeId, command: Command) -> u64 {
-        let (index, answer) = eventually("a leader with a lease", || async {
+    /// Proposes a command directly on the range's leader, bypassing the merge task.
+    async fn propose_on_leader(&self, range: RangeId, command: Command) -> u64 {
+        let (index, response) = eventually("a leader with a lease", || async {
             let leader = self.await_leader(range).await;
-            let replica = self.held_by(leader, range)?;
-            let term = replica.standing().term;
-            let proposed = replica.propose_in::<MergeAnswer>(term, &command, || {});
+            let replica = self.replica_on(leader, range)?;
+            let term = replica.leader_status().term;
+            let proposed = replica.propose_in_term::<MergeResult>(term, &command, || {});
             proposed.await.ok()
         })
         .await;
-        assert_eq!(answer, Ok(()));
+        assert_eq!(response, Ok(()));
         index
     }
 
-    /// Keeps every replica of all ranges but the first from driving its merge, or lets it.
-    fn keep_from_driving(&self, keep: bool) {
+    /// Pauses or resumes the merge task on every replica of all ranges except the first.
+    fn pause_merges(&self, paused: bool) {
         for (_, store) in self.running() {
             let others = (RIGHT.0..=4).map(RangeId);
             for replica in others.filter_map(|range| store.host.replica(range)) {
-                replica.driving.store(keep, Ordering::Release);
-                replica.merging.notify_one();
+                replica.merge_in_progress.store(paused, Ordering::Release);
+                replica.merge_changed.notify_one();
             }
         }
     }
 
-    /// Freezes the right range, waits until every replica has that, and gives the range up.
-    pub(super) async fn give_up(&self) {
-        self.give_up_of(RIGHT, 2).await;
+    /// Freezes the right range, waits until all its replicas have the freeze, and yields the range.
+    pub(super) async fn freeze_and_yield(&self) {
+        self.freeze_and_yield_range(RIGHT, 2).await;
     }
 
-    /// As [`give_up`](Self::give_up), of any range under `bounds`.
-    async fn give_up_of(&self, range: RangeId, bounds: u64) {
-        self.keep_from_driving(true);
-        let frozen = self.undriven(range, Command::Freeze { bounds }).await;
+    /// Like [`freeze_and_yield`](Self::freeze_and_yield), for any range with bounds version
+    /// `bounds`.
+    async fn freeze_and_yield_range(&self, range: RangeId, bounds: u64) {
+        self.pause_merges(true);
+        let frozen = self
+            .propose_on_leader(range, Command::Freeze { bounds })
+            .await;
         let leader = self.await_leader(range).await;
-        let replica = self.held_by(leader, range).unwrap();
-        eventually("the freeze everywhere", || async {
-            let all = replica.peers().iter().all(|peer| peer.lag == Some(0));
-            all.then_some(())
+        let replica = self.replica_on(leader, range).unwrap();
+        eventually("the freeze to reach all replicas", || async {
+            let caught_up = replica.peers().iter().all(|peer| peer.lag == Some(0));
+            caught_up.then_some(())
         })
         .await;
-        assert_eq!(replica.shared.merge(), Merge::Frozen { at: frozen });
-        self.undriven(range, Command::Yield { bounds: bounds + 1 }).await;
+        assert_eq!(
+            replica.shared.merge_state(),
+            MergeState::Frozen {
+                freeze_index: frozen
+            }
+        );
+        self.propose_on_leader(range, Command::Yield { bounds: bounds + 1 })
+            .await;
     }
 }
 
 #[tokio::test]
-async fn two_ranges_become_one_that_remembers_both() {
-    let cluster = halves().await;
+async fn merge_keeps_data_and_sessions_of_both_ranges() {
+    let cluster = two_ranges().await;
     let (address, target) = cluster.target(&key("z")).unwrap();
-    let mut once = cluster.put(target, "y", "once");
-    let Ok(WriteOutcome::Created(revision)) = cluster.try_write(&address, &once).await else {
+    let mut write = cluster.put(target, "y", "once");
+    let Ok(WriteOutcome::Created(revision)) = cluster.try_write(&address, &write).await else {
         panic!("not written")
     };
-    cluster.led_step(RIGHT, merge(2)).await;
+    cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
 
-    // Whoever still believes in the right range learns who holds its keys.
-    let is_told = |refusal: Error| match refusal {
+    // A request to the old right range gets the descriptor of the range that now owns its keys.
+    let points_to_target = |rejection: Error| match rejection {
         Error::StaleEpoch { current } => current.iter().any(|range| range.id == FIRST),
         _ => false,
     };
-    assert!(cluster.try_write(&address, &once).await.is_err_and(is_told));
+    assert!(
+        cluster
+            .try_write(&address, &write)
+            .await
+            .is_err_and(points_to_target)
+    );
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
         let read = cluster.try_read(&address, target, "y", consistency).await;
-        assert!(read.is_err_and(is_told));
+        assert!(read.is_err_and(points_to_target));
     }
     let (address, target) = cluster.target(&key("y")).unwrap();
     assert_eq!((target.range, target.bounds), (FIRST, 4));
-    // The answer was lost, and the write is sent again to the new owner.
-    once.target = target;
-    let again = cluster.try_write(&address, &once).await;
-    assert_eq!(again, Ok(WriteOutcome::Created(revision)), "applied once");
+    // Retry the write on the new owner, as if the response had been lost.
+    write.target = target;
+    let retry = cluster.try_write(&address, &write).await;
+    assert_eq!(retry, Ok(WriteOutcome::Created(revision)), "applied once");
     let later = cluster.put(target, "y", "later");
     match cluster.try_write(&address, &later).await {
         Ok(WriteOutcome::Replaced(later)) => assert!(later > revision),
         other => panic!("{other:?}"),
     }
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn what_was_merged_is_one_range_after_a_restart() {
-    let mut cluster = halves().await;
-    cluster.led_step(RIGHT, merge(2)).await;
+async fn merge_survives_restart() {
+    let mut cluster = two_ranges().await;
+    cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
     for store in 1..=3 {
         cluster.stop(store).await;
@@ -199,58 +218,64 @@ async fn what_was_merged_is_one_range_after_a_restart() {
         cluster.start(store).await;
     }
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_merged_range_can_be_split_and_merged_again() {
-    let cluster = halves().await;
-    cluster.led_step(RIGHT, merge(2)).await;
+async fn merged_range_can_be_split_and_merged_again() {
+    let cluster = two_ranges().await;
+    cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
     let third = RangeId(3);
-    cluster.part(FIRST, 4, "m", third).await;
+    cluster.split_range(FIRST, 4, "m", third).await;
     let merge = Step::Merge {
         range: third,
         bounds: 5,
     };
-    cluster.led_step(third, merge).await;
+    cluster.step_on_leader(third, merge).await;
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_frozen_range_serves_nothing_and_its_next_leader_thaws_it() {
-    let cluster = halves().await;
-    cluster.keep_from_driving(true);
-    cluster.undriven(RIGHT, Command::Freeze { bounds: 2 }).await;
+async fn frozen_range_rejects_requests_until_rolled_back() {
+    let cluster = two_ranges().await;
+    cluster.pause_merges(true);
+    cluster
+        .propose_on_leader(RIGHT, Command::Freeze { bounds: 2 })
+        .await;
     let (address, target) = cluster.target(&key("z")).unwrap();
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
         let read = cluster.try_read(&address, target, "z", consistency).await;
         assert!(matches!(read, Err(Error::NotReady(_))), "{read:?}");
     }
-    let written = cluster.try_write(&address, &cluster.put(target, "z", "no")).await;
+    let written = cluster
+        .try_write(&address, &cluster.put(target, "z", "no"))
+        .await;
     assert!(matches!(written, Err(Error::NotReady(_))), "{written:?}");
 
-    cluster.keep_from_driving(false);
-    cluster.await_serving().await;
+    cluster.pause_merges(false);
+    cluster.assert_serving().await;
     let (_, target) = cluster.target(&key("z")).unwrap();
     assert_eq!((target.range, target.bounds), (RIGHT, 4));
-    // The first attempt was taken back; a second one goes through.
-    cluster.led_step(RIGHT, merge(4)).await;
+    // The first attempt was rolled back. A second one succeeds.
+    cluster.step_on_leader(RIGHT, merge(4)).await;
     cluster.await_one_range().await;
     assert_eq!(cluster.read("z").await.as_deref(), Some("again"));
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_write_in_the_log_behind_the_freeze_is_not_applied() {
-    let cluster = halves().await;
-    cluster.keep_from_driving(true);
+async fn write_logged_after_freeze_is_not_applied() {
+    let cluster = two_ranges().await;
+    cluster.pause_merges(true);
     let leader = cluster.await_leader(RIGHT).await;
-    let replica = cluster.held_by(leader, RIGHT).unwrap();
-    cluster.undriven(RIGHT, Command::Freeze { bounds: 2 }).await;
+    let replica = cluster.replica_on(leader, RIGHT).unwrap();
+    cluster
+        .propose_on_leader(RIGHT, Command::Freeze { bounds: 2 })
+        .await;
     let write = crate::fsm::command::encode_writes(
         holdfast_common::types::revision::Revision(1),
         [cluster
@@ -260,38 +285,38 @@ async fn a_write_in_the_log_behind_the_freeze_is_not_applied() {
     );
     let command = holdfast_common::raft::types::Command(write);
     let response = replica.raft.client_write(command).await.unwrap();
-    let answers = response.data.0;
+    let responses = response.data.0;
     assert!(
-        matches!(&answers, Told::Writes(answers) if matches!(answers[..], [Err(Error::NotReady(_))])),
-        "{answers:?}"
+        matches!(&responses, ApplyResult::Writes(responses) if matches!(responses[..], [Err(Error::NotReady(_))])),
+        "{responses:?}"
     );
-    cluster.keep_from_driving(false);
-    cluster.await_serving().await;
+    cluster.pause_merges(false);
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_range_that_gave_itself_up_is_taken_over_without_its_leader() {
-    let mut cluster = halves().await;
-    cluster.give_up().await;
+async fn yielded_range_is_merged_without_its_leader() {
+    let mut cluster = two_ranges().await;
+    cluster.freeze_and_yield().await;
     let leader = cluster.await_leader(RIGHT).await;
     cluster.stop(leader).await;
-    cluster.keep_from_driving(false);
+    cluster.pause_merges(false);
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.start(leader).await;
     cluster.await_one_range().await;
     assert_eq!(cluster.read("z").await.as_deref(), Some("again"));
     cluster.stop_all().await;
 }
 
-/// The two would lie on different stores then, and neither could follow the other.
+/// Otherwise the two ranges would end up on different stores, and neither could move to the other.
 #[tokio::test]
-async fn a_range_that_gave_itself_up_stays_where_it_can_be_taken_over() {
-    let cluster = halves().await;
-    cluster.give_up().await;
+async fn yielded_range_rejects_membership_change() {
+    let cluster = two_ranges().await;
+    cluster.freeze_and_yield().await;
     let leader = cluster.await_leader(RIGHT).await;
-    let elsewhere = Step::AddLearner {
+    let add_learner = Step::AddLearner {
         range: RIGHT,
         replica: Member {
             id: super::replica(RIGHT, 4),
@@ -299,47 +324,59 @@ async fn a_range_that_gave_itself_up_stays_where_it_can_be_taken_over() {
             role: Role::Learner,
         },
     };
-    let busy = cluster.try_step(leader, elsewhere).await;
+    let busy = cluster.try_step(leader, add_learner).await;
     assert!(matches!(busy, Err(StepError::Busy(_))), "{busy:?}");
-    cluster.keep_from_driving(false);
+    cluster.pause_merges(false);
     cluster.await_one_range().await;
-    cluster.await_serving().await;
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn a_store_that_was_away_takes_over_what_it_has_itself() {
-    let mut cluster = halves().await;
-    cluster.give_up().await;
+async fn offline_store_completes_merge_from_local_data() {
+    let mut cluster = two_ranges().await;
+    cluster.freeze_and_yield().await;
     let leader = cluster.await_leader(RIGHT).await;
     let left = cluster.await_leader(FIRST).await;
-    let away = (1..=3).find(|store| ![leader, left].contains(store)).unwrap();
-    cluster.stop(away).await;
-    cluster.keep_from_driving(false);
+    let offline = (1..=3)
+        .find(|store| ![leader, left].contains(store))
+        .unwrap();
+    cluster.stop(offline).await;
+    cluster.pause_merges(false);
     cluster.await_one_range().await;
-    cluster.await_serving().await;
-    cluster.start(away).await;
+    cluster.assert_serving().await;
+    cluster.start(offline).await;
     cluster.await_one_range().await;
-    let keys = |store| cluster.held_by(store, FIRST).map(|left| left.shared.get().keys);
-    eventually("the same on all", || async {
-        (keys(away)? == keys(left)?).then_some(())
+    let keys = |store| {
+        cluster
+            .replica_on(store, FIRST)
+            .map(|left| left.shared.get().keys)
+    };
+    eventually("the key counts to match", || async {
+        (keys(offline)? == keys(left)?).then_some(())
     })
     .await;
     cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn nothing_is_frozen_in_vain() {
-    let mut cluster = halves().await;
+async fn range_is_not_frozen_if_merge_cannot_succeed() {
+    let mut cluster = two_ranges().await;
     let leader = cluster.await_leader(RIGHT).await;
-    let refused = cluster.try_step(leader, merge(1)).await;
-    assert!(matches!(refused, Err(StepError::Refused(_))), "{refused:?}");
-    let away = (1..=3).find(|store| *store != leader).unwrap();
-    cluster.stop(away).await;
-    let id = super::replica(RIGHT, away);
-    eventually("the leader to notice", || async {
-        let peers = cluster.held_by(leader, RIGHT)?.peers();
-        peers.iter().any(|peer| peer.id == id && !peer.live).then_some(())
+    let rejected = cluster.try_step(leader, merge(1)).await;
+    assert!(
+        matches!(rejected, Err(StepError::Rejected(_))),
+        "{rejected:?}"
+    );
+    let offline = (1..=3).find(|store| *store != leader).unwrap();
+    cluster.stop(offline).await;
+    let id = super::replica(RIGHT, offline);
+    eventually("the leader to detect the failure", || async {
+        let peers = cluster.replica_on(leader, RIGHT)?.peers();
+        peers
+            .iter()
+            .any(|peer| peer.id == id && !peer.live)
+            .then_some(())
     })
     .await;
     let busy = cluster.try_step(leader, merge(2)).await;
@@ -348,7 +385,7 @@ async fn nothing_is_frozen_in_vain() {
         "{busy:?}"
     );
     let (_, target) = cluster.target(&key("z")).unwrap();
-    assert_eq!(target.bounds, 2, "it was never frozen");
-    cluster.await_serving().await;
+    assert_eq!(target.bounds, 2, "the range must never have been frozen");
+    cluster.assert_serving().await;
     cluster.stop_all().await;
 }

@@ -1,55 +1,58 @@
-//! What a range holds in a view: everything that its entries have made, and nothing that is one replica's own.
+//! Checksum of a range in an engine snapshot. It covers all replicated state and nothing that is
+//! specific to one replica.
 //!
-//! The rows are those of a snapshot, in its order: the range's row, the records, the outcomes, the tokens, the locks, the decisions. Of
-//! the range's row only the replica's id is not the same everywhere, so it counts as zero. Records that have expired count like others: they
-//! go by entries alone.
+//! The rows and their order are those of a Raft snapshot: the range row, records, outcomes,
+//! idempotency keys, locks and decisions. The replica id is the only field of the range row that
+//! differs between replicas, so it is hashed as zero. Expired records are included, because only
+//! log entries delete them.
 
 use bytes::{BufMut, Bytes};
-use holdfast_common::proto::consistency_check::Sum;
+use holdfast_common::proto::consistency_check::ReplicaChecksum;
 use holdfast_common::proto::raft::LogId;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::fsm::range_row::RangeRow;
-use crate::storage::engine::{Error, View};
+use crate::storage::engine::{EngineSnapshot, Error};
 use crate::storage::keys;
 use crate::storage::keys::Interval;
 
-/// Why there is no sum.
+/// A failure to compute a checksum.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failed {
-    /// The rows can't be read.
+pub(super) enum ChecksumError {
+    /// The rows could not be read.
     #[error(transparent)]
     Engine(#[from] Error),
-    /// The range's row can't be used.
+    /// The range row is missing or unusable.
     #[error("{0}")]
     Row(String),
 }
 
-/// A sum that is being made, some rows at a time.
-pub(super) struct Adder {
-    view: View,
-    sum: Sum,
+/// Computes a range's checksum incrementally.
+pub(super) struct RangeHasher {
+    view: EngineSnapshot,
+    sum: ReplicaChecksum,
     hash: Box<Xxh3>,
-    /// What is left, the next last.
-    left: Vec<Interval>,
+    /// Intervals still to hash, as a stack: the next one is last.
+    remaining: Vec<Interval>,
 }
 
-impl Adder {
-    /// Begins with the range's row.
-    pub(super) fn new(view: View, range: RangeId) -> Result<Self, Failed> {
+impl RangeHasher {
+    /// Starts a checksum by hashing the range row.
+    pub(super) fn new(snapshot: EngineSnapshot, range: RangeId) -> Result<Self, ChecksumError> {
         let key = keys::range_row(range);
-        let stored = view
+        let stored = snapshot
             .get(&key)?
-            .ok_or_else(|| Failed::Row("it has no data".to_owned()))?;
-        let mut row = RangeRow::decode(stored).map_err(|damage| Failed::Row(damage.to_string()))?;
+            .ok_or_else(|| ChecksumError::Row("the replica has no data".to_owned()))?;
+        let mut row = RangeRow::decode(stored)
+            .map_err(|corruption| ChecksumError::Row(corruption.to_string()))?;
         let applied = row
             .applied
-            .ok_or_else(|| Failed::Row("it has applied nothing".to_owned()))?;
+            .ok_or_else(|| ChecksumError::Row("the replica has applied no entries".to_owned()))?;
         row.replica = ReplicaId::NONE;
-        let mut adder = Self {
-            view,
-            sum: Sum {
+        let mut hasher = Self {
+            view: snapshot,
+            sum: ReplicaChecksum {
                 applied: LogId {
                     term: applied.leader_id.term,
                     index: applied.index,
@@ -60,33 +63,33 @@ impl Adder {
                 checksum: 0,
             },
             hash: Box::new(Xxh3::new()),
-            left: vec![
+            remaining: vec![
                 keys::decisions(&row.span),
                 keys::locks(&row.span),
-                keys::tokens(&row.span),
+                keys::idempotency_keys(&row.span),
                 keys::all_outcomes(range),
                 keys::records(&row.span),
             ],
         };
-        adder.add(&key, &row.encode());
-        Ok(adder)
+        hasher.hash_row(&key, &row.encode());
+        Ok(hasher)
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes hashed so far.
     pub(super) fn bytes(&self) -> u64 {
         self.sum.bytes
     }
 
-    /// Goes on for about `bytes`; the sum once everything is in it.
-    pub(super) fn advance(&mut self, bytes: u64) -> Result<Option<Sum>, Failed> {
-        let enough = self.sum.bytes.saturating_add(bytes);
-        while let Some(interval) = self.left.pop() {
+    /// Hashes about `bytes` more. Returns the checksum once all rows are hashed.
+    pub(super) fn advance(&mut self, bytes: u64) -> Result<Option<ReplicaChecksum>, ChecksumError> {
+        let target_bytes = self.sum.bytes.saturating_add(bytes);
+        while let Some(interval) = self.remaining.pop() {
             let rows = self.view.rows(&interval);
             for row in rows {
                 let (key, value) = row?;
-                self.add(&key, &value);
-                if self.sum.bytes >= enough {
-                    self.left.push(behind(&key, interval));
+                self.hash_row(&key, &value);
+                if self.sum.bytes >= target_bytes {
+                    self.remaining.push(interval_after(&key, interval));
                     return Ok(None);
                 }
             }
@@ -95,8 +98,9 @@ impl Adder {
         Ok(Some(self.sum))
     }
 
-    /// A row, with its lengths, so that no two sequences of rows look the same.
-    fn add(&mut self, key: &[u8], value: &[u8]) {
+    /// Hashes a row with its key and value lengths, so that different row sequences never form the
+    /// same input.
+    fn hash_row(&mut self, key: &[u8], value: &[u8]) {
         self.hash.update(&(key.len() as u64).to_le_bytes());
         self.hash.update(&(value.len() as u64).to_le_bytes());
         self.hash.update(key);
@@ -106,8 +110,8 @@ impl Adder {
     }
 }
 
-/// What of an interval lies behind a key.
-fn behind(key: &Bytes, interval: Interval) -> Interval {
+/// Returns the part of `interval` after `key`.
+fn interval_after(key: &Bytes, interval: Interval) -> Interval {
     let mut start = Vec::with_capacity(key.len() + 1);
     start.put_slice(key);
     start.put_u8(0);
@@ -126,9 +130,9 @@ mod tests {
     use holdfast_common::types::revision::Revision;
 
     use super::*;
-    use crate::fsm::state::Merge;
-    use crate::fsm::transactions::Mark;
-    use crate::storage::engine::{Batch, Engine, Options};
+    use crate::fsm::state::MergeState;
+    use crate::fsm::transactions::TxnWatermarks;
+    use crate::storage::engine::{Engine, Options, WriteBatch};
 
     const RANGE: RangeId = RangeId(3);
 
@@ -138,7 +142,8 @@ mod tests {
             store: StoreId(store),
         };
         let nodes = [(ReplicaId(1), node(1)), (ReplicaId(2), node(2))];
-        let membership = Membership::new(vec![voters], std::collections::BTreeMap::from(nodes)).unwrap();
+        let membership =
+            Membership::new(vec![voters], std::collections::BTreeMap::from(nodes)).unwrap();
         RangeRow {
             replica: ReplicaId(replica),
             applied: Some(RaftLogId::new_term_index(4, 90)),
@@ -148,14 +153,14 @@ mod tests {
             last_revision: Revision(77),
             size_bytes: 5,
             keys: 5,
-            floors: Vec::new(),
-            merge: Merge::No,
-            given_up: Default::default(),
+            session_floors: Vec::new(),
+            merge: MergeState::Normal,
+            txn_watermarks: Default::default(),
         }
     }
 
     const TXN: TxnId = TxnId {
-        begun: Revision(70),
+        started_at: Revision(70),
         router: 8,
     };
 
@@ -166,70 +171,80 @@ mod tests {
     fn rows_of(replica: u64) -> Vec<(Bytes, Bytes)> {
         let value = Bytes::from_static(b"value");
         vec![
-            (keys::range_row(RANGE).to_vec().into(), row(replica).encode()),
+            (
+                keys::range_row(RANGE).to_vec().into(),
+                row(replica).encode(),
+            ),
             (record("b"), value.clone()),
             (record("c"), value.clone()),
             (record("lzz"), value.clone()),
             (keys::outcomes(RANGE, 90).to_vec().into(), value.clone()),
-            (keys::token(b"c", b"name"), value.clone()),
+            (keys::idempotency_key(b"c", b"name"), value.clone()),
             (keys::lock(b"d"), value.clone()),
             (keys::decision(b"e", TXN), value),
         ]
     }
 
-    /// The sum of a database with these rows, made in pieces of so many bytes.
-    async fn sum(rows: &[(Bytes, Bytes)], piece: u64) -> (Sum, u32) {
+    /// Returns the checksum of a database with these rows, hashed in chunks of `chunk_bytes`, and
+    /// the number of chunks.
+    async fn checksum(rows: &[(Bytes, Bytes)], chunk_bytes: u64) -> (ReplicaChecksum, u32) {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(dir.path(), Options::default()).unwrap();
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         for (key, value) in rows {
             batch.put(key.clone(), value.clone());
         }
         engine.write(batch);
-        let mut adder = Adder::new(engine.view().await.unwrap(), RANGE).unwrap();
-        let mut pieces = 1;
+        let mut hasher = RangeHasher::new(engine.snapshot().await.unwrap(), RANGE).unwrap();
+        let mut chunks = 1;
         let sum = loop {
-            match adder.advance(piece).unwrap() {
+            match hasher.advance(chunk_bytes).unwrap() {
                 Some(sum) => break sum,
-                None => pieces += 1,
+                None => chunks += 1,
             }
         };
-        drop(adder);
+        drop(hasher);
         engine.close().await;
-        (sum, pieces)
+        (sum, chunks)
     }
 
     #[tokio::test]
-    async fn it_is_the_same_for_every_replica_and_in_any_pieces() {
-        let (first, _) = sum(&rows_of(1), u64::MAX).await;
-        assert_eq!((first.rows, first.applied.index, first.epoch.bounds), (8, 90, 2));
-        let (second, pieces) = sum(&rows_of(2), 1).await;
+    async fn checksum_is_independent_of_replica_and_chunk_size() {
+        let (first, _) = checksum(&rows_of(1), u64::MAX).await;
+        assert_eq!(
+            (first.rows, first.applied.index, first.epoch.bounds),
+            (8, 90, 2)
+        );
+        let (second, chunks) = checksum(&rows_of(2), 1).await;
         assert_eq!(first, second);
-        assert!(pieces > 4, "{pieces}");
+        assert!(chunks > 4, "{chunks}");
     }
 
     #[tokio::test]
-    async fn what_is_not_the_ranges_own_does_not_count() {
-        let (alone, _) = sum(&rows_of(1), u64::MAX).await;
+    async fn rows_of_other_ranges_are_ignored() {
+        let (baseline, _) = checksum(&rows_of(1), u64::MAX).await;
         let mut rows = rows_of(1);
         let value = Bytes::from_static(b"other");
         rows.extend([
             (record("a"), value.clone()),
             (record("m"), value.clone()),
-            (keys::outcomes(RangeId(2), 90).to_vec().into(), value.clone()),
-            (keys::token(b"m", b"name"), value.clone()),
+            (
+                keys::outcomes(RangeId(2), 90).to_vec().into(),
+                value.clone(),
+            ),
+            (keys::idempotency_key(b"m", b"name"), value.clone()),
             (keys::lock(b"m"), value.clone()),
             (keys::decision(b"a", TXN), value),
         ]);
-        assert_eq!(sum(&rows, u64::MAX).await.0, alone);
+        assert_eq!(checksum(&rows, u64::MAX).await.0, baseline);
     }
 
     #[tokio::test]
-    async fn whatever_else_differs_shows() {
-        let (sound, _) = sum(&rows_of(1), u64::MAX).await;
+    async fn any_difference_changes_the_checksum() {
+        let (baseline, _) = checksum(&rows_of(1), u64::MAX).await;
         let put = |key: Bytes, value: &'static [u8]| {
             let mut rows = rows_of(1);
-            rows.retain(|(known, _)| *known != key);
+            rows.retain(|(existing, _)| *existing != key);
             rows.push((key, Bytes::from_static(value)));
             rows
         };
@@ -237,8 +252,8 @@ mod tests {
             put(record("c"), b"walue"),
             put(record("d"), b""),
             put(keys::outcomes(RANGE, 90).to_vec().into(), b"walue"),
-            put(keys::token(b"c", b"name"), b"walue"),
-            put(keys::token(b"c", b"mane"), b"value"),
+            put(keys::idempotency_key(b"c", b"name"), b"walue"),
+            put(keys::idempotency_key(b"c", b"mane"), b"value"),
             put(keys::lock(b"d"), b"walue"),
             put(keys::decision(b"e", TXN), b"walue"),
             rows_of(1)
@@ -247,7 +262,11 @@ mod tests {
                 .collect(),
         ];
         for rows in changed {
-            assert_ne!(sum(&rows, u64::MAX).await.0.checksum, sound.checksum, "{rows:?}");
+            assert_ne!(
+                checksum(&rows, u64::MAX).await.0.checksum,
+                baseline.checksum,
+                "{rows:?}"
+            );
         }
         let other_rows = [
             RangeRow {
@@ -255,14 +274,14 @@ mod tests {
                 ..row(1)
             },
             RangeRow {
-                merge: Merge::Frozen { at: 7 },
+                merge: MergeState::Frozen { freeze_index: 7 },
                 ..row(1)
             },
             RangeRow { keys: 6, ..row(1) },
             RangeRow {
-                given_up: Mark {
-                    floor: Revision(1),
-                    ..Mark::default()
+                txn_watermarks: TxnWatermarks {
+                    abort_floor: Revision(1),
+                    ..TxnWatermarks::default()
                 },
                 ..row(1)
             },
@@ -270,19 +289,19 @@ mod tests {
         for row in other_rows {
             let mut rows = rows_of(1);
             rows[0].1 = row.encode();
-            assert_ne!(sum(&rows, u64::MAX).await.0, sound, "{row:?}");
+            assert_ne!(checksum(&rows, u64::MAX).await.0, baseline, "{row:?}");
         }
     }
 
     #[tokio::test]
-    async fn the_same_bytes_cut_elsewhere_are_other_rows() {
+    async fn key_value_boundary_affects_the_checksum() {
         let with = |key: &str, value: &'static [u8]| {
             let mut rows = rows_of(1);
             rows.push((record(key), Bytes::from_static(value)));
             rows
         };
-        let (one, _) = sum(&with("dx", b"y"), u64::MAX).await;
-        let (other, _) = sum(&with("d", b"xy"), u64::MAX).await;
+        let (one, _) = checksum(&with("dx", b"y"), u64::MAX).await;
+        let (other, _) = checksum(&with("d", b"xy"), u64::MAX).await;
         assert_eq!((one.rows, one.bytes), (other.rows, other.bytes));
         assert_ne!(one.checksum, other.checksum);
     }

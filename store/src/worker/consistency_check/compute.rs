@@ -1,122 +1,154 @@
-//! Taking a view at the entry of a check, and summing it up.
+//! The replica's side of a consistency check: takes an engine snapshot at the check entry and
+//! hashes it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::consistency_check::{Sum, Told};
+use holdfast_common::proto::consistency_check::{ChecksumStatus, ReplicaChecksum};
 use holdfast_common::types::ids::RangeId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::checksum::{Adder, Failed};
-use super::{Checks, stopping};
-use crate::fsm::state::Identity;
+use super::checksum::{ChecksumError, RangeHasher};
+use super::{ConsistencyChecker, stopping_reason};
+use crate::fsm::state::ReplicaIdentity;
 use crate::metrics;
-use crate::replica::context::Site;
-use crate::storage::engine::View;
+use crate::replica::context::StoreContext;
+use crate::storage::engine::EngineSnapshot;
 
-/// Longest time that applying waits for a view.
-const VIEW_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum time that the apply loop waits for an engine snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes that are summed up at a time, on a thread that may block.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Bytes hashed per blocking task.
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Called before the entry of a check shows as applied: from then on the replica can tell that it has met it.
-pub(crate) fn begin(site: &Site, me: Identity, check: u64) {
-    site.checks
-        .0
-        .results
-        .lock()
-        .note(me.replica, check, Told::Underway);
+/// Marks a check as in progress. Must be called before the applied index reaches the check entry,
+/// so that the replica can report that it has seen the check.
+pub(crate) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
+    ctx.consistency_checks.0.results.lock().insert(
+        identity.replica,
+        check,
+        ChecksumStatus::Pending,
+    );
 }
 
-/// Called when a replica has applied the entry of a check and nothing behind it. Whatever comes of it, applying goes on and
-/// is the same everywhere: only what this replica can tell afterwards depends on it.
-pub(crate) async fn at_entry(site: &Arc<Site>, me: Identity, check: u64) {
-    let checks = site.checks.clone();
-    let ended = |told| checks.0.results.lock().finish(me.replica, check, told);
-    if checks.0.stopped.is_cancelled() {
-        return ended(Told::Nothing(stopping()));
+/// Takes an engine snapshot and hashes it in the background. Must be called after applying the
+/// check entry and before applying any later one. A failure affects only the status that this
+/// replica reports; applying continues identically on all replicas.
+pub(crate) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
+    let checker = ctx.consistency_checks.clone();
+    let finish = |status| {
+        checker
+            .0
+            .results
+            .lock()
+            .finish(identity.replica, check, status)
+    };
+    if checker.0.stopped.is_cancelled() {
+        return finish(ChecksumStatus::Unavailable(stopping_reason()));
     }
-    let Ok(place) = checks.0.views.clone().try_acquire_owned() else {
-        return ended(nothing("its store has too many replicas to sum up already"));
+    let Ok(permit) = checker.0.snapshot_slots.clone().try_acquire_owned() else {
+        return finish(unavailable("the store has too many checksums queued"));
     };
-    let view = match clock::timeout(VIEW_WITHIN, site.engine.view()).await {
-        Ok(Ok(view)) => view,
-        // The engine tells of its failure itself.
-        Ok(Err(error)) => return ended(Told::Nothing(error.to_string())),
-        Err(_) => return ended(nothing("its store was too busy to look at its data")),
+    let snapshot = match clock::timeout(SNAPSHOT_TIMEOUT, ctx.engine.snapshot()).await {
+        Ok(Ok(snapshot)) => snapshot,
+        // The engine reports its own failure.
+        Ok(Err(error)) => return finish(ChecksumStatus::Unavailable(error.to_string())),
+        Err(_) => return finish(unavailable("timed out waiting for an engine snapshot")),
     };
-    let (site, tracked) = (site.clone(), checks.0.tasks.clone());
-    tracked.spawn(async move {
-        let told = match checks.sum_up(me.range, view, place).await {
-            Ok(sum) => Told::Sum(sum),
-            Err(Stopped::Told) => Told::Nothing(stopping()),
-            Err(Stopped::Failed(failed)) => {
-                let why = format!("summing up range {}: {failed}", me.range);
-                // What can't be read here can't be served either.
-                site.alarm.raise(why.clone());
-                Told::Nothing(why)
+    let (ctx, tasks) = (ctx.clone(), checker.0.tasks.clone());
+    tasks.spawn(async move {
+        let status = match checker
+            .compute_checksum(identity.range, snapshot, permit)
+            .await
+        {
+            Ok(sum) => ChecksumStatus::Ready(sum),
+            Err(HashError::Shutdown) => ChecksumStatus::Unavailable(stopping_reason()),
+            Err(HashError::Failed(error)) => {
+                let reason = format!(
+                    "failed to compute the checksum of range {}: {error}",
+                    identity.range
+                );
+                // Data that cannot be hashed cannot be served either.
+                ctx.fatal.raise(reason.clone());
+                ChecksumStatus::Unavailable(reason)
             }
         };
-        checks.0.results.lock().finish(me.replica, check, told);
+        checker
+            .0
+            .results
+            .lock()
+            .finish(identity.replica, check, status);
     });
 }
 
-/// Why a view was not summed up.
-enum Stopped {
+/// The reason why hashing did not finish.
+enum HashError {
     /// The store is stopping.
-    Told,
-    /// It can't be read.
-    Failed(Failed),
+    Shutdown,
+    /// The data could not be read.
+    Failed(ChecksumError),
 }
 
-impl Checks {
-    /// Sums a view up when it is its turn, at the pace that is allowed. Looks up from its work after each piece, never in it:
-    /// when it ends, nobody holds the view.
-    async fn sum_up(&self, range: RangeId, view: View, _place: OwnedSemaphorePermit) -> Result<Sum, Stopped> {
+impl ConsistencyChecker {
+    /// Waits for the hash slot, then hashes the snapshot under the rate limit. Cancellation is
+    /// checked only between chunks, so no blocking thread holds the snapshot once this returns.
+    async fn compute_checksum(
+        &self,
+        range: RangeId,
+        snapshot: EngineSnapshot,
+        _permit: OwnedSemaphorePermit,
+    ) -> Result<ReplicaChecksum, HashError> {
         let stopped = &self.0.stopped;
-        let Some(Ok(_turn)) = stopped.run_until_cancelled(self.0.turn.acquire()).await else {
-            return Err(Stopped::Told);
+        let Some(Ok(_hash_permit)) = stopped
+            .run_until_cancelled(self.0.hash_slot.acquire())
+            .await
+        else {
+            return Err(HashError::Shutdown);
         };
-        let begun = clock::now();
-        let mut adder = blocking(move || Adder::new(view, range)).await?;
+        let started = clock::now();
+        let mut hasher = run_blocking(move || RangeHasher::new(snapshot, range)).await?;
         loop {
-            let before = adder.bytes();
-            let (now, sum) = blocking(move || {
-                let sum = adder.advance(PIECE_BYTES)?;
-                Ok((adder, sum))
+            let before = hasher.bytes();
+            let (returned, sum) = run_blocking(move || {
+                let sum = hasher.advance(CHUNK_BYTES)?;
+                Ok((hasher, sum))
             })
             .await?;
-            adder = now;
-            metrics::summed_up(adder.bytes() - before);
+            hasher = returned;
+            metrics::record_checksum_bytes(hasher.bytes() - before);
             if let Some(sum) = sum {
                 return Ok(sum);
             }
-            let due = clock::sleep_until(due(begun, adder.bytes(), self.0.pace.bytes_per_second));
-            if stopped.run_until_cancelled(due).await.is_none() {
-                return Err(Stopped::Told);
+            let throttle = clock::sleep_until(rate_limit_deadline(
+                started,
+                hasher.bytes(),
+                self.0.config.bytes_per_second,
+            ));
+            if stopped.run_until_cancelled(throttle).await.is_none() {
+                return Err(HashError::Shutdown);
             }
         }
     }
 }
 
-/// When so many bytes may be done that were begun then.
-fn due(begun: Instant, bytes: u64, bytes_per_second: u64) -> Instant {
-    begun + Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64)
+/// Returns the earliest time at which the rate limit allows `bytes` to be done, counting from
+/// `started`.
+fn rate_limit_deadline(started: Instant, bytes: u64, bytes_per_second: u64) -> Instant {
+    started + Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64)
 }
 
-fn nothing(why: &str) -> Told {
-    Told::Nothing(why.to_owned())
+fn unavailable(reason: &str) -> ChecksumStatus {
+    ChecksumStatus::Unavailable(reason.to_owned())
 }
 
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failed> + Send + 'static,
-) -> Result<T, Stopped> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ChecksumError> + Send + 'static,
+) -> Result<T, HashError> {
     match holdfast_common::env::blocking::run(work).await {
         // The runtime is shutting down.
-        Err(_) => Err(Stopped::Told),
-        Ok(worked) => worked.map_err(Stopped::Failed),
+        Err(_) => Err(HashError::Shutdown),
+        Ok(result) => result.map_err(HashError::Failed),
     }
 }

@@ -1,4 +1,5 @@
-//! Comparing a range's replicas: the part of its leader.
+//! The leader's side of a consistency check: proposes it, collects the checksums and reports the
+//! result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,301 +7,376 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::consistency_check::{Answer, Member, Question, Report, Sum, Told, Verdict};
+use holdfast_common::proto::consistency_check::{
+    CheckOutcome, CheckReport, ChecksumRequest, ChecksumResponse, ChecksumStatus,
+    ReplicaCheckResult, ReplicaChecksum,
+};
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as NetError, Lane};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::stopping;
-use super::verdict::judge;
+use super::stopping_reason;
+use super::verdict::compare_checksums;
 use crate::fsm::command::Command;
-use crate::fsm::state::Merge;
+use crate::fsm::state::MergeState;
 use crate::host::Host;
 use crate::metrics;
 use crate::replica::Replica;
 
-/// How long one question may take.
-const ASK: Duration = Duration::from_secs(2);
+/// Timeout of one RPC.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time between two questions to a replica that is not done; jittered.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval, before jitter, for polling a replica whose checksum is not ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// For how long a store is asked again that does not answer.
-const AWAY: Duration = Duration::from_secs(3);
+/// Time after which an unresponsive store is no longer polled.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a majority may take to have the entry of a check. Where there is none any more that may be for ever, and other ranges wait their
-/// turn.
-const TAKEN: Duration = Duration::from_secs(5);
+/// Timeout for committing the check entry. Without a quorum the proposal could hang forever and
+/// block the checks of other ranges.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a replica may take, beside the time that summing up takes at the pace that is allowed.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Time allowed for a replica's checksum, on top of the hashing time at the rate limit.
+const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The replicas whose rows may have to be summed up before this range's, at each store.
-const AHEAD: u64 = super::MAX_VIEWS as u64;
+/// Number of replicas that each store may have to hash before this range's.
+const MAX_QUEUED_AHEAD: u64 = super::MAX_SNAPSHOTS as u64;
 
-/// What one replica said.
-struct Said {
-    found: Result<Sum, String>,
-    is_noted: bool,
+/// One replica's response to a check.
+struct ChecksumPollResult {
+    checksum: Result<ReplicaChecksum, String>,
+    has_divergence: bool,
 }
 
 impl Host {
-    /// Compares the replicas of a range that is led here, and tells everybody whom it concerns.
+    /// Runs a consistency check on a range that this store leads, and notifies the affected stores.
     ///
     /// # Errors
-    /// It was not compared: not led here, or not now.
-    pub(crate) async fn compare(self: &Arc<Self>, range: RangeId) -> Result<Report, StepError> {
-        let compared = self.try_compare(range).await;
-        metrics::checked(compared.as_ref().ok().map(|report| &report.verdict));
-        compared
+    /// Fails if this store is not the leader or the range cannot be checked right now.
+    pub(crate) async fn check_consistency(
+        self: &Arc<Self>,
+        range: RangeId,
+    ) -> Result<CheckReport, StepError> {
+        let result = self.try_check_consistency(range).await;
+        metrics::record_consistency_check(result.as_ref().ok().map(|report| &report.outcome));
+        result
     }
 
-    async fn try_compare(self: &Arc<Self>, range: RangeId) -> Result<Report, StepError> {
+    async fn try_check_consistency(
+        self: &Arc<Self>,
+        range: RangeId,
+    ) -> Result<CheckReport, StepError> {
         let replica = self.replica(range).ok_or(StepError::NoSuchRange(range))?;
-        let checks = &self.site.checks.0;
-        let busy = |why: String| StepError::Busy(why);
-        let place = checks.stopped.run_until_cancelled(checks.compared.acquire());
-        let Some(Ok(_place)) = place.await else {
-            return Err(busy(stopping()));
+        let checker = &self.ctx.consistency_checks.0;
+        let busy = |reason: String| StepError::Busy(reason);
+        let permit = checker
+            .stopped
+            .run_until_cancelled(checker.check_slots.acquire());
+        let Some(Ok(_permit)) = permit.await else {
+            return Err(busy(stopping_reason()));
         };
-        if !replica.leads() {
+        if !replica.is_leader() {
             return Err(StepError::NotLeader(range));
         }
-        if replica.shared.merge() != Merge::No {
+        if replica.shared.merge_state() != MergeState::Normal {
             return Err(busy("the range is being merged".to_owned()));
         }
-        let (term, check) = (replica.standing().term, clock::random_id());
-        let command = Command::Check { check };
-        let proposed = clock::timeout(TAKEN, replica.propose_in::<()>(term, &command, || {}));
+        let (term, check_id) = (replica.leader_status().term, clock::random_id());
+        let command = Command::ConsistencyCheck { check_id };
+        let proposed = clock::timeout(
+            PROPOSE_TIMEOUT,
+            replica.propose_in_term::<()>(term, &command, || {}),
+        );
         let Ok(proposed) = proposed.await else {
-            return Err(busy("no majority has taken the check in time".to_owned()));
+            return Err(busy(
+                "timed out waiting for a quorum to commit the consistency check".to_owned(),
+            ));
         };
         let (index, ()) = proposed?;
-        let members = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
-        let gathering = self.gather(&replica, &members, check, index);
-        let Some(said) = checks.stopped.run_until_cancelled(gathering).await else {
-            return Err(busy(stopping()));
+        let descriptor = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
+        let collecting = self.collect_checksums(&replica, &descriptor, check_id, index);
+        let Some(polled) = checker.stopped.run_until_cancelled(collecting).await else {
+            return Err(busy(stopping_reason()));
         };
-        Ok(self.conclude(range, check, index, &members, said).await)
+        Ok(self
+            .finish_check(range, check_id, index, &descriptor, polled)
+            .await)
     }
 
-    /// What every replica holds at the entry, or why that is not known.
-    async fn gather(&self, replica: &Replica, range: &Descriptor, check: u64, index: u64) -> Vec<Said> {
-        let rate = self.site.checks.0.pace.bytes_per_second.max(1);
-        let work = replica.shared.read().size_bytes.saturating_mul(2 + AHEAD) / rate;
-        let until = clock::now() + PATIENCE + Duration::from_secs(work);
-        let asked = range.replicas.iter().map(|member| {
-            let question = Question {
+    /// Returns each replica's checksum at the check entry, or the reason why it is unavailable.
+    async fn collect_checksums(
+        &self,
+        replica: &Replica,
+        range: &Descriptor,
+        check_id: u64,
+        index: u64,
+    ) -> Vec<ChecksumPollResult> {
+        let rate = self.ctx.consistency_checks.0.config.bytes_per_second.max(1);
+        let hash_seconds = replica
+            .shared
+            .read()
+            .size_bytes
+            .saturating_mul(2 + MAX_QUEUED_AHEAD)
+            / rate;
+        let deadline = clock::now() + CHECKSUM_TIMEOUT + Duration::from_secs(hash_seconds);
+        let requests = range.replicas.iter().map(|member| {
+            let request = ChecksumRequest {
                 range: range.id,
                 replica: member.id,
-                check,
+                check_id,
                 index,
             };
-            self.find_out(member.store, question, until)
+            self.poll_checksum(member.store, request, deadline)
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 
-    /// Asks until there is an answer, or none is to be expected.
-    async fn find_out(&self, store: StoreId, question: Question, until: Instant) -> Said {
-        let mut heard = clock::now();
+    /// Polls a replica until it returns a final status or a timeout expires.
+    async fn poll_checksum(
+        &self,
+        store: StoreId,
+        request: ChecksumRequest,
+        deadline: Instant,
+    ) -> ChecksumPollResult {
+        let mut last_response = clock::now();
         loop {
-            let answer = if store == self.site.store {
-                Ok(self.answer(&question))
+            let response = if store == self.ctx.store {
+                Ok(self.checksum_status(&request))
             } else {
-                self.ask_store(store, &question).await
+                self.request_checksum(store, &request).await
             };
-            let unknown = |why: String| Said {
-                found: Err(why),
-                is_noted: false,
+            let unknown = |reason: String| ChecksumPollResult {
+                checksum: Err(reason),
+                has_divergence: false,
             };
-            match answer {
-                Ok(Answer { told, is_noted }) => {
-                    heard = clock::now();
-                    let found = match told {
-                        Told::Sum(sum) => Some(Ok(sum)),
-                        Told::Nothing(why) => Some(Err(why)),
-                        Told::Underway => None,
+            match response {
+                Ok(ChecksumResponse {
+                    status,
+                    has_divergence,
+                }) => {
+                    last_response = clock::now();
+                    let checksum = match status {
+                        ChecksumStatus::Ready(sum) => Some(Ok(sum)),
+                        ChecksumStatus::Unavailable(reason) => Some(Err(reason)),
+                        ChecksumStatus::Pending => None,
                     };
-                    if let Some(found) = found {
-                        return Said { found, is_noted };
+                    if let Some(checksum) = checksum {
+                        return ChecksumPollResult {
+                            checksum,
+                            has_divergence,
+                        };
                     }
                 }
-                Err(error) if heard.elapsed() > AWAY => return unknown(error.to_string()),
+                Err(error) if last_response.elapsed() > UNREACHABLE_TIMEOUT => {
+                    return unknown(error.to_string());
+                }
                 Err(_) => {}
             }
-            if clock::now() >= until {
-                return unknown("it takes too long".to_owned());
+            if clock::now() >= deadline {
+                return unknown("timed out waiting for the checksum".to_owned());
             }
-            clock::sleep(clock::jittered(ASK_AGAIN)).await;
+            clock::sleep(clock::jittered(POLL_INTERVAL)).await;
         }
     }
 
-    async fn ask_store(&self, store: StoreId, question: &Question) -> Result<Answer, NetError> {
-        let unknown = |reason: &str| NetError::Unreachable {
+    async fn request_checksum(
+        &self,
+        store: StoreId,
+        request: &ChecksumRequest,
+    ) -> Result<ChecksumResponse, NetError> {
+        let unreachable = |reason: &str| NetError::Unreachable {
             addr: format!("store {store}").into(),
             reason: reason.into(),
         };
-        let address = self.site.addresses.get(store);
-        let address = address.ok_or_else(|| unknown("its address is not known"))?;
-        let (body, deadline) = (proto::encode(question), clock::now() + ASK);
-        let client = &self.site.client;
-        let answer = client
-            .call(&address, Lane::Fast, method::STORE_SUM, body, deadline)
+        let address = self.ctx.addresses.get(store);
+        let address = address.ok_or_else(|| unreachable("store address is unknown"))?;
+        let (body, deadline) = (proto::encode(request), clock::now() + RPC_TIMEOUT);
+        let client = &self.ctx.client;
+        let response = client
+            .call(&address, Lane::Fast, method::STORE_CHECKSUM, body, deadline)
             .await?;
-        proto::decode(&answer).map_err(|error| unknown(&error.to_string()))
+        proto::decode(&response).map_err(|error| unreachable(&error.to_string()))
     }
 
-    /// What this store's replica tells about a check.
-    pub(crate) fn answer(&self, question: &Question) -> Answer {
-        let checks = &self.site.checks.0;
-        let known = checks.results.lock().get(question.replica, question.check);
-        let told = known.unwrap_or_else(|| self.not_met(question));
-        Answer {
-            told,
-            is_noted: checks.notes.lock().has(question.range),
+    /// Returns the local replica's checksum status for a check.
+    pub(crate) fn checksum_status(&self, request: &ChecksumRequest) -> ChecksumResponse {
+        let checker = &self.ctx.consistency_checks.0;
+        let cached = checker
+            .results
+            .lock()
+            .get(request.replica, request.check_id);
+        let status = cached.unwrap_or_else(|| self.status_without_result(request));
+        ChecksumResponse {
+            status,
+            has_divergence: checker.divergences.lock().contains(request.range),
         }
     }
 
-    /// About a check that the replica has not met, or that has been forgotten.
-    fn not_met(&self, question: &Question) -> Told {
-        let replica = self.replica(question.range);
-        let Some(replica) = replica.filter(|replica| replica.id == question.replica) else {
-            return Told::Nothing("its replica is not there".to_owned());
+    /// Returns the status of a check that the replica has not applied yet, or whose result is gone.
+    fn status_without_result(&self, request: &ChecksumRequest) -> ChecksumStatus {
+        let replica = self.replica(request.range);
+        let Some(replica) = replica.filter(|replica| replica.id == request.replica) else {
+            return ChecksumStatus::Unavailable("replica not found on this store".to_owned());
         };
-        let applied = replica.shared.read().applied.map_or(0, |applied| applied.index);
-        if applied < question.index {
-            return Told::Underway;
+        let applied = replica
+            .shared
+            .read()
+            .applied
+            .map_or(0, |applied| applied.index);
+        if applied < request.index {
+            return ChecksumStatus::Pending;
         }
-        // It may have been met just now: it is noted before it shows as applied.
-        let met = self
-            .site
-            .checks
+        // The entry may have been applied just now. Its status is recorded before the applied index
+        // advances, so look again.
+        let cached = self
+            .ctx
+            .consistency_checks
             .0
             .results
             .lock()
-            .get(question.replica, question.check);
-        met.unwrap_or_else(|| {
-            Told::Nothing("its store was started, or got a snapshot, since that entry".to_owned())
+            .get(request.replica, request.check_id);
+        cached.unwrap_or_else(|| {
+            ChecksumStatus::Unavailable(
+                "the store restarted or the replica installed a Raft \
+                snapshot after the check entry"
+                    .to_owned(),
+            )
         })
     }
 
-    /// Judges, and tells what has to be told.
-    async fn conclude(
+    /// Compares the checksums, records the report and broadcasts it if necessary.
+    async fn finish_check(
         &self,
         range: RangeId,
-        check: u64,
+        check_id: u64,
         index: u64,
-        members: &Descriptor,
-        said: Vec<Said>,
-    ) -> Report {
-        let is_noted = said.iter().any(|said| said.is_noted);
-        let replicas: Vec<Member> = members
+        descriptor: &Descriptor,
+        polled: Vec<ChecksumPollResult>,
+    ) -> CheckReport {
+        let has_divergence = polled.iter().any(|polled| polled.has_divergence);
+        let replicas: Vec<ReplicaCheckResult> = descriptor
             .replicas
             .iter()
-            .zip(said)
-            .map(|(member, said)| Member {
+            .zip(polled)
+            .map(|(member, polled)| ReplicaCheckResult {
                 replica: member.id,
                 store: member.store,
-                found: said.found,
+                checksum: polled.checksum,
             })
             .collect();
-        let report = Report {
+        let report = CheckReport {
             range,
-            check,
+            check_id,
             index,
-            verdict: judge(&replicas),
+            outcome: compare_checksums(&replicas),
             replicas,
         };
-        let concerns_all = match report.verdict {
-            Verdict::Differ { .. } => true,
-            Verdict::Agree => is_noted,
-            Verdict::Open => false,
+        let should_broadcast = match report.outcome {
+            CheckOutcome::Diverged { .. } => true,
+            CheckOutcome::Consistent => has_divergence,
+            CheckOutcome::Inconclusive => false,
         };
-        self.learn(&report);
-        if concerns_all {
-            self.tell_members(&report).await;
+        self.record_check_report(&report);
+        if should_broadcast {
+            self.broadcast_check_report(&report).await;
         }
         report
     }
 
-    /// Takes what came of a check, here or at another store.
-    pub(crate) fn learn(&self, report: &Report) {
-        let is_news = self.site.checks.0.notes.lock().learn(report);
-        if is_news {
-            metrics::diverged();
+    /// Records the report of a check coordinated by this or another store.
+    pub(crate) fn record_check_report(&self, report: &CheckReport) {
+        let is_new = self
+            .ctx
+            .consistency_checks
+            .0
+            .divergences
+            .lock()
+            .record(report);
+        if is_new {
+            metrics::record_divergence();
             tracing::error!(
                 range = %report.range,
                 index = report.index,
                 suspects = ?suspects(report),
-                replicas = %Shown(report),
-                "the replicas of this range hold different data: see HoldfastReplicasDiffer in docs/operations/runbook.md"
+                replicas = %DisplayChecksums(report),
+                "consistency check failed: replicas have diverged; see HoldfastReplicasDiverged in \
+                 docs/operations/runbook.md"
             );
-            self.site.news.of(report.range);
+            self.ctx.dirty_ranges.mark(report.range);
         }
-        let _ = self.differing();
+        let _ = self.diverged_ranges();
     }
 
-    /// Has every other store of the range learn of it, those that hear.
-    async fn tell_members(&self, report: &Report) {
-        let me = self.site.store;
-        let others = report.replicas.iter().filter(|other| other.store != me);
-        let told = others.map(|other| async move {
-            let Some(address) = self.site.addresses.get(other.store) else {
+    /// Sends the report to the range's other stores, best effort.
+    async fn broadcast_check_report(&self, report: &CheckReport) {
+        let local_store = self.ctx.store;
+        let others = report
+            .replicas
+            .iter()
+            .filter(|other| other.store != local_store);
+        let delivery = others.map(|other| async move {
+            let Some(address) = self.ctx.addresses.get(other.store) else {
                 return;
             };
-            let (body, deadline) = (proto::encode(report), clock::now() + ASK);
-            let client = &self.site.client;
-            let told = client
-                .call(&address, Lane::Fast, method::STORE_COMPARED, body, deadline)
+            let (body, deadline) = (proto::encode(report), clock::now() + RPC_TIMEOUT);
+            let client = &self.ctx.client;
+            let delivery = client
+                .call(
+                    &address,
+                    Lane::Fast,
+                    method::STORE_CHECK_REPORT,
+                    body,
+                    deadline,
+                )
                 .await;
-            if let Err(error) = told {
-                tracing::warn!(store = %other.store, %error, "a store was not told what a check found");
+            if let Err(error) = delivery {
+                tracing::warn!(store = %other.store, %error, "failed to send the consistency check \
+                    report to a store");
             }
         });
-        join_all(told).await;
+        join_all(delivery).await;
     }
 
-    /// The ranges here whose replicas differ, as far as is known, and still so.
-    pub(crate) fn differing(&self) -> Vec<Report> {
-        let mut notes = self.site.checks.0.notes.lock();
-        notes.retain(|range| self.replica(range)?.descriptor());
-        metrics::differing(notes.len());
-        notes.all()
-    }
-}
-
-fn suspects(report: &Report) -> &[ReplicaId] {
-    match &report.verdict {
-        Verdict::Differ { suspects } => suspects,
-        Verdict::Agree | Verdict::Open => &[],
+    /// Returns the reports of local ranges whose replicas are known to be still diverged.
+    pub(crate) fn diverged_ranges(&self) -> Vec<CheckReport> {
+        let mut divergences = self.ctx.consistency_checks.0.divergences.lock();
+        divergences.retain(|range| self.replica(range)?.descriptor());
+        metrics::set_divergent_ranges(divergences.len());
+        divergences.to_vec()
     }
 }
 
-/// What each replica holds, for the log.
-struct Shown<'a>(&'a Report);
+fn suspects(report: &CheckReport) -> &[ReplicaId] {
+    match &report.outcome {
+        CheckOutcome::Diverged { suspects } => suspects,
+        CheckOutcome::Consistent | CheckOutcome::Inconclusive => &[],
+    }
+}
 
-impl std::fmt::Display for Shown<'_> {
+/// Formats each replica's checksum for the log.
+struct DisplayChecksums<'a>(&'a CheckReport);
+
+impl std::fmt::Display for DisplayChecksums<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (place, member) in self.0.replicas.iter().enumerate() {
+        for (index, member) in self.0.replicas.iter().enumerate() {
             let (
-                comma,
-                Member {
+                separator,
+                ReplicaCheckResult {
                     replica,
                     store,
-                    found,
+                    checksum,
                 },
-            ) = (if place > 0 { ", " } else { "" }, member);
-            write!(f, "{comma}replica {replica} on store {store}: ")?;
-            match found {
+            ) = (if index > 0 { ", " } else { "" }, member);
+            write!(f, "{separator}replica {replica} on store {store}: ")?;
+            match checksum {
                 Ok(sum) => write!(
                     f,
-                    "{:032x} of {} rows, {} bytes at entry {} of term {}",
+                    "checksum {:032x}, {} rows, {} bytes at index {}, term {}",
                     sum.checksum, sum.rows, sum.bytes, sum.applied.index, sum.applied.term
                 )?,
-                Err(why) => write!(f, "not known ({why})")?,
+                Err(reason) => write!(f, "unknown ({reason})")?,
             }
         }
         Ok(())

@@ -1,79 +1,92 @@
-//! Which ranges have replicas that differ, by all that this store knows. Pure.
+//! The ranges that this store knows to have diverged replicas. Performs no I/O.
 //!
-//! A note stands until a later check finds that all agree, or until the replicas that differ are members of the range no
-//! more: ids of replicas are never used again, so who takes their place is somebody else.
+//! An entry stays until a later check finds all replicas consistent, or until the diverged replicas
+//! have left the range. Replica ids are never reused, so a replacement is never mistaken for the
+//! diverged replica.
 
 use std::collections::BTreeMap;
 
-use holdfast_common::proto::consistency_check::{MAX_FINDINGS, Member, Report, Verdict};
+use holdfast_common::proto::consistency_check::{
+    CheckOutcome, CheckReport, MAX_DIVERGED_RANGES, ReplicaCheckResult,
+};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
 
-/// See the module. At most [`MAX_FINDINGS`]: beyond, those of the largest range ids are left out.
+/// The latest divergence report of each range. Holds at most [`MAX_DIVERGED_RANGES`]; the highest
+/// range ids are dropped first.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
-    differ: BTreeMap<RangeId, Report>,
+pub(super) struct Divergences {
+    reports: BTreeMap<RangeId, CheckReport>,
 }
 
-impl Notes {
-    /// Takes what came of a check; whether it is news that the range's replicas differ.
-    pub(super) fn learn(&mut self, report: &Report) -> bool {
-        let known = self.differ.get(&report.range);
-        if known.is_some_and(|known| known.index > report.index) {
+impl Divergences {
+    /// Records a check's report. Returns true if it is a divergence report not seen before.
+    pub(super) fn record(&mut self, report: &CheckReport) -> bool {
+        let previous = self.reports.get(&report.range);
+        if previous.is_some_and(|previous| previous.index > report.index) {
             return false;
         }
-        match &report.verdict {
-            Verdict::Agree => {
-                self.differ.remove(&report.range);
+        match &report.outcome {
+            CheckOutcome::Consistent => {
+                self.reports.remove(&report.range);
                 false
             }
-            Verdict::Open => false,
-            Verdict::Differ { .. } => {
-                let is_news = known.is_none_or(|known| known.check != report.check);
-                self.differ.insert(report.range, report.clone());
-                if self.differ.len() > MAX_FINDINGS {
-                    self.differ.pop_last();
+            CheckOutcome::Inconclusive => false,
+            CheckOutcome::Diverged { .. } => {
+                let is_new = previous.is_none_or(|previous| previous.check_id != report.check_id);
+                self.reports.insert(report.range, report.clone());
+                if self.reports.len() > MAX_DIVERGED_RANGES {
+                    self.reports.pop_last();
                 }
-                is_news
+                is_new
             }
         }
     }
 
-    /// Whether replicas of a range are believed to differ.
-    pub(super) fn has(&self, range: RangeId) -> bool {
-        self.differ.contains_key(&range)
+    /// Returns true if the range is recorded as diverged.
+    pub(super) fn contains(&self, range: RangeId) -> bool {
+        self.reports.contains_key(&range)
     }
 
-    /// Drops what is not so any more: `range` gives a range as it is here, if it is here.
-    pub(super) fn retain(&mut self, range: impl Fn(RangeId) -> Option<std::sync::Arc<Descriptor>>) {
-        self.differ
-            .retain(|id, report| range(*id).is_some_and(|now| still_differ(report, &now)));
+    /// Drops obsolete reports. `descriptor_of` returns the current descriptor of a range that has a
+    /// local replica.
+    pub(super) fn retain(
+        &mut self,
+        descriptor_of: impl Fn(RangeId) -> Option<std::sync::Arc<Descriptor>>,
+    ) {
+        self.reports.retain(|id, report| {
+            descriptor_of(*id).is_some_and(|descriptor| is_still_diverged(report, &descriptor))
+        });
     }
 
-    /// All of them.
-    pub(super) fn all(&self) -> Vec<Report> {
-        self.differ.values().cloned().collect()
+    /// Returns all reports.
+    pub(super) fn to_vec(&self) -> Vec<CheckReport> {
+        self.reports.values().cloned().collect()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.differ.len()
+        self.reports.len()
     }
 }
 
-/// Whether a range still has replicas that differed.
-fn still_differ(report: &Report, now: &Descriptor) -> bool {
-    let stays = |replica: ReplicaId| now.replica(replica).is_some();
-    match &report.verdict {
-        Verdict::Differ { suspects } if !suspects.is_empty() => {
-            suspects.iter().any(|suspect| stays(*suspect))
+/// Returns true if the range still has the replicas that diverged.
+fn is_still_diverged(report: &CheckReport, descriptor: &Descriptor) -> bool {
+    let is_member = |replica: ReplicaId| descriptor.replica(replica).is_some();
+    match &report.outcome {
+        CheckOutcome::Diverged { suspects } if !suspects.is_empty() => {
+            suspects.iter().any(|suspect| is_member(*suspect))
         }
-        Verdict::Differ { .. } => {
-            let left = report.replicas.iter().filter(|member| stays(member.replica));
-            let mut sums = left.filter_map(|Member { found, .. }| found.as_ref().ok());
+        CheckOutcome::Diverged { .. } => {
+            let remaining = report
+                .replicas
+                .iter()
+                .filter(|member| is_member(member.replica));
+            let mut sums =
+                remaining.filter_map(|ReplicaCheckResult { checksum, .. }| checksum.as_ref().ok());
             let first = sums.next();
             sums.any(|sum| Some(sum) != first)
         }
-        Verdict::Agree | Verdict::Open => false,
+        CheckOutcome::Consistent | CheckOutcome::Inconclusive => false,
     }
 }
 
@@ -81,19 +94,19 @@ fn still_differ(report: &Report, now: &Descriptor) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use holdfast_common::proto::consistency_check::Sum;
+    use holdfast_common::proto::consistency_check::ReplicaChecksum;
     use holdfast_common::proto::raft::LogId;
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::range::{Epoch, Replica, Role};
 
     use super::*;
-    use crate::worker::consistency_check::verdict::judge;
+    use crate::worker::consistency_check::verdict::compare_checksums;
 
-    fn report(index: u64, sums: &[u128]) -> Report {
-        let member = |(place, checksum): (usize, &u128)| Member {
-            replica: ReplicaId(place as u64 + 1),
-            store: StoreId(place as u64 + 1),
-            found: Ok(Sum {
+    fn report(index: u64, sums: &[u128]) -> CheckReport {
+        let member = |(position, checksum): (usize, &u128)| ReplicaCheckResult {
+            replica: ReplicaId(position as u64 + 1),
+            store: StoreId(position as u64 + 1),
+            checksum: Ok(ReplicaChecksum {
                 applied: LogId { term: 1, index },
                 epoch: Epoch::default(),
                 rows: 1,
@@ -102,11 +115,11 @@ mod tests {
             }),
         };
         let replicas: Vec<_> = sums.iter().enumerate().map(member).collect();
-        Report {
+        CheckReport {
             range: RangeId(1),
-            check: index,
+            check_id: index,
             index,
-            verdict: judge(&replicas),
+            outcome: compare_checksums(&replicas),
             replicas,
         }
     }
@@ -124,20 +137,29 @@ mod tests {
     }
 
     #[test]
-    fn a_note_stands_until_a_later_check_finds_that_all_agree() {
-        let mut notes = Notes::default();
-        assert!(notes.learn(&report(5, &[1, 1, 2])));
-        assert!(!notes.learn(&report(5, &[1, 1, 2])), "said again");
-        assert!(!notes.learn(&report(4, &[1, 1, 1])));
-        assert!(notes.has(RangeId(1)), "an earlier check says nothing of later");
-        assert!(notes.learn(&report(6, &[1, 1, 2])), "found again");
-        notes.learn(&report(7, &[1, 1, 1]));
-        assert!(!notes.has(RangeId(1)));
+    fn divergence_is_cleared_by_a_later_consistent_check() {
+        let mut divergences = Divergences::default();
+        assert!(divergences.record(&report(5, &[1, 1, 2])));
+        assert!(
+            !divergences.record(&report(5, &[1, 1, 2])),
+            "duplicate report"
+        );
+        assert!(!divergences.record(&report(4, &[1, 1, 1])));
+        assert!(
+            divergences.contains(RangeId(1)),
+            "an older check must not clear it"
+        );
+        assert!(
+            divergences.record(&report(6, &[1, 1, 2])),
+            "detected by a new check"
+        );
+        divergences.record(&report(7, &[1, 1, 1]));
+        assert!(!divergences.contains(RangeId(1)));
     }
 
     #[test]
-    fn a_note_goes_with_the_replicas_that_differ() {
-        for (sums, members, stays) in [
+    fn divergence_is_cleared_when_its_replicas_leave() {
+        for (sums, members, is_kept) in [
             (&[1, 1, 2][..], &[1, 2, 3][..], true),
             (&[1, 1, 2], &[1, 3, 4], true),
             (&[1, 1, 2], &[1, 2, 4], false),
@@ -146,14 +168,18 @@ mod tests {
             (&[1, 2, 3], &[3, 4, 5], false),
             (&[1, 2], &[2, 4], false),
         ] {
-            let mut notes = Notes::default();
-            notes.learn(&report(5, sums));
-            notes.retain(|_| range(members));
-            assert_eq!(notes.has(RangeId(1)), stays, "{sums:?}, {members:?}");
+            let mut divergences = Divergences::default();
+            divergences.record(&report(5, sums));
+            divergences.retain(|_| range(members));
+            assert_eq!(
+                divergences.contains(RangeId(1)),
+                is_kept,
+                "{sums:?}, {members:?}"
+            );
         }
-        let mut notes = Notes::default();
-        notes.learn(&report(5, &[1, 2]));
-        notes.retain(|_| None);
-        assert_eq!(notes.len(), 0, "the range is not here any more");
+        let mut divergences = Divergences::default();
+        divergences.record(&report(5, &[1, 2]));
+        divergences.retain(|_| None);
+        assert_eq!(divergences.len(), 0, "the range has no local replica");
     }
 }

@@ -1,17 +1,22 @@
-//! Whether the replicas of a range hold the same.
+//! Consistency check: compares the checksums of a range's replicas, like TiKV's `ComputeHash` and
+//! CockroachDB's `ComputeChecksum`.
 //!
-//! They must: each has applied the same entries, and applying is a function of them. What a bug, a flipped bit or a stray
-//! write would change on one of them shows in no answer until that replica leads. So each leader has its ranges looked at in
-//! turn ([`scheduler`]), and people can ask for it ([`coordinator`]).
+//! Replicas must be identical, because they apply the same entries deterministically. If a bug, a
+//! bit flip or a stray write changes one replica, no response shows it until that replica becomes
+//! leader. Each store therefore checks the ranges that it leads, one at a time ([`scheduler`]), and
+//! operators can request a check ([`coordinator`]).
 //!
-//! The leader proposes [`Command::Check`](crate::fsm::command::Command::Check). It changes nothing; a replica that applies it
-//! takes a view of its data before it applies anything else, so that the view holds exactly what the entries up to that one
-//! have made. What it comes to ([`checksum`]) is found out beside everything else, one range at a time and at a bounded pace, and
-//! kept in memory for the leader, who asks for it. A replica that has none (it was away, it got a snapshot from behind that
-//! entry, too much was to be summed up already) proves nothing. Replicas that tell different sums differ ([`verdict`]).
+//! The leader proposes [`Command::Check`](crate::fsm::command::Command::Check), which changes no
+//! data. A replica that applies it takes an engine snapshot before applying anything else, so the
+//! snapshot reflects exactly the entries up to that one. The checksum ([`checksum`]) is computed in
+//! the background, one range at a time and under a rate limit, and kept in memory until the leader
+//! requests it. A missing checksum proves nothing: the replica may have been down, skipped the
+//! entry through a Raft snapshot, or had too many checksums queued. Replicas that return different
+//! checksums have diverged ([`verdict`]).
 //!
-//! What is found is told, loudly and for as long as it is so ([`divergence`]), and nothing is repaired: which of them is right, and
-//! what clients have seen of it, is for people to decide (`docs/operations/runbook.md`).
+//! A divergence is reported for as long as it lasts ([`divergence`]) and never repaired
+//! automatically. An operator has to decide which replica is right and what clients have seen
+//! (`docs/operations/runbook.md`).
 
 mod checksum;
 mod compute;
@@ -29,62 +34,63 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::compute::{at_entry, begin};
-use self::divergence::Notes;
-use self::results::Results;
+pub(crate) use self::compute::{mark_pending, start_checksum};
+use self::divergence::Divergences;
+use self::results::ChecksumResults;
 
-/// Most views that are held to be summed up, the one under way among them. A view pins memory and tables of its moment.
-const MAX_VIEWS: usize = 4;
+/// Maximum number of engine snapshots held for checksumming, including the one being hashed. Each
+/// pins memtables and SSTs.
+const MAX_SNAPSHOTS: usize = 4;
 
-/// Most comparisons that are led here at a time.
-const MAX_COMPARED: usize = 4;
+/// Maximum number of concurrent checks that this store coordinates as leader.
+const MAX_CONCURRENT_CHECKS: usize = 4;
 
-/// When, and how fast.
+/// Interval and rate limit of consistency checks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
-    /// How often a range is compared; none for never.
-    pub(crate) every: Option<Duration>,
-    /// Most bytes of rows that are summed up a second.
+pub(crate) struct ConsistencyCheckConfig {
+    /// Interval between checks of a range. `None` disables periodic checks.
+    pub(crate) interval: Option<Duration>,
+    /// Maximum bytes of rows hashed per second.
     pub(crate) bytes_per_second: u64,
 }
 
-/// What a store has under way, and remembers, of checks. Cheap to clone; all clones are the same.
+/// A store's running consistency checks and their results. Cheap to clone; clones share the state.
 #[derive(Clone)]
-pub(crate) struct Checks(Arc<Inner>);
+pub(crate) struct ConsistencyChecker(Arc<Inner>);
 
 struct Inner {
-    pace: Pace,
-    /// Places for views.
-    views: Arc<Semaphore>,
-    /// Whose view is summed up.
-    turn: Semaphore,
-    compared: Semaphore,
-    results: Mutex<Results>,
-    notes: Mutex<Notes>,
+    config: ConsistencyCheckConfig,
+    /// Limits the number of engine snapshots held.
+    snapshot_slots: Arc<Semaphore>,
+    /// Allows one engine snapshot to be hashed at a time.
+    hash_slot: Semaphore,
+    check_slots: Semaphore,
+    results: Mutex<ChecksumResults>,
+    divergences: Mutex<Divergences>,
     stopped: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl Checks {
-    pub(crate) fn new(pace: Pace) -> Self {
+impl ConsistencyChecker {
+    pub(crate) fn new(config: ConsistencyCheckConfig) -> Self {
         Self(Arc::new(Inner {
-            pace,
-            views: Arc::new(Semaphore::new(MAX_VIEWS)),
-            turn: Semaphore::new(1),
-            compared: Semaphore::new(MAX_COMPARED),
+            config,
+            snapshot_slots: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),
+            hash_slot: Semaphore::new(1),
+            check_slots: Semaphore::new(MAX_CONCURRENT_CHECKS),
             results: Mutex::default(),
-            notes: Mutex::default(),
+            divergences: Mutex::default(),
             stopped: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }))
     }
 
-    /// How often a range is compared.
-    pub(crate) fn every(&self) -> Option<Duration> {
-        self.0.pace.every
+    /// Returns the interval between checks of a range.
+    pub(crate) fn interval(&self) -> Option<Duration> {
+        self.0.config.interval
     }
 
-    /// Breaks off what is under way. When this returns no view is held any more.
+    /// Cancels running checks. All engine snapshots are released when this returns.
     pub(crate) async fn stop(&self) {
         self.0.stopped.cancel();
         self.0.tasks.close();
@@ -92,6 +98,6 @@ impl Checks {
     }
 }
 
-fn stopping() -> String {
+fn stopping_reason() -> String {
     "the store is stopping".to_owned()
 }

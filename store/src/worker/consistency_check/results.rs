@@ -1,25 +1,26 @@
-//! What this store's replicas told at their last checks. Bounded, and in memory: after a restart nothing is known. Pure.
+//! Bounded in-memory cache of the local replicas' latest checksums. It is lost on restart. Performs
+//! no I/O.
 
 use std::collections::{HashMap, VecDeque};
 
-use holdfast_common::proto::consistency_check::Told;
+use holdfast_common::proto::consistency_check::ChecksumStatus;
 use holdfast_common::types::ids::ReplicaId;
 
-/// Most replicas whose last result is remembered.
+/// Maximum number of replicas with a cached result.
 const MAX_RESULTS: usize = 1_024;
 
-/// The last result of each replica.
+/// The id and status of each replica's latest check.
 #[derive(Debug, Default)]
-pub(super) struct Results {
-    last: HashMap<ReplicaId, (u64, Told)>,
-    /// In the order in which they were first noted.
+pub(super) struct ChecksumResults {
+    last: HashMap<ReplicaId, (u64, ChecksumStatus)>,
+    /// Replicas in order of first insertion, for eviction.
     order: VecDeque<ReplicaId>,
 }
 
-impl Results {
-    /// Notes where a replica stands with a check; an earlier check's result goes.
-    pub(super) fn note(&mut self, replica: ReplicaId, check: u64, told: Told) {
-        if self.last.insert(replica, (check, told)).is_some() {
+impl ChecksumResults {
+    /// Sets a replica's status for a check, replacing the result of any earlier check.
+    pub(super) fn insert(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
+        if self.last.insert(replica, (check, status)).is_some() {
             return;
         }
         self.order.push_back(replica);
@@ -30,17 +31,17 @@ impl Results {
         }
     }
 
-    /// Notes the end of a check, unless another has begun meanwhile.
-    pub(super) fn finish(&mut self, replica: ReplicaId, check: u64, told: Told) {
-        if let Some(known) = self.last.get_mut(&replica).filter(|known| known.0 == check) {
-            known.1 = told;
+    /// Records the final status of a check, unless another check has started since.
+    pub(super) fn finish(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
+        if let Some(entry) = self.last.get_mut(&replica).filter(|entry| entry.0 == check) {
+            entry.1 = status;
         }
     }
 
-    /// What a replica tells about a check, if it has met it lately.
-    pub(super) fn get(&self, replica: ReplicaId, check: u64) -> Option<Told> {
-        let (of, told) = self.last.get(&replica)?;
-        (*of == check).then(|| told.clone())
+    /// Returns a replica's status for a check, if it is still cached.
+    pub(super) fn get(&self, replica: ReplicaId, check: u64) -> Option<ChecksumStatus> {
+        let (last_check, status) = self.last.get(&replica)?;
+        (*last_check == check).then(|| status.clone())
     }
 }
 
@@ -48,34 +49,34 @@ impl Results {
 mod tests {
     use super::*;
 
-    fn nothing(why: &str) -> Told {
-        Told::Nothing(why.to_owned())
+    fn unavailable(reason: &str) -> ChecksumStatus {
+        ChecksumStatus::Unavailable(reason.to_owned())
     }
 
     #[test]
-    fn the_last_check_of_a_replica_is_the_one_that_counts() {
-        let (mut results, replica) = (Results::default(), ReplicaId(7));
-        results.note(replica, 1, Told::Underway);
-        results.note(replica, 2, Told::Underway);
-        results.finish(replica, 1, nothing("late"));
+    fn only_the_latest_check_of_a_replica_is_kept() {
+        let (mut results, replica) = (ChecksumResults::default(), ReplicaId(7));
+        results.insert(replica, 1, ChecksumStatus::Pending);
+        results.insert(replica, 2, ChecksumStatus::Pending);
+        results.finish(replica, 1, unavailable("late"));
         assert_eq!(results.get(replica, 1), None);
-        assert_eq!(results.get(replica, 2), Some(Told::Underway));
-        results.finish(replica, 2, nothing("done"));
-        assert_eq!(results.get(replica, 2), Some(nothing("done")));
+        assert_eq!(results.get(replica, 2), Some(ChecksumStatus::Pending));
+        results.finish(replica, 2, unavailable("done"));
+        assert_eq!(results.get(replica, 2), Some(unavailable("done")));
         assert_eq!(results.get(ReplicaId(8), 2), None);
     }
 
     #[test]
-    fn only_so_many_are_remembered() {
-        let mut results = Results::default();
+    fn cache_is_bounded() {
+        let mut results = ChecksumResults::default();
         for replica in 0..=MAX_RESULTS as u64 {
-            results.note(ReplicaId(replica), 1, Told::Underway);
+            results.insert(ReplicaId(replica), 1, ChecksumStatus::Pending);
         }
         assert_eq!(
             (results.last.len(), results.order.len()),
             (MAX_RESULTS, MAX_RESULTS)
         );
-        assert_eq!(results.get(ReplicaId(0), 1), None, "the oldest goes");
+        assert_eq!(results.get(ReplicaId(0), 1), None, "the oldest is evicted");
         assert!(results.get(ReplicaId(MAX_RESULTS as u64), 1).is_some());
     }
 }

@@ -1,7 +1,7 @@
-//! Which of the ranges that are led here is compared next, and when.
+//! Scheduler for periodic consistency checks of the ranges that this store leads.
 //!
-//! Each has a moment of its own within the interval, so that many ranges are not looked at, and not woken, at once. What is
-//! overdue is caught up on one range at a time, with a pause between two.
+//! Each range gets a random offset within the interval, so that many ranges are not checked, and
+//! woken, at the same time. Overdue ranges are checked one at a time with a pause in between.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,96 +9,117 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::consistency_check::Verdict;
+use holdfast_common::proto::consistency_check::CheckOutcome;
 use holdfast_common::types::ids::RangeId;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
 
-/// Longest time between two looks at what is due.
-const LOOK: Duration = Duration::from_secs(10);
+/// Maximum time between polls for due ranges.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Least time from one comparison to the next.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum pause between two checks.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// A range that could not be compared comes again after this part of the interval.
-const SOON: u32 = 24;
+/// A failed or inconclusive check is retried after the interval divided by this.
+const RETRY_DIVISOR: u32 = 24;
 
-/// When each range is to be compared. Pure.
+/// The time of each range's next check. Performs no I/O.
 #[derive(Debug)]
-struct Calendar {
-    every: Duration,
+struct CheckScheduler {
+    interval: Duration,
     due: HashMap<RangeId, Instant>,
 }
 
-impl Calendar {
-    fn new(every: Duration) -> Self {
+impl CheckScheduler {
+    fn new(interval: Duration) -> Self {
         Self {
-            every,
+            interval,
             due: HashMap::new(),
         }
     }
 
-    /// Takes note of the ranges that are led here; `random` is at most the number that it is given. The one that has been
-    /// due longest, if any is.
-    fn next(&mut self, led: &[RangeId], now: Instant, random: impl Fn(u64) -> u64) -> Option<RangeId> {
-        let before = std::mem::take(&mut self.due);
-        let first = || now + Duration::from_millis(random(self.every.as_millis() as u64));
-        self.due = led
+    /// Updates the set of ranges that this store leads and returns the most overdue one, if any.
+    /// `random` must return a value no greater than its argument.
+    fn next(
+        &mut self,
+        leaders: &[RangeId],
+        now: Instant,
+        random: impl Fn(u64) -> u64,
+    ) -> Option<RangeId> {
+        let previous = std::mem::take(&mut self.due);
+        let initial_due = || now + Duration::from_millis(random(self.interval.as_millis() as u64));
+        self.due = leaders
             .iter()
-            .map(|range| (*range, before.get(range).copied().unwrap_or_else(first)))
+            .map(|range| {
+                (
+                    *range,
+                    previous.get(range).copied().unwrap_or_else(initial_due),
+                )
+            })
             .collect();
         let due = self.due.iter().filter(|(_, due)| **due <= now);
         due.min_by_key(|(range, due)| (**due, **range))
             .map(|(range, _)| *range)
     }
 
-    /// A range was compared, or could not be.
-    fn ended(&mut self, range: RangeId, now: Instant, compared: bool) {
-        let after = if compared { self.every } else { self.every / SOON };
-        self.due.insert(range, now + after);
+    /// Schedules a range's next check after an attempt.
+    fn record_check(&mut self, range: RangeId, now: Instant, conclusive: bool) {
+        let delay = if conclusive {
+            self.interval
+        } else {
+            self.interval / RETRY_DIVISOR
+        };
+        self.due.insert(range, now + delay);
     }
 }
 
-/// Compares ranges in turn until `shutdown`.
+/// Checks ranges one at a time until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
-    let Some(every) = host.site.checks.every() else {
+    let Some(interval) = host.ctx.consistency_checks.interval() else {
         return shutdown.cancelled().await;
     };
-    let mut calendar = Calendar::new(every);
-    let look = LOOK.min(every / 4);
+    let mut scheduler = CheckScheduler::new(interval);
+    let poll_interval = MAX_POLL_INTERVAL.min(interval / 4);
     loop {
-        let led: Vec<RangeId> = host
+        let leaders: Vec<RangeId> = host
             .replicas()
             .iter()
-            .filter(|replica| replica.leads())
+            .filter(|replica| replica.is_leader())
             .map(|replica| replica.range)
             .collect();
-        let pause = match calendar.next(&led, clock::now(), clock::random_below) {
-            None => look,
+        let pause = match scheduler.next(&leaders, clock::now(), clock::random_below) {
+            None => poll_interval,
             Some(range) => {
-                let Some(compared) = shutdown.run_until_cancelled(compare(&host, range)).await else {
+                let Some(conclusive) = shutdown
+                    .run_until_cancelled(check_range(&host, range))
+                    .await
+                else {
                     return;
                 };
-                calendar.ended(range, clock::now(), compared);
-                PAUSE.min(look)
+                scheduler.record_check(range, clock::now(), conclusive);
+                MIN_PAUSE.min(poll_interval)
             }
         };
-        if shutdown.run_until_cancelled(clock::sleep(pause)).await.is_none() {
+        if shutdown
+            .run_until_cancelled(clock::sleep(pause))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-async fn compare(host: &Arc<Host>, range: RangeId) -> bool {
-    match host.compare(range).await {
+async fn check_range(host: &Arc<Host>, range: RangeId) -> bool {
+    match host.check_consistency(range).await {
         Ok(report) => {
-            let is_open = report.verdict == Verdict::Open;
-            tracing::debug!(%range, verdict = ?report.verdict, "the replicas were compared");
-            !is_open
+            let is_inconclusive = report.outcome == CheckOutcome::Inconclusive;
+            tracing::debug!(%range, verdict = ?report.outcome, "consistency check finished");
+            !is_inconclusive
         }
         Err(error) => {
-            tracing::debug!(%range, %error, "the replicas were not compared");
+            tracing::debug!(%range, %error, "consistency check could not run");
             false
         }
     }
@@ -108,57 +129,76 @@ async fn compare(host: &Arc<Host>, range: RangeId) -> bool {
 mod tests {
     use super::*;
 
-    const EVERY: Duration = Duration::from_secs(2_400);
+    const INTERVAL: Duration = Duration::from_secs(2_400);
 
-    fn after(begun: Instant, seconds: u64) -> Instant {
-        begun + Duration::from_secs(seconds)
+    fn after(started: Instant, seconds: u64) -> Instant {
+        started + Duration::from_secs(seconds)
     }
 
     #[test]
-    fn each_range_has_its_turn_once_in_the_interval() {
-        let (mut calendar, begun) = (Calendar::new(EVERY), clock::now());
-        let led = [RangeId(1), RangeId(2)];
-        let turns = std::cell::Cell::new(0);
-        let random = |most: u64| {
-            turns.set(turns.get() + 1);
-            most / 4 * turns.get()
+    fn each_range_is_checked_once_per_interval() {
+        let (mut scheduler, started) = (CheckScheduler::new(INTERVAL), clock::now());
+        let leaders = [RangeId(1), RangeId(2)];
+        let calls = std::cell::Cell::new(0);
+        let random = |max: u64| {
+            calls.set(calls.get() + 1);
+            max / 4 * calls.get()
         };
-        assert_eq!(calendar.next(&led, begun, random), None, "not all at the start");
-        assert_eq!(calendar.next(&led, after(begun, 599), random), None);
-        assert_eq!(calendar.next(&led, after(begun, 600), random), Some(RangeId(1)));
-        calendar.ended(RangeId(1), after(begun, 600), true);
-        assert_eq!(calendar.next(&led, after(begun, 1_199), random), None);
-        assert_eq!(calendar.next(&led, after(begun, 1_200), random), Some(RangeId(2)));
-        calendar.ended(RangeId(2), after(begun, 1_200), false);
         assert_eq!(
-            calendar.next(&led, after(begun, 1_300), random),
-            Some(RangeId(2)),
-            "one that could not be compared comes again soon"
+            scheduler.next(&leaders, started, random),
+            None,
+            "first checks are spread out"
         );
-        calendar.ended(RangeId(2), after(begun, 1_300), true);
-        assert_eq!(calendar.next(&led, after(begun, 2_999), random), None);
-        assert_eq!(calendar.next(&led, after(begun, 3_000), random), Some(RangeId(1)));
+        assert_eq!(scheduler.next(&leaders, after(started, 599), random), None);
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 600), random),
+            Some(RangeId(1))
+        );
+        scheduler.record_check(RangeId(1), after(started, 600), true);
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 1_199), random),
+            None
+        );
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 1_200), random),
+            Some(RangeId(2))
+        );
+        scheduler.record_check(RangeId(2), after(started, 1_200), false);
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 1_300), random),
+            Some(RangeId(2)),
+            "an inconclusive check is retried soon"
+        );
+        scheduler.record_check(RangeId(2), after(started, 1_300), true);
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 2_999), random),
+            None
+        );
+        assert_eq!(
+            scheduler.next(&leaders, after(started, 3_000), random),
+            Some(RangeId(1))
+        );
     }
 
     #[test]
-    fn what_is_overdue_comes_in_the_order_in_which_it_was_due() {
-        let (mut calendar, begun) = (Calendar::new(EVERY), clock::now());
-        calendar.next(&[RangeId(5)], begun, |_| 0);
-        calendar.next(&[RangeId(5), RangeId(3)], after(begun, 1), |_| 0);
-        let late = after(begun, 10_000);
+    fn most_overdue_range_is_checked_first() {
+        let (mut scheduler, started) = (CheckScheduler::new(INTERVAL), clock::now());
+        scheduler.next(&[RangeId(5)], started, |_| 0);
+        scheduler.next(&[RangeId(5), RangeId(3)], after(started, 1), |_| 0);
+        let late = after(started, 10_000);
         assert_eq!(
-            calendar.next(&[RangeId(3), RangeId(5)], late, |_| 0),
+            scheduler.next(&[RangeId(3), RangeId(5)], late, |_| 0),
             Some(RangeId(5))
         );
         assert_eq!(
-            calendar.next(&[RangeId(3)], late, |_| 0),
+            scheduler.next(&[RangeId(3)], late, |_| 0),
             Some(RangeId(3)),
-            "5 is led elsewhere"
+            "range 5 has another leader"
         );
         assert_eq!(
-            calendar.next(&[RangeId(5)], late, |most| most),
+            scheduler.next(&[RangeId(5)], late, |max| max),
             None,
-            "and begins anew"
+            "range 5 is scheduled from scratch"
         );
     }
 }

@@ -1,29 +1,35 @@
-//! What the sums of a range's replicas say. Pure.
+//! Derives the verdict of a consistency check from the replicas' checksums. Performs no I/O.
 
-use holdfast_common::proto::consistency_check::{Member, Sum, Verdict};
+use holdfast_common::proto::consistency_check::{
+    CheckOutcome, ReplicaCheckResult, ReplicaChecksum,
+};
 use holdfast_common::types::ids::ReplicaId;
 
-/// Judges by what each replica of a range holds at one entry.
-pub(super) fn judge(replicas: &[Member]) -> Verdict {
-    let known: Vec<(ReplicaId, Sum)> = replicas
+/// Compares the checksums of all replicas of a range at one log entry.
+pub(super) fn compare_checksums(replicas: &[ReplicaCheckResult]) -> CheckOutcome {
+    let checksums: Vec<(ReplicaId, ReplicaChecksum)> = replicas
         .iter()
-        .filter_map(|member| Some((member.replica, *member.found.as_ref().ok()?)))
+        .filter_map(|member| Some((member.replica, *member.checksum.as_ref().ok()?)))
         .collect();
-    let same = |sum: &Sum| known.iter().filter(|(_, other)| other == sum).count();
-    if known.iter().all(|(_, sum)| same(sum) == known.len()) {
-        return if !known.is_empty() && known.len() == replicas.len() {
-            Verdict::Agree
+    let count_equal =
+        |sum: &ReplicaChecksum| checksums.iter().filter(|(_, other)| other == sum).count();
+    if checksums
+        .iter()
+        .all(|(_, sum)| count_equal(sum) == checksums.len())
+    {
+        return if !checksums.is_empty() && checksums.len() == replicas.len() {
+            CheckOutcome::Consistent
         } else {
-            Verdict::Open
+            CheckOutcome::Inconclusive
         };
     }
-    let major = known
+    let majority = checksums
         .iter()
         .map(|(_, sum)| *sum)
-        .find(|sum| 2 * same(sum) > replicas.len());
-    let others = known.iter().filter(|(_, sum)| Some(*sum) != major);
-    Verdict::Differ {
-        suspects: match major {
+        .find(|sum| 2 * count_equal(sum) > replicas.len());
+    let others = checksums.iter().filter(|(_, sum)| Some(*sum) != majority);
+    CheckOutcome::Diverged {
+        suspects: match majority {
             Some(_) => others.map(|(replica, _)| *replica).collect(),
             None => Vec::new(),
         },
@@ -38,39 +44,39 @@ mod tests {
 
     use super::*;
 
-    fn members(sums: &[Option<u128>]) -> Vec<Member> {
-        let member = |(place, sum): (usize, &Option<u128>)| Member {
-            replica: ReplicaId(place as u64 + 1),
-            store: StoreId(place as u64 + 1),
-            found: sum
-                .map(|checksum| Sum {
+    fn members(sums: &[Option<u128>]) -> Vec<ReplicaCheckResult> {
+        let member = |(index, sum): (usize, &Option<u128>)| ReplicaCheckResult {
+            replica: ReplicaId(index as u64 + 1),
+            store: StoreId(index as u64 + 1),
+            checksum: sum
+                .map(|checksum| ReplicaChecksum {
                     applied: LogId { term: 1, index: 9 },
                     epoch: Epoch::default(),
                     rows: 1,
                     bytes: 1,
                     checksum,
                 })
-                .ok_or_else(|| "away".to_owned()),
+                .ok_or_else(|| "unreachable".to_owned()),
         };
         sums.iter().enumerate().map(member).collect()
     }
 
-    fn suspects(ids: &[u64]) -> Verdict {
-        Verdict::Differ {
+    fn suspects(ids: &[u64]) -> CheckOutcome {
+        CheckOutcome::Diverged {
             suspects: ids.iter().copied().map(ReplicaId).collect(),
         }
     }
 
     #[test]
-    fn the_majority_is_of_all_replicas_and_silence_proves_nothing() {
+    fn majority_is_of_all_replicas_including_unknown_ones() {
         let (a, b, c) = (Some(1), Some(2), Some(3));
         for (sums, expected) in [
-            (&[a, a, a][..], Verdict::Agree),
-            (&[a], Verdict::Agree),
-            (&[], Verdict::Open),
-            (&[None, None, None], Verdict::Open),
-            (&[a, a, None], Verdict::Open),
-            (&[a, None, None], Verdict::Open),
+            (&[a, a, a][..], CheckOutcome::Consistent),
+            (&[a], CheckOutcome::Consistent),
+            (&[], CheckOutcome::Inconclusive),
+            (&[None, None, None], CheckOutcome::Inconclusive),
+            (&[a, a, None], CheckOutcome::Inconclusive),
+            (&[a, None, None], CheckOutcome::Inconclusive),
             (&[a, a, b], suspects(&[3])),
             (&[b, a, a], suspects(&[1])),
             (&[a, b, c], suspects(&[])),
@@ -80,21 +86,21 @@ mod tests {
             (&[a, a, a, b, None], suspects(&[4])),
             (&[a, a, a, b, c], suspects(&[4, 5])),
         ] {
-            assert_eq!(judge(&members(sums)), expected, "{sums:?}");
+            assert_eq!(compare_checksums(&members(sums)), expected, "{sums:?}");
         }
     }
 
     #[test]
-    fn equal_checksums_of_other_rows_or_at_another_entry_differ() {
+    fn different_row_count_or_log_id_is_a_divergence() {
         let mut replicas = members(&[Some(1), Some(1), Some(1)]);
-        if let Ok(sum) = &mut replicas[1].found {
+        if let Ok(sum) = &mut replicas[1].checksum {
             sum.rows += 1;
         }
-        assert_eq!(judge(&replicas), suspects(&[2]));
+        assert_eq!(compare_checksums(&replicas), suspects(&[2]));
         let mut replicas = members(&[Some(1), Some(1), Some(1)]);
-        if let Ok(sum) = &mut replicas[2].found {
+        if let Ok(sum) = &mut replicas[2].checksum {
             sum.applied.term += 1;
         }
-        assert_eq!(judge(&replicas), suspects(&[3]));
+        assert_eq!(compare_checksums(&replicas), suspects(&[3]));
     }
 }

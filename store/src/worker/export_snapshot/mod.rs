@@ -1,22 +1,28 @@
-//! Cuts: the whole key space at one moment, for exports (`docs/operations/backup.md`). This is a store's part.
+//! Export snapshots: the store's side of a cluster-wide point-in-time snapshot for exports
+//! (`docs/operations/backup.md`).
 //!
-//! A router first has every store [hold](HeldRanges::hold) the ranges that it leads: reads go on, what was being written is applied, and new
-//! writes wait. If the answers leave no gap in the key space, it has each store [take](HeldRanges::take) a view, which lets writes go on, and
-//! reads the views at leisure.
+//! A router first asks every store to [pause](PausedRanges::pause) the ranges that it leads: reads
+//! continue, in-flight writes are applied, and new writes wait. If the paused spans cover the whole
+//! key space, the router asks each store to [capture](PausedRanges::capture) an engine snapshot,
+//! which resumes writes. It then reads the snapshots at its own pace.
 //!
-//! **Why the views fit together.** Take the moment at which the last store has answered the hold, and none was asked to take. Every range is
-//! held then: its leader has applied all that was acknowledged, and nothing is under way. A take succeeds only if, until its view was open,
-//! no hold had ended, nobody else had been elected, and each range had the bounds in which it was held. So nobody has written to a range
-//! between the moment and its view, which has it as it was at the moment: with everything that was acknowledged before, and nothing that was
-//! begun later. If all takes succeed, that is so for all keys.
+//! **Consistency.** Consider the instant at which the last store has responded to the pause and no
+//! store has been asked to capture. Every range is paused: its leader has applied all acknowledged
+//! writes and has none in flight. A capture succeeds only if, until its snapshot was open, no pause
+//! had ended, no other leader had been elected and each range kept its bounds. So no range was
+//! written between that instant and its snapshot, which therefore contains every write acknowledged
+//! before the instant and none started after it. If all captures succeed, this holds for all keys.
 //!
-//! **What goes into the log past the queue** writes nothing that the view's readers could tell. Checks and changes of members write no records.
-//! Records that are [removed](crate::worker::ttl_gc) had expired, by the time that the view's readers go by, too. A split or a merge leaves each key
-//! where it is, but then another range takes writes that nobody holds back. Before it can, the split has raised its fence at the leader that is
-//! held here, and the merge has frozen the range there: both show when the view is open, as do the new bounds.
+//! **Entries that bypass the write queue** change nothing that the snapshot's readers can observe.
+//! Consistency checks and membership changes write no records. Records deleted by [TTL
+//! GC](crate::worker::ttl_gc) have also expired at the snapshot's read time. A split or merge moves
+//! no keys, but afterwards another range accepts writes without being paused. Before it can, the
+//! split has raised its fence on the paused leader, or the merge has frozen the range there. Both,
+//! like the new bounds, are detected once the snapshot is open.
 //!
-//! **What a cut costs** is said at [`View`](crate::storage::engine::View). So a store has few, and gives one up when nobody reads from it, or when the
-//! disk has little left.
+//! **Cost.** An export snapshot pins memtables and SSTs (see
+//! [`EngineSnapshot`](crate::storage::engine::EngineSnapshot)). A store therefore allows only a
+//! few, and releases one when it is idle or disk space is low.
 
 mod pause;
 mod reader;
@@ -27,7 +33,8 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::export_snapshot::{
-    CutDecision, CutId, CutScan, Held, Hold, LetGo, Refused, Take,
+    ExportScanRequest, ExportSnapshotError, ExportSnapshotId, ExportTxnStatusRequest,
+    PauseWritesRequest, PauseWritesResponse, ReleaseSnapshotRequest, TakeSnapshotRequest,
 };
 use holdfast_common::proto::placement::Capacity;
 use holdfast_common::proto::{self, method};
@@ -37,197 +44,256 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::pause::HeldRanges;
-use self::reader::Taken;
-use self::registry::{Places, Stage};
+use self::pause::PausedRanges;
+use self::reader::CapturedSnapshot;
+use self::registry::{ExportRegistry, ExportStage};
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::replica::context::Site;
+use crate::replica::context::StoreContext;
 use crate::server::service::decode;
 
-/// Time between two looks at whether a cut is to be given up.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval between checks for whether an export snapshot must be released.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What has to be left of the disk, bytes, unless a thirty-second of it is less: a cut must not be why puts are refused.
-const LEAST_LEFT: u64 = 1 << 30;
+/// Free space required for export snapshots, capped at 1/32 of the disk. An export snapshot must
+/// not cause puts to be rejected.
+const MIN_FREE_BYTES: u64 = 1 << 30;
 
-/// The cuts of a store. Cheap to clone; all clones are the same.
+/// A store's export snapshots. Cheap to clone; clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct Cuts(Arc<Inner>);
+pub(crate) struct ExportSnapshots(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    places: Mutex<Places<HeldRanges, Arc<Taken>>>,
+    registry: Mutex<ExportRegistry<PausedRanges, Arc<CapturedSnapshot>>>,
     tasks: TaskTracker,
 }
 
-impl Cuts {
-    /// Lets go of all cuts. When this returns no view is held any more.
+impl ExportSnapshots {
+    /// Releases all export snapshots. No engine snapshot is held once this returns.
     pub(crate) async fn stop(&self) {
-        drop(self.change(Places::close));
+        drop(self.with_registry(ExportRegistry::close));
         self.0.tasks.close();
         self.0.tasks.wait().await;
     }
 
-    /// What is returned is dropped when others may look again.
-    fn change<T>(&self, change: impl FnOnce(&mut Places<HeldRanges, Arc<Taken>>) -> T) -> T {
-        let mut places = self.0.places.lock();
-        change(&mut places)
+    /// Runs `action` under the registry lock. The caller drops the result after the lock is
+    /// released.
+    fn with_registry<T>(
+        &self,
+        action: impl FnOnce(&mut ExportRegistry<PausedRanges, Arc<CapturedSnapshot>>) -> T,
+    ) -> T {
+        let mut registry = self.0.registry.lock();
+        action(&mut registry)
     }
 
-    /// Looks something up in what was taken, on a thread that may block, and when the router has read most of what it was sent.
-    async fn look_up<T: Send + 'static>(
+    /// Reads from a captured snapshot on a blocking thread, once the connection to the router has
+    /// send capacity.
+    async fn read_blocking<T: Send + 'static>(
         &self,
-        cut: CutId,
+        snapshot_id: ExportSnapshotId,
         reply: &Reply,
-        look: impl FnOnce(&Taken) -> Result<T, Refused> + Send + 'static,
-    ) -> Result<T, Refused> {
-        let read = || self.change(|places| places.read(cut, clock::now()));
-        // Nobody who waits keeps the view.
-        let gone = read().map(|(_, gone)| gone)?;
-        gone.run_until_cancelled(reply.room()).await;
-        let (taken, gone) = read()?;
-        let found = blocking::run(move || look(&taken)).await;
-        gone.run_until_cancelled(reply.room()).await;
-        // Else the runtime is shutting down.
-        found.unwrap_or(Err(Refused::Gone))
+        read_fn: impl FnOnce(&CapturedSnapshot) -> Result<T, ExportSnapshotError> + Send + 'static,
+    ) -> Result<T, ExportSnapshotError> {
+        let acquire = || self.with_registry(|registry| registry.read(snapshot_id, clock::now()));
+        // Do not hold the snapshot while waiting.
+        let released = acquire().map(|(_, released)| released)?;
+        released
+            .run_until_cancelled(reply.wait_for_capacity())
+            .await;
+        let (export, released) = acquire()?;
+        let result = blocking::run(move || read_fn(&export)).await;
+        released
+            .run_until_cancelled(reply.wait_for_capacity())
+            .await;
+        // The task fails only if the runtime is shutting down.
+        result.unwrap_or(Err(ExportSnapshotError::NotFound))
     }
 }
 
-/// Does what a router asks for of a cut.
+/// Handles a router's export snapshot RPC.
 pub(crate) fn serve(host: &Host, request: &Request, reply: Reply) {
-    let site = &host.site;
+    let ctx = &host.ctx;
     match request.method {
-        method::CUT_HOLD => {
-            if let Some((Hold { cut }, reply)) = decode(request, reply) {
-                begin(host, cut, reply);
+        method::EXPORT_PAUSE_WRITES => {
+            if let Some((PauseWritesRequest { snapshot_id }, reply)) = decode(request, reply) {
+                start_pause(host, snapshot_id, reply);
             }
         }
-        method::CUT_TAKE => {
-            if let Some((Take { cut }, reply)) = decode(request, reply) {
-                take(site, cut, reply);
+        method::EXPORT_TAKE_SNAPSHOT => {
+            if let Some((TakeSnapshotRequest { snapshot_id }, reply)) = decode(request, reply) {
+                start_capture(ctx, snapshot_id, reply);
             }
         }
-        method::CUT_LET_GO => {
-            if let Some((LetGo { cut }, reply)) = decode(request, reply) {
-                drop(site.cuts.change(|places| places.let_go(cut)));
+        method::EXPORT_RELEASE => {
+            if let Some((ReleaseSnapshotRequest { snapshot_id }, reply)) = decode(request, reply) {
+                drop(
+                    ctx.export_snapshots
+                        .with_registry(|registry| registry.release(snapshot_id)),
+                );
                 reply.send(proto::encode(&()));
             }
         }
-        method::CUT_SCAN => {
-            if let Some((scan, reply)) = decode::<CutScan>(request, reply) {
-                let page = move |taken: &Taken| taken.page(&scan.span, scan.max_bytes);
-                look_up(site, scan.cut, reply, page);
+        method::EXPORT_SCAN => {
+            if let Some((scan, reply)) = decode::<ExportScanRequest>(request, reply) {
+                let page =
+                    move |export: &CapturedSnapshot| export.scan_page(&scan.span, scan.max_bytes);
+                spawn_read(ctx, scan.snapshot_id, reply, page);
             }
         }
-        method::CUT_DECISION => {
-            if let Some((asked, reply)) = decode::<CutDecision>(request, reply) {
-                let left = move |taken: &Taken| taken.left(&asked.anchor, asked.txn);
-                look_up(site, asked.cut, reply, left);
+        method::EXPORT_TXN_STATUS => {
+            if let Some((request, reply)) = decode::<ExportTxnStatusRequest>(request, reply) {
+                let lookup = move |export: &CapturedSnapshot| {
+                    export.remaining_writes(&request.anchor, request.txn)
+                };
+                spawn_read(ctx, request.snapshot_id, reply, lookup);
             }
         }
-        _ => reply.fail(ErrorCode::UnknownMethod, "not a method of cuts"),
+        _ => reply.fail(ErrorCode::UnknownMethod, "not an export snapshot method"),
     }
 }
 
-/// At once, so that a request to let go finds the cut, however soon it follows.
-fn begin(host: &Host, cut: CutId, reply: Reply) {
-    let site = host.site.clone();
-    let begun = if has_room(site.disk.capacity()) {
-        site.cuts.change(|places| places.begin(cut))
+/// Registers the export snapshot synchronously, so that a release request that follows immediately
+/// finds it.
+fn start_pause(host: &Host, snapshot_id: ExportSnapshotId, reply: Reply) {
+    let ctx = host.ctx.clone();
+    let registered = if has_free_space(ctx.disk.capacity()) {
+        ctx.export_snapshots
+            .with_registry(|registry| registry.register(snapshot_id))
     } else {
-        Err(Refused::Busy("the store's disk has little left".to_owned()))
+        Err(ExportSnapshotError::Busy(
+            "the store is low on disk space".to_owned(),
+        ))
     };
-    match begun {
-        Ok(gone) => {
+    match registered {
+        Ok(released) => {
             let replicas = host.replicas().to_vec();
-            let tasks = &host.site.cuts.0.tasks;
-            tasks.spawn(async move { hold_all(&site, cut, replicas, &gone, reply).await });
+            let tasks = &host.ctx.export_snapshots.0.tasks;
+            tasks.spawn(async move {
+                pause_writes(&ctx, snapshot_id, replicas, &released, reply).await
+            });
         }
-        Err(refused) => answer::<Held>(reply, Err(refused)),
+        Err(error) => respond::<PauseWritesResponse>(reply, Err(error)),
     }
 }
 
-async fn hold_all(
-    site: &Site,
-    cut: CutId,
+async fn pause_writes(
+    ctx: &StoreContext,
+    snapshot_id: ExportSnapshotId,
     replicas: Vec<Arc<Replica>>,
-    gone: &CancellationToken,
+    released: &CancellationToken,
     reply: Reply,
 ) {
-    let held = gone.run_until_cancelled(HeldRanges::hold(replicas)).await;
-    let held = match held.unwrap_or(Err(Refused::Gone)) {
-        Ok(held) => held,
-        Err(refused) => {
-            drop(site.cuts.change(|places| places.let_go(cut)));
-            return answer::<Held>(reply, Err(refused));
+    let paused = released
+        .run_until_cancelled(PausedRanges::pause(replicas))
+        .await;
+    let paused = match paused.unwrap_or(Err(ExportSnapshotError::NotFound)) {
+        Ok(paused) => paused,
+        Err(error) => {
+            drop(
+                ctx.export_snapshots
+                    .with_registry(|registry| registry.release(snapshot_id)),
+            );
+            return respond::<PauseWritesResponse>(reply, Err(error));
         }
     };
-    let (spans, until) = (held.spans(), held.until);
-    drop(site.cuts.change(|places| places.reach(cut, Stage::Held(held))));
-    answer(reply, Ok(Held { spans }));
-    let end = gone.run_until_cancelled(clock::sleep_until(until));
+    let (spans, deadline) = (paused.spans(), paused.deadline);
+    drop(
+        ctx.export_snapshots
+            .with_registry(|registry| registry.set_stage(snapshot_id, ExportStage::Paused(paused))),
+    );
+    respond(reply, Ok(PauseWritesResponse { spans }));
+    let end = released.run_until_cancelled(clock::sleep_until(deadline));
     if end.await.is_some() {
-        drop(site.cuts.change(|places| places.end_hold(cut)));
+        drop(
+            ctx.export_snapshots
+                .with_registry(|registry| registry.expire_pause(snapshot_id)),
+        );
     }
 }
 
-fn take(site: &Arc<Site>, cut: CutId, reply: Reply) {
-    let (held, gone) = match site.cuts.change(|places| places.take(cut)) {
-        Ok(held) => held,
-        Err(refused) => return answer::<()>(reply, Err(refused)),
+fn start_capture(ctx: &Arc<StoreContext>, snapshot_id: ExportSnapshotId, reply: Reply) {
+    let (paused, released) = match ctx
+        .export_snapshots
+        .with_registry(|registry| registry.take_paused(snapshot_id))
+    {
+        Ok(paused) => paused,
+        Err(error) => return respond::<()>(reply, Err(error)),
     };
-    let here = site.clone();
-    site.cuts.0.tasks.spawn(async move {
-        let taken = gone.run_until_cancelled(held.take(&here.engine)).await;
-        let taken = match taken.unwrap_or(Err(Refused::Gone)) {
-            Ok(taken) => Arc::new(taken),
-            Err(refused) => {
-                drop(here.cuts.change(|places| places.let_go(cut)));
-                return answer::<()>(reply, Err(refused));
+    let task_ctx = ctx.clone();
+    ctx.export_snapshots.0.tasks.spawn(async move {
+        let export = released
+            .run_until_cancelled(paused.capture(&task_ctx.engine))
+            .await;
+        let export = match export.unwrap_or(Err(ExportSnapshotError::NotFound)) {
+            Ok(export) => Arc::new(export),
+            Err(error) => {
+                drop(
+                    task_ctx
+                        .export_snapshots
+                        .with_registry(|registry| registry.release(snapshot_id)),
+                );
+                return respond::<()>(reply, Err(error));
             }
         };
-        let read = clock::now();
-        let stage = Stage::Taken { taken, read };
-        drop(here.cuts.change(|places| places.reach(cut, stage)));
-        answer(reply, Ok(()));
-        mind(&here, cut, &gone).await;
+        let last_read = clock::now();
+        let stage = ExportStage::Captured {
+            snapshot: export,
+            last_read,
+        };
+        drop(
+            task_ctx
+                .export_snapshots
+                .with_registry(|registry| registry.set_stage(snapshot_id, stage)),
+        );
+        respond(reply, Ok(()));
+        monitor(&task_ctx, snapshot_id, &released).await;
     });
 }
 
-/// Releases a cut when it is idle or the disk runs low.
-async fn mind(site: &Site, cut: CutId, gone: &CancellationToken) {
-    let mut ticks = clock::every(LOOK);
-    while gone.run_until_cancelled(ticks.tick()).await.is_some() {
-        let is_idle = site.cuts.change(|places| places.is_idle(cut, clock::now()));
-        let has_room = has_room(site.disk.capacity());
-        if is_idle || !has_room {
-            tracing::warn!(cut = cut.0, is_idle, has_room, "a cut was given up");
-            drop(site.cuts.change(|places| places.let_go(cut)));
+/// Releases an export snapshot when it is idle or disk space is low.
+async fn monitor(ctx: &StoreContext, snapshot_id: ExportSnapshotId, released: &CancellationToken) {
+    let mut ticks = clock::every(CHECK_INTERVAL);
+    while released.run_until_cancelled(ticks.tick()).await.is_some() {
+        let is_idle = ctx
+            .export_snapshots
+            .with_registry(|registry| registry.is_idle(snapshot_id, clock::now()));
+        let has_free_space = has_free_space(ctx.disk.capacity());
+        if is_idle || !has_free_space {
+            tracing::warn!(
+                snapshot_id = snapshot_id.0,
+                is_idle,
+                has_free_space,
+                "released an export snapshot: it is idle or disk space is low"
+            );
+            drop(
+                ctx.export_snapshots
+                    .with_registry(|registry| registry.release(snapshot_id)),
+            );
         }
     }
 }
 
-fn look_up<T: Serialize + Send + 'static>(
-    site: &Site,
-    cut: CutId,
+fn spawn_read<T: Serialize + Send + 'static>(
+    ctx: &StoreContext,
+    snapshot_id: ExportSnapshotId,
     reply: Reply,
-    look: impl FnOnce(&Taken) -> Result<T, Refused> + Send + 'static,
+    read_fn: impl FnOnce(&CapturedSnapshot) -> Result<T, ExportSnapshotError> + Send + 'static,
 ) {
-    let cuts = site.cuts.clone();
-    site.cuts.0.tasks.spawn(async move {
-        let found = cuts.look_up(cut, &reply, look).await;
-        answer(reply, found);
+    let exports = ctx.export_snapshots.clone();
+    ctx.export_snapshots.0.tasks.spawn(async move {
+        let result = exports.read_blocking(snapshot_id, &reply, read_fn).await;
+        respond(reply, result);
     });
 }
 
-fn answer<T: Serialize>(reply: Reply, result: Result<T, Refused>) {
+fn respond<T: Serialize>(reply: Reply, result: Result<T, ExportSnapshotError>) {
     reply.send(proto::encode(&result));
 }
 
-/// Whether so much of a disk is left that it can do without what a cut keeps there.
-fn has_room(left: Capacity) -> bool {
-    left.available > LEAST_LEFT.min(left.total / 32)
+/// Returns true if the disk can afford the SSTs that an export snapshot pins.
+fn has_free_space(capacity: Capacity) -> bool {
+    capacity.available > MIN_FREE_BYTES.min(capacity.total / 32)
 }
 
 #[cfg(test)]
@@ -235,16 +301,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_with_little_left_has_no_room_for_cuts() {
-        let left = |total, available| Capacity {
+    fn export_snapshots_need_free_disk_space() {
+        let capacity = |total, available| Capacity {
             total,
             used: 0,
             available,
         };
-        assert!(has_room(left(3_200, 101)));
-        assert!(!has_room(left(3_200, 100)));
-        assert!(has_room(left(1 << 50, LEAST_LEFT + 1)));
-        assert!(!has_room(left(1 << 50, LEAST_LEFT)));
-        assert!(!has_room(left(1, 0)), "puts are refused");
+        assert!(has_free_space(capacity(3_200, 101)));
+        assert!(!has_free_space(capacity(3_200, 100)));
+        assert!(has_free_space(capacity(1 << 50, MIN_FREE_BYTES + 1)));
+        assert!(!has_free_space(capacity(1 << 50, MIN_FREE_BYTES)));
+        assert!(!has_free_space(capacity(1, 0)), "puts are rejected");
     }
 }

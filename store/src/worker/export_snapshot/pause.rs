@@ -1,4 +1,5 @@
-//! Holding every range that a store leads, and taking a view of them while they stand still.
+//! Pauses writes on every range that a store leads, and captures an engine snapshot during the
+//! pause.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,214 +7,233 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::export_snapshot::{LONGEST_HOLD, Refused};
-use holdfast_common::proto::kv::Target;
+use holdfast_common::proto::export_snapshot::{ExportSnapshotError, MAX_WRITE_PAUSE};
+use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::key::Span;
 
-use super::reader::{Part, Taken};
+use super::reader::{CapturedSnapshot, ExportRange};
 use crate::replica::Replica;
-use crate::replica::context::Site;
-use crate::replica::read::lease::{Lease, Standing};
-use crate::replica::write_barrier::HeldWrites;
+use crate::replica::context::StoreContext;
+use crate::replica::read::lease::{LeaderStatus, LeaseState};
+use crate::replica::write_barrier::WriteBarrier;
 use crate::storage::engine::Engine;
 
-/// How long a majority may take to say who leads, and what is under way to be applied. The rest of the hold is for the other stores.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// Timeout for confirming leadership with a quorum, and for applying in-flight writes. The rest of
+/// the pause is left for the other stores.
+const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Ranges whose majorities are asked at a time.
-const AT_A_TIME: usize = 256;
+/// Maximum number of ranges that confirm leadership concurrently.
+const MAX_CONCURRENT_CONFIRMATIONS: usize = 256;
 
-/// All that a store leads, in the order of the keys. Once it is dropped, writes go on.
-pub(super) struct HeldRanges {
-    ranges: Vec<HeldRange>,
-    /// Until when they may be held.
-    pub(super) until: Instant,
+/// The ranges that a store leads, in key order, with writes paused until this is dropped.
+pub(super) struct PausedRanges {
+    ranges: Vec<PausedRange>,
+    /// The latest time at which the pause must end.
+    pub(super) deadline: Instant,
 }
 
-/// A range whose writes are held back.
-struct HeldRange {
-    /// In which its leader leads.
+/// A range whose writes are paused.
+struct PausedRange {
+    /// The leader's term.
     term: u64,
-    /// The range, in the bounds that it had.
-    target: Target,
+    /// The range and its bounds version when it was paused.
+    target: TargetRange,
     span: Span,
-    writes: HeldWrites,
+    writes: WriteBarrier,
 }
 
-impl HeldRanges {
-    /// Holds those of these replicas that lead, and waits until what they had proposed is applied. One that is being split, merged or handed
-    /// over is left out.
+impl PausedRanges {
+    /// Pauses writes on those replicas that are leaders, and waits until their proposals are
+    /// applied. Skips ranges with a split, merge or leader transfer in progress.
     ///
     /// # Errors
-    /// That takes too long.
-    pub(super) async fn hold(replicas: Vec<Arc<Replica>>) -> Result<Self, Refused> {
-        // Before any is held: it may take a round trip.
-        let led = leading(replicas).await;
-        let until = clock::now() + LONGEST_HOLD;
-        let held: Vec<_> = led.into_iter().map(HeldWrites::begin).collect();
-        let settling = async {
-            for writes in &held {
-                writes.settled().await;
+    /// Fails if the in-flight writes are not applied in time.
+    pub(super) async fn pause(replicas: Vec<Arc<Replica>>) -> Result<Self, ExportSnapshotError> {
+        // Confirm before pausing anything, since it may take a round trip.
+        let leaders = confirm_leaders(replicas).await;
+        let deadline = clock::now() + MAX_WRITE_PAUSE;
+        let paused: Vec<_> = leaders.into_iter().map(WriteBarrier::new).collect();
+        let draining = async {
+            for writes in &paused {
+                writes.wait_drained().await;
             }
         };
-        if clock::timeout(PATIENCE, settling).await.is_err() {
-            return Err(broken("what was being written took long"));
+        if clock::timeout(STEP_TIMEOUT, draining).await.is_err() {
+            return Err(aborted("timed out waiting for in-flight writes"));
         }
-        let mut ranges: Vec<_> = held.into_iter().filter_map(HeldRange::of).collect();
+        let mut ranges: Vec<_> = paused.into_iter().filter_map(PausedRange::new).collect();
         ranges.sort_by(|one, other| one.span.start().cmp(other.span.start()));
-        Ok(Self { ranges, until })
+        Ok(Self { ranges, deadline })
     }
 
-    /// What is held, neighbours as one.
+    /// Returns the paused spans, with adjacent ones coalesced.
     pub(super) fn spans(&self) -> Vec<Span> {
-        joined(self.ranges.iter().map(|range| &range.span))
+        coalesce_spans(self.ranges.iter().map(|range| &range.span))
     }
 
-    /// Takes the view, and lets writes go on.
+    /// Captures the engine snapshot and resumes writes.
     ///
     /// # Errors
-    /// Some range may have been written to before the view was open.
-    pub(super) async fn take(self, engine: &Engine) -> Result<Taken, Refused> {
-        let replicas: Vec<_> = self.ranges.iter().map(HeldRange::replica).collect();
+    /// Fails if a range may have been written before the snapshot was open.
+    pub(super) async fn capture(
+        self,
+        engine: &Engine,
+    ) -> Result<CapturedSnapshot, ExportSnapshotError> {
+        let replicas: Vec<_> = self.ranges.iter().map(PausedRange::replica).collect();
         let count = replicas.len();
         let opening = async {
-            // The engine tells of its failure itself.
-            let view = engine.view().await.map_err(|_| Refused::Gone)?;
-            // Only now: what holds after the view was opened held before, too.
-            let is_led = leading(replicas).await.len() == count;
-            Ok::<_, Refused>((view, is_led))
+            // The engine reports its own failure.
+            let snapshot = engine
+                .snapshot()
+                .await
+                .map_err(|_| ExportSnapshotError::NotFound)?;
+            // Confirm after opening the snapshot: a replica that still leads now also led then.
+            let still_leader = confirm_leaders(replicas).await.len() == count;
+            Ok::<_, ExportSnapshotError>((snapshot, still_leader))
         };
-        let opened = clock::timeout_at(self.until, opening).await;
-        let (view, is_led) = opened.map_err(|_| broken("they were held for too long"))??;
-        let parts: Option<Vec<_>> = self.ranges.iter().map(HeldRange::unbroken).collect();
-        match parts.filter(|_| is_led) {
-            Some(parts) => Ok(Taken::new(engine.clone(), view, parts)),
-            None => Err(broken("one has another leader, or other bounds")),
+        let opened = clock::timeout_at(self.deadline, opening).await;
+        let (snapshot, still_leader) = opened.map_err(|_| aborted("the write pause expired"))??;
+        let parts: Option<Vec<_>> = self.ranges.iter().map(PausedRange::validate).collect();
+        match parts.filter(|_| still_leader) {
+            Some(parts) => Ok(CapturedSnapshot::new(engine.clone(), snapshot, parts)),
+            None => Err(aborted("a range's leader or bounds changed")),
         }
     }
 }
 
-impl HeldRange {
-    /// None if it can't be held now.
-    fn of(writes: HeldWrites) -> Option<Self> {
+impl PausedRange {
+    /// Returns `None` if the range cannot be paused now.
+    fn new(writes: WriteBarrier) -> Option<Self> {
         let replica = writes.replica();
-        // Before the bounds: by then it has applied whatever changed them in earlier terms.
-        let term = replica.standing().term;
+        // Read the term before the bounds: by then the leader has applied all bounds changes from
+        // earlier terms.
+        let term = replica.leader_status().term;
         let descriptor = replica.descriptor()?;
         let range = Self {
             term,
-            target: Target {
+            target: TargetRange {
                 range: replica.range,
                 bounds: descriptor.epoch.bounds,
             },
             span: descriptor.span.clone(),
             writes,
         };
-        range.unbroken().is_some().then_some(range)
+        range.validate().is_some().then_some(range)
     }
 
     fn replica(&self) -> Arc<Replica> {
         self.writes.replica().clone()
     }
 
-    /// The range as a part of a cut, if its leader still leads in the same term, and serves all of it in the same bounds.
-    fn unbroken(&self) -> Option<Part> {
+    /// Returns the range's part of the snapshot if the leader still leads in the same term and
+    /// serves the whole span with the same bounds.
+    fn validate(&self) -> Option<ExportRange> {
         let replica = self.writes.replica();
-        if replica.is_stopped() || !stands(&replica.standing(), self.term) {
+        if replica.is_stopped() || !is_stable_leader(&replica.leader_status(), self.term) {
             return None;
         }
         let last_revision_ms = replica.admit_span(self.target, &self.span).ok()?;
-        Some(Part {
+        Some(ExportRange {
             span: self.span.clone(),
-            now_ms: Site::expiry_now_ms(last_revision_ms),
+            now_ms: StoreContext::expiry_now_ms(last_revision_ms),
         })
     }
 }
 
-/// Whether a replica leads in this term, has applied all that was acknowledged in earlier ones, and does not hand its leadership over.
-fn stands(standing: &Standing, term: u64) -> bool {
-    let leads = standing.leads && standing.term == term;
-    leads && standing.applied_term == Some(term) && standing.renounced_term < term
+/// Returns true if a replica leads in `term`, has applied all writes acknowledged in earlier terms,
+/// and is not transferring leadership.
+fn is_stable_leader(status: &LeaderStatus, term: u64) -> bool {
+    let leads = status.is_leader && status.term == term;
+    leads && status.applied_term == Some(term) && status.revoked_term < term
 }
 
-/// Those of these replicas that nobody else has taken the lead from by now: by their leases, or else because a majority says so.
-async fn leading(replicas: Vec<Arc<Replica>>) -> Vec<Arc<Replica>> {
-    let (mut sure, mut unsure) = (Vec::new(), Vec::new());
+/// Returns the replicas that are still leaders, as shown by their lease or else by a quorum.
+async fn confirm_leaders(replicas: Vec<Arc<Replica>>) -> Vec<Arc<Replica>> {
+    let (mut confirmed_leaders, mut unconfirmed) = (Vec::new(), Vec::new());
     for replica in replicas {
         match replica.lease() {
-            Lease::Held => sure.push(replica),
-            // Mostly it sleeps, and nobody has read from it lately.
-            Lease::Lapsed => unsure.push(replica),
-            Lease::NotLeader => {}
+            LeaseState::Valid => confirmed_leaders.push(replica),
+            // Usually a hibernated range without recent reads.
+            LeaseState::Expired => unconfirmed.push(replica),
+            LeaseState::NotLeader => {}
         }
     }
-    let asking = stream::iter(unsure).map(|replica| async move {
-        let confirmed = clock::timeout(PATIENCE, replica.confirm()).await;
+    let confirmations = stream::iter(unconfirmed).map(|replica| async move {
+        let confirmed = clock::timeout(STEP_TIMEOUT, replica.read_index()).await;
         matches!(confirmed, Ok(Ok(()))).then_some(replica)
     });
-    let confirmed: Vec<_> = asking.buffer_unordered(AT_A_TIME).collect().await;
-    sure.extend(confirmed.into_iter().flatten());
-    sure
+    let confirmed: Vec<_> = confirmations
+        .buffer_unordered(MAX_CONCURRENT_CONFIRMATIONS)
+        .collect()
+        .await;
+    confirmed_leaders.extend(confirmed.into_iter().flatten());
+    confirmed_leaders
 }
 
-/// Spans in their order, neighbours as one.
-fn joined<'a>(spans: impl Iterator<Item = &'a Span>) -> Vec<Span> {
+/// Coalesces adjacent spans. The input must be sorted.
+fn coalesce_spans<'a>(spans: impl Iterator<Item = &'a Span>) -> Vec<Span> {
     let mut joined: Vec<Span> = Vec::new();
     for span in spans {
-        let longer = joined.last().and_then(|last| last.join(span));
-        if longer.is_some() {
+        let extended = joined.last().and_then(|last| last.join(span));
+        if extended.is_some() {
             joined.pop();
         }
-        joined.push(longer.unwrap_or_else(|| span.clone()));
+        joined.push(extended.unwrap_or_else(|| span.clone()));
     }
     joined
 }
 
-fn broken(why: &str) -> Refused {
-    Refused::Broken(why.to_owned())
+fn aborted(reason: &str) -> ExportSnapshotError {
+    ExportSnapshotError::Interrupted(reason.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::read::lease::Voting;
+    use crate::replica::read::lease::VoterStatus;
 
     fn span(start: &'static str, end: &'static str) -> Span {
         Span::new(start, end).unwrap()
     }
 
     #[test]
-    fn neighbours_are_joined() {
-        let held = [span("", "b"), span("b", "c"), span("d", "e"), span("e", "")];
-        assert_eq!(joined(held.iter()), [span("", "c"), span("d", "")]);
-        assert_eq!(joined([Span::everything()].iter()), [Span::everything()]);
-        assert!(joined([].iter()).is_empty());
+    fn adjacent_spans_are_coalesced() {
+        let paused = [span("", "b"), span("b", "c"), span("d", "e"), span("e", "")];
+        assert_eq!(
+            coalesce_spans(paused.iter()),
+            [span("", "c"), span("d", "")]
+        );
+        assert_eq!(
+            coalesce_spans([Span::everything()].iter()),
+            [Span::everything()]
+        );
+        assert!(coalesce_spans([].iter()).is_empty());
     }
 
     #[test]
-    fn a_range_stands_while_the_same_leader_leads_in_the_same_term() {
-        let leading = Standing {
+    fn leader_is_stable_only_within_the_same_term() {
+        let leader = LeaderStatus {
             term: 4,
-            leads: true,
-            voting: Voting::OneOfMany,
+            is_leader: true,
+            voter_status: VoterStatus::OneOfMany,
             applied_term: Some(4),
-            quorum_acked: None,
-            renounced_term: 3,
+            quorum_ack_age: None,
+            revoked_term: 3,
         };
-        let with = |change: fn(&mut Standing)| {
-            let mut standing = leading;
-            change(&mut standing);
-            stands(&standing, 4)
+        let with = |change: fn(&mut LeaderStatus)| {
+            let mut status = leader;
+            change(&mut status);
+            is_stable_leader(&status, 4)
         };
         assert!(with(|_| {}));
-        assert!(!with(|standing| standing.leads = false));
-        assert!(!with(|standing| standing.applied_term = Some(3)));
-        assert!(!with(|standing| standing.renounced_term = 4));
-        assert!(!with(|standing| standing.renounced_term = u64::MAX));
-        // It was elected anew: others may have led in between.
-        assert!(!with(|standing| {
-            standing.term = 6;
-            standing.applied_term = Some(6);
+        assert!(!with(|status| status.is_leader = false));
+        assert!(!with(|status| status.applied_term = Some(3)));
+        assert!(!with(|status| status.revoked_term = 4));
+        assert!(!with(|status| status.revoked_term = u64::MAX));
+        // Re-elected: another replica may have led in between.
+        assert!(!with(|status| {
+            status.term = 6;
+            status.applied_term = Some(6);
         }));
     }
 }

@@ -1,102 +1,126 @@
-//! What a cut has: a view, and how the ranges lay in it.
+//! Reads from a captured export snapshot: an engine snapshot plus the ranges that it covers.
 
-use holdfast_common::proto::export_snapshot::{CutPage, Refused};
-use holdfast_common::proto::txn::{Left, TxnId};
+use holdfast_common::proto::export_snapshot::{ExportPage, ExportSnapshotError};
+use holdfast_common::proto::txn::{SecondaryActions, TxnId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 
 use crate::fsm::transactions::format::{read_decision, read_lock};
-use crate::replica::read::page::Page;
-use crate::storage::corruption::Damage;
-use crate::storage::engine::{Engine, Error, View};
+use crate::replica::read::page::ScanPage;
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{Engine, EngineSnapshot, Error};
 use crate::storage::keys;
 
-/// What a lock counts for beside its key and its anchor, bytes of a page. It brings what its transaction has left to write there, which whoever
-/// reads the page has in memory with it: so there are few.
+/// Page bytes charged for a lock, on top of its key and anchor. For each lock the reader also loads
+/// the transaction's remaining writes into memory, so a page must have few locks.
 const LOCK_BYTES: usize = MAX_SCAN_PAGE_BYTES / 16;
 
-/// A range that was held when the view was taken.
-pub(super) struct Part {
-    /// Its keys.
+/// A range that was paused when the snapshot was captured.
+pub(super) struct ExportRange {
+    /// The range's key span.
     pub(super) span: Span,
-    /// What was "now" for its records then, milliseconds since the Unix epoch.
+    /// Time at which record expiry is evaluated, in milliseconds since the Unix epoch.
     pub(super) now_ms: u64,
 }
 
-/// See the module. Everything here reads from the disk: it is for threads that may block.
-pub(super) struct Taken {
+/// One store's part of an export snapshot. Its reads hit the disk and must run on a blocking
+/// thread.
+pub(super) struct CapturedSnapshot {
     engine: Engine,
-    view: View,
-    /// In the order of their keys.
-    parts: Vec<Part>,
+    snapshot: EngineSnapshot,
+    /// Sorted by key.
+    ranges: Vec<ExportRange>,
 }
 
-impl Taken {
-    /// `parts` in the order of their keys.
-    pub(super) fn new(engine: Engine, view: View, parts: Vec<Part>) -> Self {
-        Self { engine, view, parts }
+impl CapturedSnapshot {
+    /// `ranges` must be sorted by key.
+    pub(super) fn new(engine: Engine, snapshot: EngineSnapshot, ranges: Vec<ExportRange>) -> Self {
+        Self {
+            engine,
+            snapshot,
+            ranges,
+        }
     }
 
-    /// A page of what is asked for. It ends with the range that it begins in, at the latest.
+    /// Reads one page of `requested`. A page never extends past the range in which it starts.
     ///
     /// # Errors
-    /// It does not begin in a range that was held; or the store has failed.
-    pub(super) fn page(&self, asked: &Span, max_bytes: u32) -> Result<CutPage, Refused> {
-        let part = self.part(asked.start())?;
-        let span = part.span.intersection(asked).ok_or_else(not_held)?;
-        let read = self.read(&span, Page::of(max_bytes, part.now_ms));
-        let mut page = read.map_err(|error| self.failed(error))?;
-        if page.resume.is_none() && span.end() != asked.end() {
-            page.resume = Some(span.end().clone());
+    /// Fails if the span does not start in a captured range, or if the store has failed.
+    pub(super) fn scan_page(
+        &self,
+        requested: &Span,
+        max_bytes: u32,
+    ) -> Result<ExportPage, ExportSnapshotError> {
+        let range = self.range_for_key(requested.start())?;
+        let span = range
+            .span
+            .intersection(requested)
+            .ok_or_else(outside_snapshot)?;
+        let result = self.fill_page(&span, ScanPage::with_max_bytes(max_bytes, range.now_ms));
+        let mut page = result.map_err(|error| self.fail(error))?;
+        if page.resume_key.is_none() && span.end() != requested.end() {
+            page.resume_key = Some(span.end().clone());
         }
         Ok(page)
     }
 
-    /// What a transaction had left to do if it had committed. A decision is remembered from the commit until every key is finished, unless
-    /// nothing was left to be written: so a key that was still locked then has its record as it is to stay if there is none.
+    /// Returns a committed transaction's remaining writes. A decision is kept from the commit until
+    /// every key is finalized, unless there was nothing left to write. So if there is none, a key
+    /// that was still locked in the snapshot already has its final record.
     ///
     /// # Errors
-    /// The anchor is not in a range that was held; or the store has failed.
-    pub(super) fn left(&self, anchor: &Key, txn: TxnId) -> Result<Option<Left>, Refused> {
-        self.part(anchor.as_bytes())?;
-        let decision = self.view.get(&keys::decision(anchor.as_bytes(), txn));
-        let Some(row) = decision.map_err(|error| self.failed(error))? else {
+    /// Fails if the anchor is not in a captured range, or if the store has failed.
+    pub(super) fn remaining_writes(
+        &self,
+        anchor: &Key,
+        txn: TxnId,
+    ) -> Result<Option<SecondaryActions>, ExportSnapshotError> {
+        self.range_for_key(anchor.as_bytes())?;
+        let decision = self.snapshot.get(&keys::decision(anchor.as_bytes(), txn));
+        let Some(row) = decision.map_err(|error| self.fail(error))? else {
             return Ok(None);
         };
-        let (_, actions) = read_decision(row).map_err(|damage| self.failed(damage.into()))?;
-        Ok(Some(Left { actions }))
+        let (_, actions) = read_decision(row).map_err(|corruption| self.fail(corruption.into()))?;
+        Ok(Some(SecondaryActions { actions }))
     }
 
-    /// The range that has a key, or begins where the key space does.
-    fn part(&self, key: &[u8]) -> Result<&Part, Refused> {
-        let behind = self.parts.partition_point(|part| part.span.start()[..] <= *key);
-        let part = behind.checked_sub(1).and_then(|place| self.parts.get(place));
-        part.filter(|part| part.span.contains(key)).ok_or_else(not_held)
+    /// Returns the range that contains `key`. An empty key means the start of the key space.
+    fn range_for_key(&self, key: &[u8]) -> Result<&ExportRange, ExportSnapshotError> {
+        let end = self
+            .ranges
+            .partition_point(|range| range.span.start()[..] <= *key);
+        let range = end.checked_sub(1).and_then(|index| self.ranges.get(index));
+        range
+            .filter(|range| range.span.contains(key))
+            .ok_or_else(outside_snapshot)
     }
 
-    /// Puts on a page what it takes of a span: rows, and those locks up to its end that readers had to wait for. Such a key may have no row.
-    fn read(&self, span: &Span, mut page: Page) -> Result<CutPage, Error> {
-        for row in self.view.rows(&keys::records(span)) {
+    /// Fills a page with rows of `span`, and with the read-blocking locks up to the page's end. A
+    /// locked key may have no row.
+    fn fill_page(&self, span: &Span, mut page: ScanPage) -> Result<ExportPage, Error> {
+        for row in self.snapshot.rows(&keys::records(span)) {
             let (key, stored) = row?;
-            let Some(key) = keys::user_key(&key) else { break };
+            let Some(key) = keys::user_key(&key) else {
+                break;
+            };
             if !page.offer(key, &stored)? {
                 break;
             }
         }
         let (mut rows, mut resume) = page.finish();
-        let mut shown = keys::locks(span);
+        let mut lock_interval = keys::locks(span);
         if let Some(resume) = &resume {
-            shown.end = keys::lock(resume);
+            lock_interval.end = keys::lock(resume);
         }
         let (mut locked, mut bytes) = (Vec::new(), 0);
-        for row in self.view.rows(&shown) {
+        for row in self.snapshot.rows(&lock_interval) {
             let (key, stored) = row?;
             let lock = read_lock(stored)?;
-            if !lock.hides {
+            if !lock.blocks_reads {
                 continue;
             }
             let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
-            let key = key.ok_or_else(|| Damage::new("lock", "not its key"))?;
+            let key = key.ok_or_else(|| Corruption::new("lock", "invalid key"))?;
             if bytes >= MAX_SCAN_PAGE_BYTES {
                 rows.retain(|row| row.key < key);
                 resume = Some(key.into_bytes());
@@ -105,16 +129,22 @@ impl Taken {
             bytes += key.as_bytes().len() + lock.anchor.as_bytes().len() + LOCK_BYTES;
             locked.push(*lock.holder(&key));
         }
-        Ok(CutPage { rows, locked, resume })
+        Ok(ExportPage {
+            rows,
+            locks: locked,
+            resume_key: resume,
+        })
     }
 
-    /// What the engine holds can't be relied upon: the store ends, and the cut with it.
-    fn failed(&self, error: Error) -> Refused {
-        self.engine.distrust(error);
-        Refused::Gone
+    /// Marks the engine as failed, which stops the store and ends the export snapshot.
+    fn fail(&self, error: Error) -> ExportSnapshotError {
+        self.engine.report_failure(error);
+        ExportSnapshotError::NotFound
     }
 }
 
-fn not_held() -> Refused {
-    Refused::Invalid("that is not in what this store has held for the cut".to_owned())
+fn outside_snapshot() -> ExportSnapshotError {
+    ExportSnapshotError::Invalid(
+        "the key is outside this store's part of the export snapshot".to_owned(),
+    )
 }

@@ -1,161 +1,200 @@
-//! Which cuts a store has, and how far each has come. Pure.
+//! Registry of a store's export snapshots and their stages. Performs no I/O.
 //!
-//! What is not needed any more is returned, to be dropped outside of the lock around all this: once held ranges are, their writes go on.
+//! Methods return obsolete state so that the caller can drop it outside the registry's lock:
+//! dropping paused ranges resumes their writes.
 
 use std::collections::HashMap;
 use std::mem;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::export_snapshot::{CutId, IDLE_CUT, Refused};
+use holdfast_common::proto::export_snapshot::{
+    ExportSnapshotError, ExportSnapshotId, SNAPSHOT_IDLE_TIMEOUT,
+};
 use tokio_util::sync::CancellationToken;
 
-/// Most cuts at a time: each keeps memory, and room on the disk.
-const MAX_CUTS: usize = 2;
+/// Maximum number of concurrent export snapshots. Each pins memory and disk space.
+const MAX_EXPORT_SNAPSHOTS: usize = 2;
 
-/// How far a cut has come.
+/// The stage of an export snapshot.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Stage<H, T> {
-    /// Its ranges are about to be held, or its view to be taken.
-    UnderWay,
-    /// Its ranges are held.
-    Held(H),
-    /// Its view was taken.
-    Taken {
-        /// What is read from.
-        taken: T,
-        /// When somebody last did.
-        read: Instant,
+pub(super) enum ExportStage<H, T> {
+    /// The pause or the capture is in progress.
+    Pending,
+    /// Writes are paused.
+    Paused(H),
+    /// The engine snapshot was captured.
+    Captured {
+        /// The snapshot to read from.
+        snapshot: T,
+        /// Time of the last read.
+        last_read: Instant,
     },
 }
 
-/// A cut.
-pub(super) struct Cut<H, T> {
-    stage: Stage<H, T>,
-    /// Cancelled when it is dropped: ends what is under way for it.
-    gone: CancellationToken,
+/// A registered export snapshot.
+pub(super) struct ExportEntry<H, T> {
+    stage: ExportStage<H, T>,
+    /// Cancelled on drop, which ends the export snapshot's tasks.
+    released: CancellationToken,
 }
 
-impl<H, T> Cut<H, T> {
-    /// Whether writes wait for it, or are about to.
-    fn is_being_made(&self) -> bool {
-        !matches!(self.stage, Stage::Taken { .. })
+impl<H, T> ExportEntry<H, T> {
+    /// Returns true if writes are paused for it, or are about to be.
+    fn blocks_writes(&self) -> bool {
+        !matches!(self.stage, ExportStage::Captured { .. })
     }
 }
 
-impl<H, T> Drop for Cut<H, T> {
+impl<H, T> Drop for ExportEntry<H, T> {
     fn drop(&mut self) {
-        self.gone.cancel();
+        self.released.cancel();
     }
 }
 
-/// See the module.
-pub(super) struct Places<H, T> {
-    cuts: HashMap<CutId, Cut<H, T>>,
+/// Export snapshots by id. `H` holds paused ranges and `T` a captured snapshot.
+pub(super) struct ExportRegistry<H, T> {
+    entries: HashMap<ExportSnapshotId, ExportEntry<H, T>>,
     is_closed: bool,
 }
 
-impl<H, T> Default for Places<H, T> {
+impl<H, T> Default for ExportRegistry<H, T> {
     fn default() -> Self {
         Self {
-            cuts: HashMap::new(),
+            entries: HashMap::new(),
             is_closed: false,
         }
     }
 }
 
-impl<H, T> Places<H, T> {
-    /// Makes room for a cut, and says what tells when it is gone.
-    pub(super) fn begin(&mut self, cut: CutId) -> Result<CancellationToken, Refused> {
+impl<H, T> ExportRegistry<H, T> {
+    /// Registers an export snapshot. Returns a token that is cancelled when it is released.
+    pub(super) fn register(
+        &mut self,
+        id: ExportSnapshotId,
+    ) -> Result<CancellationToken, ExportSnapshotError> {
         if self.is_closed {
-            return Err(Refused::Busy("the store is stopping".to_owned()));
+            return Err(ExportSnapshotError::Busy(
+                "the store is stopping".to_owned(),
+            ));
         }
-        if self.cuts.contains_key(&cut) {
-            return Err(Refused::Invalid("there is such a cut already".to_owned()));
+        if self.entries.contains_key(&id) {
+            return Err(ExportSnapshotError::Invalid(
+                "the export snapshot already exists".to_owned(),
+            ));
         }
-        if self.cuts.len() >= MAX_CUTS {
-            return Err(Refused::Busy(format!("there are {MAX_CUTS} cuts already")));
+        if self.entries.len() >= MAX_EXPORT_SNAPSHOTS {
+            return Err(ExportSnapshotError::Busy(format!(
+                "too many export snapshots: the limit is {MAX_EXPORT_SNAPSHOTS}"
+            )));
         }
-        // Else writes that one has held back would wait for the next, and for the one behind that.
-        if self.cuts.values().any(Cut::is_being_made) {
-            return Err(Refused::Busy("another cut is being made".to_owned()));
+        // Overlapping pauses could otherwise block writes indefinitely.
+        if self.entries.values().any(ExportEntry::blocks_writes) {
+            return Err(ExportSnapshotError::Busy(
+                "another export snapshot is being created".to_owned(),
+            ));
         }
-        let gone = CancellationToken::new();
-        let begun = Cut {
-            stage: Stage::UnderWay,
-            gone: gone.clone(),
+        let released = CancellationToken::new();
+        let entry = ExportEntry {
+            stage: ExportStage::Pending,
+            released: released.clone(),
         };
-        self.cuts.insert(cut, begun);
-        Ok(gone)
+        self.entries.insert(id, entry);
+        Ok(released)
     }
 
-    /// Notes how far it has come. What is returned is not needed any more: what it was before, or, if it is gone, what it would be.
+    /// Sets the stage and returns the obsolete one: the previous stage, or `stage` itself if the
+    /// export snapshot was released.
     #[must_use]
-    pub(super) fn reach(&mut self, cut: CutId, stage: Stage<H, T>) -> Stage<H, T> {
-        match self.cuts.get_mut(&cut) {
-            Some(known) => mem::replace(&mut known.stage, stage),
+    pub(super) fn set_stage(
+        &mut self,
+        id: ExportSnapshotId,
+        stage: ExportStage<H, T>,
+    ) -> ExportStage<H, T> {
+        match self.entries.get_mut(&id) {
+            Some(entry) => mem::replace(&mut entry.stage, stage),
             None => stage,
         }
     }
 
-    /// Its held ranges, to take a view of them.
-    pub(super) fn take(&mut self, cut: CutId) -> Result<(H, CancellationToken), Refused> {
-        let Some(known) = self.cuts.get_mut(&cut) else {
-            return Err(Refused::Broken("they are held no more".to_owned()));
+    /// Takes the paused ranges in order to capture them.
+    pub(super) fn take_paused(
+        &mut self,
+        id: ExportSnapshotId,
+    ) -> Result<(H, CancellationToken), ExportSnapshotError> {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return Err(ExportSnapshotError::Interrupted(
+                "the write pause has ended".to_owned(),
+            ));
         };
-        match mem::replace(&mut known.stage, Stage::UnderWay) {
-            Stage::Held(held) => Ok((held, known.gone.clone())),
+        match mem::replace(&mut entry.stage, ExportStage::Pending) {
+            ExportStage::Paused(paused) => Ok((paused, entry.released.clone())),
             other => {
-                known.stage = other;
-                Err(Refused::Invalid("nothing is held for the cut".to_owned()))
+                entry.stage = other;
+                Err(ExportSnapshotError::Invalid(
+                    "no ranges are paused for this export snapshot".to_owned(),
+                ))
             }
         }
     }
 
-    /// Ends it if its ranges are still held.
+    /// Removes the export snapshot if it is still in the paused stage.
     #[must_use]
-    pub(super) fn end_hold(&mut self, cut: CutId) -> Option<Cut<H, T>> {
-        let known = self.cuts.get(&cut)?;
-        if matches!(known.stage, Stage::Held(_)) {
-            self.cuts.remove(&cut)
+    pub(super) fn expire_pause(&mut self, id: ExportSnapshotId) -> Option<ExportEntry<H, T>> {
+        let entry = self.entries.get(&id)?;
+        if matches!(entry.stage, ExportStage::Paused(_)) {
+            self.entries.remove(&id)
         } else {
             None
         }
     }
 
-    /// What was taken, for somebody who reads from it now.
-    pub(super) fn read(&mut self, cut: CutId, now: Instant) -> Result<(T, CancellationToken), Refused>
+    /// Returns the captured snapshot and records a read at `now`.
+    pub(super) fn read(
+        &mut self,
+        id: ExportSnapshotId,
+        now: Instant,
+    ) -> Result<(T, CancellationToken), ExportSnapshotError>
     where
         T: Clone,
     {
-        let known = self.cuts.get_mut(&cut).ok_or(Refused::Gone)?;
-        match &mut known.stage {
-            Stage::Taken { taken, read } => {
-                *read = now;
-                Ok((taken.clone(), known.gone.clone()))
+        let entry = self
+            .entries
+            .get_mut(&id)
+            .ok_or(ExportSnapshotError::NotFound)?;
+        match &mut entry.stage {
+            ExportStage::Captured {
+                snapshot,
+                last_read,
+            } => {
+                *last_read = now;
+                Ok((snapshot.clone(), entry.released.clone()))
             }
-            Stage::UnderWay | Stage::Held(_) => Err(Refused::Gone),
+            ExportStage::Pending | ExportStage::Paused(_) => Err(ExportSnapshotError::NotFound),
         }
     }
 
-    /// Whether it was taken, and nobody has read from it for long.
-    pub(super) fn is_idle(&self, cut: CutId, now: Instant) -> bool {
-        match self.cuts.get(&cut).map(|known| &known.stage) {
-            Some(Stage::Taken { read, .. }) => now.saturating_duration_since(*read) >= IDLE_CUT,
+    /// Returns true if the snapshot is captured and has not been read for
+    /// [`SNAPSHOT_IDLE_TIMEOUT`].
+    pub(super) fn is_idle(&self, id: ExportSnapshotId, now: Instant) -> bool {
+        match self.entries.get(&id).map(|entry| &entry.stage) {
+            Some(ExportStage::Captured { last_read, .. }) => {
+                now.saturating_duration_since(*last_read) >= SNAPSHOT_IDLE_TIMEOUT
+            }
             _ => false,
         }
     }
 
-    /// Ends it, however far it has come.
+    /// Removes the export snapshot, whatever its stage.
     #[must_use]
-    pub(super) fn let_go(&mut self, cut: CutId) -> Option<Cut<H, T>> {
-        self.cuts.remove(&cut)
+    pub(super) fn release(&mut self, id: ExportSnapshotId) -> Option<ExportEntry<H, T>> {
+        self.entries.remove(&id)
     }
 
-    /// Ends all of them, and lets none begin.
+    /// Removes all export snapshots and rejects new ones.
     #[must_use]
-    pub(super) fn close(&mut self) -> Vec<Cut<H, T>> {
+    pub(super) fn close(&mut self) -> Vec<ExportEntry<H, T>> {
         self.is_closed = true;
-        self.cuts.drain().map(|(_, cut)| cut).collect()
+        self.entries.drain().map(|(_, entry)| entry).collect()
     }
 }
 
@@ -167,92 +206,136 @@ mod tests {
 
     use super::*;
 
-    const ONE: CutId = CutId(1);
+    const ONE: ExportSnapshotId = ExportSnapshotId(1);
 
-    type Words = Places<&'static str, &'static str>;
+    type TestRegistry = ExportRegistry<&'static str, &'static str>;
 
-    fn taken(read: Instant) -> Stage<&'static str, &'static str> {
-        let taken = "view";
-        Stage::Taken { taken, read }
+    fn captured(last_read: Instant) -> ExportStage<&'static str, &'static str> {
+        let snapshot = "view";
+        ExportStage::Captured {
+            snapshot,
+            last_read,
+        }
     }
 
     #[test]
-    fn a_cut_is_held_then_taken_then_read_until_it_is_let_go() {
-        let (mut places, now) = (Words::default(), clock::now());
-        let gone = places.begin(ONE).unwrap();
-        assert!(matches!(places.take(ONE), Err(Refused::Invalid(_))));
-        assert_eq!(places.reach(ONE, Stage::Held("ranges")), Stage::UnderWay);
-        assert!(matches!(places.read(ONE, now), Err(Refused::Gone)));
-        assert_eq!(places.take(ONE).unwrap().0, "ranges");
-        assert!(places.end_hold(ONE).is_none(), "its view is being taken");
-        assert_eq!(places.reach(ONE, taken(now)), Stage::UnderWay);
-        assert!(places.end_hold(ONE).is_none());
-        assert_eq!(places.read(ONE, now).unwrap().0, "view");
-        assert!(!gone.is_cancelled());
-        drop(places.let_go(ONE));
-        assert!(gone.is_cancelled());
-        assert!(matches!(places.read(ONE, now), Err(Refused::Gone)));
+    fn lifecycle_is_pause_capture_read_release() {
+        let (mut registry, now) = (TestRegistry::default(), clock::now());
+        let released = registry.register(ONE).unwrap();
+        assert!(matches!(
+            registry.take_paused(ONE),
+            Err(ExportSnapshotError::Invalid(_))
+        ));
+        assert_eq!(
+            registry.set_stage(ONE, ExportStage::Paused("ranges")),
+            ExportStage::Pending
+        );
+        assert!(matches!(
+            registry.read(ONE, now),
+            Err(ExportSnapshotError::NotFound)
+        ));
+        assert_eq!(registry.take_paused(ONE).unwrap().0, "ranges");
+        assert!(
+            registry.expire_pause(ONE).is_none(),
+            "the capture is in progress"
+        );
+        assert_eq!(registry.set_stage(ONE, captured(now)), ExportStage::Pending);
+        assert!(registry.expire_pause(ONE).is_none());
+        assert_eq!(registry.read(ONE, now).unwrap().0, "view");
+        assert!(!released.is_cancelled());
+        drop(registry.release(ONE));
+        assert!(released.is_cancelled());
+        assert!(matches!(
+            registry.read(ONE, now),
+            Err(ExportSnapshotError::NotFound)
+        ));
     }
 
-    /// Whoever asked for it has lost patience.
+    /// The router has timed out.
     #[test]
-    fn what_is_held_for_a_cut_that_was_let_go_comes_back() {
-        let mut places = Words::default();
-        places.begin(ONE).unwrap();
-        drop(places.let_go(ONE));
-        assert_eq!(places.reach(ONE, Stage::Held("ranges")), Stage::Held("ranges"));
-        assert!(matches!(places.take(ONE), Err(Refused::Broken(_))));
-    }
-
-    #[test]
-    fn a_hold_ends_if_nobody_takes_it() {
-        let mut places = Words::default();
-        let gone = places.begin(ONE).unwrap();
-        let _ = places.reach(ONE, Stage::Held("ranges"));
-        assert!(places.end_hold(ONE).is_some());
-        assert!(gone.is_cancelled());
-        assert!(matches!(places.take(ONE), Err(Refused::Broken(_))));
-    }
-
-    #[test]
-    fn there_are_few_at_a_time_and_none_in_a_store_that_stops() {
-        let mut places = Words::default();
-        let gone = places.begin(ONE).unwrap();
-        assert!(matches!(places.begin(ONE), Err(Refused::Invalid(_))));
-        let _ = places.reach(ONE, taken(clock::now()));
-        places.begin(CutId(2)).unwrap();
-        let _ = places.reach(CutId(2), taken(clock::now()));
-        assert!(matches!(places.begin(CutId(3)), Err(Refused::Busy(_))));
-        drop(places.let_go(CutId(2)));
-        places.begin(CutId(3)).unwrap();
-        assert_eq!(places.close().len(), 2);
-        assert!(gone.is_cancelled());
-        assert!(matches!(places.begin(ONE), Err(Refused::Busy(_))));
+    fn stage_set_after_release_is_returned() {
+        let mut registry = TestRegistry::default();
+        registry.register(ONE).unwrap();
+        drop(registry.release(ONE));
+        assert_eq!(
+            registry.set_stage(ONE, ExportStage::Paused("ranges")),
+            ExportStage::Paused("ranges")
+        );
+        assert!(matches!(
+            registry.take_paused(ONE),
+            Err(ExportSnapshotError::Interrupted(_))
+        ));
     }
 
     #[test]
-    fn writes_wait_for_one_at_a_time() {
-        let mut places = Words::default();
-        let is_refused = |places: &mut Words| matches!(places.begin(CutId(2)), Err(Refused::Busy(_)));
-        places.begin(ONE).unwrap();
-        assert!(is_refused(&mut places), "ranges are about to be held");
-        let _ = places.reach(ONE, Stage::Held("ranges"));
-        assert!(is_refused(&mut places));
-        places.take(ONE).unwrap();
-        assert!(is_refused(&mut places), "they are held until the view is taken");
-        let _ = places.reach(ONE, taken(clock::now()));
-        assert!(!is_refused(&mut places));
+    fn pause_expires_without_a_capture() {
+        let mut registry = TestRegistry::default();
+        let released = registry.register(ONE).unwrap();
+        let _ = registry.set_stage(ONE, ExportStage::Paused("ranges"));
+        assert!(registry.expire_pause(ONE).is_some());
+        assert!(released.is_cancelled());
+        assert!(matches!(
+            registry.take_paused(ONE),
+            Err(ExportSnapshotError::Interrupted(_))
+        ));
     }
 
     #[test]
-    fn one_that_nobody_reads_from_is_idle_after_a_while() {
-        let (mut places, begin) = (Words::default(), clock::now());
-        places.begin(ONE).unwrap();
-        assert!(!places.is_idle(ONE, begin + IDLE_CUT));
-        let _ = places.reach(ONE, taken(begin));
-        let later = begin + Duration::from_secs(1);
-        places.read(ONE, later).unwrap();
-        assert!(!places.is_idle(ONE, begin + IDLE_CUT));
-        assert!(places.is_idle(ONE, later + IDLE_CUT));
+    fn registry_is_bounded_and_rejects_after_close() {
+        let mut registry = TestRegistry::default();
+        let released = registry.register(ONE).unwrap();
+        assert!(matches!(
+            registry.register(ONE),
+            Err(ExportSnapshotError::Invalid(_))
+        ));
+        let _ = registry.set_stage(ONE, captured(clock::now()));
+        registry.register(ExportSnapshotId(2)).unwrap();
+        let _ = registry.set_stage(ExportSnapshotId(2), captured(clock::now()));
+        assert!(matches!(
+            registry.register(ExportSnapshotId(3)),
+            Err(ExportSnapshotError::Busy(_))
+        ));
+        drop(registry.release(ExportSnapshotId(2)));
+        registry.register(ExportSnapshotId(3)).unwrap();
+        assert_eq!(registry.close().len(), 2);
+        assert!(released.is_cancelled());
+        assert!(matches!(
+            registry.register(ONE),
+            Err(ExportSnapshotError::Busy(_))
+        ));
+    }
+
+    #[test]
+    fn only_one_export_snapshot_pauses_writes_at_a_time() {
+        let mut registry = TestRegistry::default();
+        let is_rejected = |registry: &mut TestRegistry| {
+            matches!(
+                registry.register(ExportSnapshotId(2)),
+                Err(ExportSnapshotError::Busy(_))
+            )
+        };
+        registry.register(ONE).unwrap();
+        assert!(is_rejected(&mut registry), "the pause is starting");
+        let _ = registry.set_stage(ONE, ExportStage::Paused("ranges"));
+        assert!(is_rejected(&mut registry));
+        registry.take_paused(ONE).unwrap();
+        assert!(
+            is_rejected(&mut registry),
+            "writes stay paused until the capture ends"
+        );
+        let _ = registry.set_stage(ONE, captured(clock::now()));
+        assert!(!is_rejected(&mut registry));
+    }
+
+    #[test]
+    fn unread_snapshot_becomes_idle() {
+        let (mut registry, started) = (TestRegistry::default(), clock::now());
+        registry.register(ONE).unwrap();
+        assert!(!registry.is_idle(ONE, started + SNAPSHOT_IDLE_TIMEOUT));
+        let _ = registry.set_stage(ONE, captured(started));
+        let later = started + Duration::from_secs(1);
+        registry.read(ONE, later).unwrap();
+        assert!(!registry.is_idle(ONE, started + SNAPSHOT_IDLE_TIMEOUT));
+        assert!(registry.is_idle(ONE, later + SNAPSHOT_IDLE_TIMEOUT));
     }
 }

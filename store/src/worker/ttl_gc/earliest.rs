@@ -1,40 +1,41 @@
-//! When the first of a range's records expires.
+//! Tracks the earliest expiry time among a range's records.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_common::proto::kv::{Act, Mutation};
+use holdfast_common::proto::kv::{ActionKind, Mutation};
 
 use crate::fsm::command::{Command, Write};
 
-/// It has to be looked for: some may have expired long ago.
+/// A scan is needed: records may have expired long ago.
 pub(crate) const UNKNOWN: u64 = 0;
 
-/// No record does.
+/// No record expires.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// When the first of a range's records expires, as far as this replica knows: milliseconds since the Unix epoch, and never too late.
-/// Kept in memory alone, so a replica that was just started, or got a snapshot, does not know.
+/// Lower bound for the earliest expiry among a range's records, in milliseconds since the Unix
+/// epoch. It is kept only in memory, so it is unknown after a restart or a Raft snapshot.
 #[derive(Debug, Default)]
-pub(crate) struct FirstExpiry(AtomicU64);
+pub(crate) struct EarliestExpiry(AtomicU64);
 
-impl FirstExpiry {
-    /// See the type; or [`UNKNOWN`], or [`NEVER`].
+impl EarliestExpiry {
+    /// Returns the lower bound, [`UNKNOWN`] or [`NEVER`].
     pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// A record may expire then. To be called when its row is visible: whoever begins to look either finds the row, or this.
-    pub(crate) fn note(&self, at_ms: u64) {
+    /// Records that a record may expire at `at_ms`. Call this after the row is visible, so that a
+    /// concurrent scan either finds the row or keeps this update.
+    pub(crate) fn record(&self, at_ms: u64) {
         self.0.fetch_min(at_ms, Ordering::AcqRel);
     }
 
-    /// Begins anew. To be called before the view is asked for in which it is looked for.
-    pub(crate) fn forget(&self) {
+    /// Clears the bound for a new scan. Call this before requesting the scan's engine snapshot.
+    pub(crate) fn reset(&self) {
         self.0.swap(NEVER, Ordering::AcqRel);
     }
 }
 
-/// The shortest time to live that a command may give a record, milliseconds; none if it gives none.
+/// Returns the shortest TTL that a command may set, in milliseconds, or `None` if it sets none.
 pub(crate) fn shortest_ttl(command: &Command) -> Option<u64> {
     match command {
         Command::Writes { writes, .. } => writes.iter().filter_map(ttl).min(),
@@ -43,14 +44,14 @@ pub(crate) fn shortest_ttl(command: &Command) -> Option<u64> {
 }
 
 fn ttl(write: &Write) -> Option<u64> {
-    let limited = |ttl_ms: u64| (ttl_ms > 0).then_some(ttl_ms);
+    let nonzero = |ttl_ms: u64| (ttl_ms > 0).then_some(ttl_ms);
     match &write.mutation {
-        Mutation::Put { ttl_ms, .. } => limited(*ttl_ms),
+        Mutation::Put { ttl_ms, .. } => nonzero(*ttl_ms),
         Mutation::Delete | Mutation::Step(_) => None,
         Mutation::Txn(txn) => {
-            let put = txn.actions().filter_map(|action| match &action.act {
-                Act::Put { ttl_ms, .. } => limited(*ttl_ms),
-                Act::Delete | Act::Get => None,
+            let put = txn.actions().filter_map(|action| match &action.kind {
+                ActionKind::Put { ttl_ms, .. } => nonzero(*ttl_ms),
+                ActionKind::Delete | ActionKind::Get => None,
             });
             put.min()
         }
@@ -79,10 +80,10 @@ mod tests {
             key: key(),
             condition: Condition::None,
             mutation,
-            once: None,
+            idempotency_key: None,
         };
         Command::Writes {
-            stamp: Revision::ZERO,
+            timestamp: Revision::ZERO,
             writes: mutations.into_iter().map(write).collect(),
         }
     }
@@ -95,20 +96,26 @@ mod tests {
     }
 
     fn txn(ttl_ms: u64) -> Mutation {
-        let act = Act::Put {
+        let act = ActionKind::Put {
             value: Bytes::new(),
             ttl_ms,
         };
         Mutation::Txn(Box::new(Txn {
             conditions: Vec::new(),
             then: Vec::new(),
-            otherwise: vec![Action { key: key(), act }],
+            otherwise: vec![Action {
+                key: key(),
+                kind: act,
+            }],
         }))
     }
 
     #[test]
-    fn the_shortest_time_to_live_counts_and_none_does_not() {
-        assert_eq!(shortest_ttl(&Command::Check { check: 1 }), None);
+    fn shortest_ttl_ignores_writes_without_a_ttl() {
+        assert_eq!(
+            shortest_ttl(&Command::ConsistencyCheck { check_id: 1 }),
+            None
+        );
         assert_eq!(
             shortest_ttl(&writes(vec![put(0), Mutation::Delete, txn(0)])),
             None
@@ -118,17 +125,17 @@ mod tests {
     }
 
     #[test]
-    fn the_first_is_unknown_until_it_was_looked_for() {
-        let first = FirstExpiry::default();
-        first.note(70);
-        assert_eq!(first.get(), UNKNOWN);
-        first.forget();
-        assert_eq!(first.get(), NEVER);
-        first.note(90);
-        first.note(70);
-        first.note(80);
-        assert_eq!(first.get(), 70);
-        first.note(UNKNOWN);
-        assert_eq!(first.get(), UNKNOWN);
+    fn earliest_expiry_is_unknown_until_scanned() {
+        let earliest = EarliestExpiry::default();
+        earliest.record(70);
+        assert_eq!(earliest.get(), UNKNOWN);
+        earliest.reset();
+        assert_eq!(earliest.get(), NEVER);
+        earliest.record(90);
+        earliest.record(70);
+        earliest.record(80);
+        assert_eq!(earliest.get(), 70);
+        earliest.record(UNKNOWN);
+        assert_eq!(earliest.get(), UNKNOWN);
     }
 }

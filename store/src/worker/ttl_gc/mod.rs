@@ -1,19 +1,21 @@
-//! Taking what has expired off the disk.
+//! TTL GC: deletes expired records from disk.
 //!
-//! A record whose time to live is over is absent to every reader, but its row stays until its key is written or deleted
-//! again; and nobody does that to keys that are used once, such as those of sessions. So the leader of a range [passes](scan)
-//! over it now and then, and proposes to delete each row that has expired, on the condition that its key is absent: for such a row
-//! that holds when the entry is applied, unless the key was written anew meanwhile. It is decided by the entry's own time, like
-//! all expiry, so every replica removes the same.
+//! Readers treat an expired record as absent, but its row stays until the key is written or deleted
+//! again, which never happens for single-use keys such as sessions. The range's leader therefore
+//! [scans](scan) the range periodically and proposes a delete for each expired row, conditional on
+//! the key being absent. The condition holds at apply time unless the key was rewritten in the
+//! meantime. Like all expiry, it is evaluated at the entry's timestamp, so every replica deletes
+//! the same rows.
 //!
-//! A range is passed over only when something in it may have expired ([`FirstExpiry`]): one without such records is looked through once
-//! by each leader, and then left alone. One range of a store is passed over at a time ([`Calendar`]), at a bounded pace. Reading its rows
-//! wakes no range that sleeps, nor does removing them.
+//! A range is scanned only if it may contain an expired record ([`EarliestExpiry`]), so a range
+//! without TTLs is scanned once per leader. A store scans one range at a time ([`TtlGcScheduler`]),
+//! under a rate limit. Neither the scan nor the deletes wake a hibernated range.
 //!
-//! Whoever watches keys hears that a record has expired when it is removed. So where somebody does, that is soon.
+//! Watchers get the expiry event when the record is deleted, so watched ranges are collected
+//! promptly.
 //!
-//! With each entry a range also forgets [clients' names](crate::fsm::idempotency) for writes whose time is over. Where nobody writes any more, a pass makes
-//! up for that.
+//! Applying any entry also drops expired [idempotency keys](crate::fsm::idempotency). On an idle
+//! range, TTL GC proposes empty entries for that purpose.
 
 mod chunk;
 mod earliest;
@@ -28,91 +30,118 @@ use holdfast_common::types::ids::RangeId;
 use tokio_util::sync::CancellationToken;
 
 use self::earliest::NEVER;
-pub(crate) use self::earliest::{FirstExpiry, UNKNOWN, shortest_ttl};
-use self::scan::Pass;
-pub(crate) use self::scan::is_removal;
-use self::scheduler::{Calendar, Led};
+pub(crate) use self::earliest::{EarliestExpiry, UNKNOWN, shortest_ttl};
+use self::scan::TtlGcScan;
+pub(crate) use self::scan::is_ttl_gc_command;
+use self::scheduler::{GcCandidate, TtlGcScheduler};
 use crate::host::Host;
 
-/// For how long a record must have been expired to be removed: a clock that is ahead by less removes nothing that others still read.
-const MARGIN: Duration = Duration::from_secs(60);
+/// Time that a record must have been expired before it is deleted. A clock that is ahead by less
+/// deletes nothing that other nodes still read.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The same where somebody watches. By a clock that is ahead by more, records go early, but no earlier than by any write of the same
-/// leader: what has expired by an entry's time is gone for everybody from then on.
-const MARGIN_IF_WATCHED: Duration = Duration::from_secs(1);
+/// Grace period for watched ranges. A clock that is further ahead deletes records early, but no
+/// earlier than any write by the same leader would: a record that has expired at an entry's
+/// timestamp is gone for all readers from then on.
+const WATCHED_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time between two looks at what is due, and from one pass to the next.
+/// Pause between polls for due ranges, and between scans.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// When, and how fast.
+/// Interval and rate limit of TTL GC.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
-    /// Least time between two passes over a range; none for never. It grows while they find nothing to remove. Where somebody watches, a
-    /// range is left alone for no longer than this, and mostly for much less.
-    pub(crate) every: Option<Duration>,
-    /// Most bytes of rows that are read a second.
+pub(crate) struct TtlGcConfig {
+    /// Minimum time between scans of a range, which backs off while scans delete nothing. For a
+    /// watched range it is the maximum instead, and the actual delay is usually much shorter.
+    /// `None` disables TTL GC.
+    pub(crate) interval: Option<Duration>,
+    /// Maximum bytes of rows scanned per second.
     pub(crate) bytes_per_second: u64,
 }
 
-impl Pace {
-    /// For how long a record must have been expired to be removed, milliseconds.
-    fn margin_ms(&self, is_watched: bool) -> u64 {
-        let margin = if is_watched { MARGIN_IF_WATCHED } else { MARGIN };
-        let margin = self.every.map_or(margin, |every| margin.min(every));
-        u64::try_from(margin.as_millis()).unwrap_or(u64::MAX)
+impl TtlGcConfig {
+    /// Returns how long a record must have been expired before it is deleted, in milliseconds.
+    fn grace_period_ms(&self, is_watched: bool) -> u64 {
+        let grace_period = if is_watched {
+            WATCHED_GRACE_PERIOD
+        } else {
+            GRACE_PERIOD
+        };
+        let grace_period = self
+            .interval
+            .map_or(grace_period, |interval| grace_period.min(interval));
+        u64::try_from(grace_period.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// Passes over ranges in turn until `shutdown`.
-pub(crate) async fn run(host: Arc<Host>, pace: Pace, shutdown: CancellationToken) {
-    let Some(every) = pace.every else { return };
-    let pause = PAUSE.min(every / 4);
-    let mut calendar = Calendar::new(every);
+/// Scans ranges one at a time until `shutdown`.
+pub(crate) async fn run(host: Arc<Host>, config: TtlGcConfig, shutdown: CancellationToken) {
+    let Some(interval) = config.interval else {
+        return;
+    };
+    let pause = PAUSE.min(interval / 4);
+    let mut scheduler = TtlGcScheduler::new(interval);
     loop {
-        let begun = clock::now();
-        if let Some(range) = calendar.next(&led(&host, &pace), begun, clock::wall_ms()) {
-            let removed = pass_over(&host, range, &pace, &shutdown).await;
-            calendar.passed(range, begun, clock::now(), removed);
+        let started = clock::now();
+        if let Some(range) = scheduler.next(&candidates(&host, &config), started, clock::wall_ms())
+        {
+            let removed = scan_range(&host, range, &config, &shutdown).await;
+            scheduler.record_scan(range, started, clock::now(), removed);
         }
-        if shutdown.run_until_cancelled(clock::sleep(pause)).await.is_none() {
+        if shutdown
+            .run_until_cancelled(clock::sleep(pause))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-/// The ranges that are led here.
-fn led(host: &Host, pace: &Pace) -> Vec<Led> {
+/// Returns the ranges that this store leads.
+fn candidates(host: &Host, config: &TtlGcConfig) -> Vec<GcCandidate> {
     let replicas = host.replicas();
-    let led = replicas.iter().filter(|replica| replica.leads()).map(|replica| {
-        let first_ms = replica.shared.first_expiry().get();
-        let is_watched = replica.shared.feed().is_kept();
-        let names_end_ms = replica.shared.read().names_end_ms.unwrap_or(NEVER);
-        let records_ms = first_ms.saturating_add(pace.margin_ms(is_watched));
-        Led {
-            range: replica.range,
-            due_ms: records_ms.min(names_end_ms.saturating_add(pace.margin_ms(false))),
-            is_watched,
-        }
-    });
-    led.collect()
+    let leaders = replicas
+        .iter()
+        .filter(|replica| replica.is_leader())
+        .map(|replica| {
+            let earliest_expiry_ms = replica.shared.first_expiry().get();
+            let is_watched = replica.shared.feed().is_enabled();
+            let idempotency_expiry_ms =
+                replica.shared.read().idempotency_expiry_ms.unwrap_or(NEVER);
+            let records_due_ms =
+                earliest_expiry_ms.saturating_add(config.grace_period_ms(is_watched));
+            GcCandidate {
+                range: replica.range,
+                due_ms: records_due_ms
+                    .min(idempotency_expiry_ms.saturating_add(config.grace_period_ms(false))),
+                is_watched,
+            }
+        });
+    leaders.collect()
 }
 
-/// How many records were removed; none if the pass ended early.
-async fn pass_over(host: &Host, range: RangeId, pace: &Pace, shutdown: &CancellationToken) -> Option<usize> {
+/// Returns the number of records deleted, or `None` if the scan ended early.
+async fn scan_range(
+    host: &Host,
+    range: RangeId,
+    config: &TtlGcConfig,
+    shutdown: &CancellationToken,
+) -> Option<usize> {
     let replica = host.replica(range)?;
-    let pass = Pass {
+    let scan = TtlGcScan {
         replica: &replica,
-        pace,
-        is_watched: replica.shared.feed().is_kept(),
+        config,
+        is_watched: replica.shared.feed().is_enabled(),
         shutdown,
     };
-    match pass.run().await {
+    match scan.run().await {
         Ok(removed) => {
-            tracing::debug!(%range, removed, "what had expired was removed");
+            tracing::debug!(%range, removed, "TTL GC scan finished");
             Some(removed)
         }
         Err(error) => {
-            tracing::debug!(%range, %error, "what had expired was not, or not all, removed");
+            tracing::debug!(%range, %error, "TTL GC scan ended early");
             None
         }
     }

@@ -1,180 +1,204 @@
-//! Passing over one range that is led here.
+//! TTL GC scan of one range that this store leads.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
-use holdfast_common::raft::types::{Command as Encoded, Told};
+use holdfast_common::raft::types::{ApplyResult, Command as Encoded};
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_KEY_BYTES};
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-use super::Pace;
-use super::chunk::Piece;
+use super::TtlGcConfig;
+use super::chunk::ScanChunk;
 use super::earliest::{NEVER, UNKNOWN};
 use crate::fsm::command::{Command, Write, encode_writes};
-use crate::fsm::state::Merge;
+use crate::fsm::state::MergeState;
 use crate::metrics;
 use crate::replica::Replica;
 use crate::storage::keys;
 
-/// Most records that one entry removes: each replica looks for every one of them before it applies anything else.
-const MAX_REMOVED: usize = 128;
+/// Maximum records deleted by one log entry. Each replica looks up all of them before it applies
+/// anything else.
+const MAX_DELETES_PER_ENTRY: usize = 128;
 
-// The longest keys fit, too, with what is around them.
-const _: () = assert!(MAX_REMOVED * (MAX_KEY_BYTES + 64) <= MAX_ENTRY_BYTES);
+// An entry must fit even with maximum-length keys and their framing.
+const _: () = assert!(MAX_DELETES_PER_ENTRY * (MAX_KEY_BYTES + 64) <= MAX_ENTRY_BYTES);
 
-/// What removing a record counts for beside reading it, in bytes.
-const REMOVED_BYTES: u64 = 256;
+/// Bytes charged to the rate limit for deleting a record, in addition to reading it.
+const DELETE_COST_BYTES: u64 = 256;
 
-/// Most entries that have a range forget clients' names: enough for as many as it remembers.
-const MAX_FORGETTING: usize = 128;
+/// Maximum entries per scan for expiring idempotency keys. This covers as many keys as a range
+/// retains.
+const MAX_IDEMPOTENCY_GC_ENTRIES: usize = 128;
 
-/// How long removing those of one entry may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for committing and applying one delete entry.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time between two looks whether the engine has caught up.
-const PRESSED: Duration = Duration::from_secs(1);
+/// Interval for polling whether a write stall has ended.
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When a record is looked for again that a transaction held, milliseconds after the moment by which it had expired. The transaction may
-/// have been abandoned, and then it is let go only when somebody asks for the key.
-const HELD_MS: u64 = 4 * 60 * 60 * 1_000;
+/// Delay, from the expiry cutoff, before retrying a record that a transaction has locked. The
+/// transaction may be abandoned, in which case its lock is resolved only when a client accesses the
+/// key.
+const LOCKED_RETRY_MS: u64 = 4 * 60 * 60 * 1_000;
 
-/// The same where somebody watches, and waits to hear of it.
-const HELD_IF_WATCHED_MS: u64 = 10 * 60 * 1_000;
+/// The same delay for a watched range, where a client waits for the expiry event.
+const WATCHED_LOCKED_RETRY_MS: u64 = 10 * 60 * 1_000;
 
-/// One pass over a range.
-pub(super) struct Pass<'a> {
-    /// Its leader.
+/// One TTL GC scan of a range.
+pub(super) struct TtlGcScan<'a> {
+    /// The range's leader.
     pub(super) replica: &'a Replica,
-    /// How fast.
-    pub(super) pace: &'a Pace,
-    /// Whether somebody watches it.
+    /// Rate limit and grace period.
+    pub(super) config: &'a TtlGcConfig,
+    /// The range has watchers.
     pub(super) is_watched: bool,
-    /// Ends it early.
+    /// Cancels the scan.
     pub(super) shutdown: &'a CancellationToken,
 }
 
-impl Pass<'_> {
-    /// Removes what has expired, and finds out when the first of the others will. How many were removed; entries that only had clients' names
-    /// forgotten count, too.
+impl TtlGcScan<'_> {
+    /// Deletes expired records and recomputes the range's earliest expiry. Returns the number of
+    /// records deleted plus the number of entries proposed only to expire idempotency keys.
     ///
     /// # Errors
-    /// Why it ended early. Then it is not known when the first expires.
+    /// Returns the reason why the scan ended early. The earliest expiry is then unknown.
     pub(super) async fn run(&self) -> Result<usize, String> {
-        let first = self.replica.shared.first_expiry();
-        let forgetting = self.forget_names().await?;
-        if forgetting > 0 && first.get() > self.expired_by_ms(self.is_watched) {
-            return Ok(forgetting); // Nothing else was due.
+        let earliest = self.replica.shared.first_expiry();
+        let gc_entries = self.expire_idempotency_keys().await?;
+        if gc_entries > 0 && earliest.get() > self.cutoff_ms(self.is_watched) {
+            return Ok(gc_entries); // Nothing else was due.
         }
-        first.forget();
-        let passed = self.walk().await;
-        if passed.is_err() {
-            first.note(UNKNOWN);
+        earliest.reset();
+        let result = self.scan_records().await;
+        if result.is_err() {
+            earliest.record(UNKNOWN);
         }
-        passed.map(|removed| removed + forgetting)
+        result.map(|removed| removed + gc_entries)
     }
 
-    /// Has the range forget clients' names for writes whose time is over, by entries without writes. How many it took.
-    async fn forget_names(&self) -> Result<usize, String> {
-        if self.replica.shared.merge() != Merge::No {
-            return Ok(0); // It forgets nothing until it is done.
+    /// Proposes empty entries, which make the range drop expired idempotency keys. Returns the
+    /// number of entries.
+    async fn expire_idempotency_keys(&self) -> Result<usize, String> {
+        if self.replica.shared.merge_state() != MergeState::Normal {
+            return Ok(0); // A merging range drops no idempotency keys.
         }
-        let stamp = Revision::at_millis(self.expired_by_ms(false));
-        for entries in 0..MAX_FORGETTING {
-            let end_ms = self.replica.shared.read().names_end_ms;
-            if end_ms.is_none_or(|end_ms| end_ms > stamp.millis()) {
+        let timestamp = Revision::at_millis(self.cutoff_ms(false));
+        for entries in 0..MAX_IDEMPOTENCY_GC_ENTRIES {
+            let expiry_ms = self.replica.shared.read().idempotency_expiry_ms;
+            if expiry_ms.is_none_or(|expiry_ms| expiry_ms > timestamp.millis()) {
                 return Ok(entries);
             }
-            self.remove_in_time(&[], stamp).await?;
-            self.unless_stopped(self.rest(REMOVED_BYTES)).await?;
+            self.delete_with_timeout(&[], timestamp).await?;
+            self.unless_stopped(self.throttle(DELETE_COST_BYTES))
+                .await?;
         }
-        Ok(MAX_FORGETTING)
+        Ok(MAX_IDEMPOTENCY_GC_ENTRIES)
     }
 
-    /// What had expired by then may go.
-    fn expired_by_ms(&self, is_watched: bool) -> u64 {
-        clock::wall_ms().saturating_sub(self.pace.margin_ms(is_watched))
+    /// Returns the expiry cutoff: records that expired by this time may be deleted.
+    fn cutoff_ms(&self, is_watched: bool) -> u64 {
+        clock::wall_ms().saturating_sub(self.config.grace_period_ms(is_watched))
     }
 
-    /// Looks up from its work between two pieces, never in one: when it ends, nobody holds a view.
-    async fn walk(&self) -> Result<usize, String> {
-        let first = self.replica.shared.first_expiry();
+    /// Scans the range chunk by chunk. Cancellation is checked only between chunks, so no engine
+    /// snapshot is held once this returns.
+    async fn scan_records(&self) -> Result<usize, String> {
+        let earliest = self.replica.shared.first_expiry();
         let (mut from, mut removed) = (Bytes::new(), 0);
         loop {
-            let piece = self.read(from).await?;
-            first.note(piece.first_ms);
-            self.unless_stopped(self.rest(piece.bytes)).await?;
-            // Not the time of removing them: it becomes the range's own, and one that is idle would follow a clock that is ahead.
-            let stamp = Revision::at_millis(piece.expired_by_ms);
-            for keys in piece.expired.chunks(MAX_REMOVED) {
-                removed += self.remove_in_time(keys, stamp).await?;
-                self.unless_stopped(self.rest(keys.len() as u64 * REMOVED_BYTES))
+            let chunk = self.read_chunk(from).await?;
+            earliest.record(chunk.earliest_expiry_ms);
+            self.unless_stopped(self.throttle(chunk.bytes)).await?;
+            // Use the cutoff, not the current time: the timestamp advances the range's clock, and
+            // an idle range should not follow a wall clock that is ahead.
+            let timestamp = Revision::at_millis(chunk.cutoff_ms);
+            for keys in chunk.expired.chunks(MAX_DELETES_PER_ENTRY) {
+                removed += self.delete_with_timeout(keys, timestamp).await?;
+                self.unless_stopped(self.throttle(keys.len() as u64 * DELETE_COST_BYTES))
                     .await?;
             }
-            match piece.next {
+            match chunk.next {
                 Some(next) => from = next,
                 None => return Ok(removed),
             }
         }
     }
 
-    /// Reads the piece that begins at a stored key, on a thread that may block.
-    async fn read(&self, from: Bytes) -> Result<Piece, String> {
+    /// Reads the chunk that starts at stored key `from`, on a blocking thread.
+    async fn read_chunk(&self, from: Bytes) -> Result<ScanChunk, String> {
         let replica = self.replica;
-        // The engine tells of its failure itself.
-        let view = replica.site.engine.view().await.map_err(told)?;
-        // After the view is open, so that bounds that changed before it are seen.
-        let descriptor = replica.descriptor().ok_or("it has no data")?;
-        if !replica.leads() || replica.shared.merge() != Merge::No {
-            return Err("it is led elsewhere, or being merged".to_owned());
+        // The engine reports its own failure.
+        let snapshot = replica.ctx.engine.snapshot().await.map_err(error_message)?;
+        // Read the descriptor after opening the snapshot, so that earlier bounds changes are seen.
+        let descriptor = replica.descriptor().ok_or("the replica has no data")?;
+        if !replica.is_leader() || replica.shared.merge_state() != MergeState::Normal {
+            return Err("the replica is not the leader, or the range is being merged".to_owned());
         }
         let mut interval = keys::records(&descriptor.span);
         interval.start = interval.start.max(from);
-        let expired_by_ms = self.expired_by_ms(self.is_watched);
-        let read = blocking::run(move || Piece::of(view.rows(&interval), expired_by_ms));
-        let read = read.await.map_err(told)?;
-        read.map_err(|error| told(replica.engine_failed(error)))
+        let cutoff_ms = self.cutoff_ms(self.is_watched);
+        let result = blocking::run(move || ScanChunk::read(snapshot.rows(&interval), cutoff_ms));
+        let result = result.await.map_err(error_message)?;
+        result.map_err(|error| error_message(replica.engine_failed(error)))
     }
 
-    /// How many were removed. Of the others it is noted when they have to be looked for again.
-    async fn remove_in_time(&self, keys: &[Key], stamp: Revision) -> Result<usize, String> {
-        let removing = clock::timeout(PATIENCE, self.remove(keys, stamp));
-        let outcomes = self.unless_stopped(removing).await?.map_err(told)??;
-        let again = outcomes
+    /// Returns the number of records deleted, and records when the others must be retried.
+    async fn delete_with_timeout(
+        &self,
+        keys: &[Key],
+        timestamp: Revision,
+    ) -> Result<usize, String> {
+        let deleting = clock::timeout(PROPOSE_TIMEOUT, self.propose_deletes(keys, timestamp));
+        let outcomes = self
+            .unless_stopped(deleting)
+            .await?
+            .map_err(error_message)??;
+        let retry_times = outcomes
             .iter()
-            .map(|outcome| due_again(outcome, stamp.millis(), self.is_watched));
-        let first = self.replica.shared.first_expiry();
-        first.note(again.min().unwrap_or(NEVER));
-        let gone = outcomes
+            .map(|outcome| next_due_ms(outcome, timestamp.millis(), self.is_watched));
+        let earliest = self.replica.shared.first_expiry();
+        earliest.record(retry_times.min().unwrap_or(NEVER));
+        let deleted = outcomes
             .iter()
             .filter(|outcome| matches!(outcome, Ok(WriteOutcome::WasAbsent)))
             .count();
-        metrics::expired(gone);
-        Ok(gone)
+        metrics::record_expired(deleted);
+        Ok(deleted)
     }
 
-    /// Has the records removed that had expired by `stamp`, and were not written anew when that is applied.
-    async fn remove(&self, keys: &[Key], stamp: Revision) -> Result<Vec<Outcome>, String> {
-        // A leader that sleeps, or was asked for nothing lately, may have no lease, and appends nothing without.
-        self.replica.confirm().await.map_err(told)?;
-        let entry = removal(keys, stamp);
-        let applied = self.replica.raft.client_write(entry).await.map_err(told)?;
+    /// Deletes the records that had expired by `timestamp` and have not been rewritten by the time
+    /// the entry is applied.
+    async fn propose_deletes(
+        &self,
+        keys: &[Key],
+        timestamp: Revision,
+    ) -> Result<Vec<DeleteResult>, String> {
+        // A hibernated or idle leader may have no lease, and it appends nothing without one.
+        self.replica.read_index().await.map_err(error_message)?;
+        let entry = encode_deletes(keys, timestamp);
+        let applied = self
+            .replica
+            .raft
+            .client_write(entry)
+            .await
+            .map_err(error_message)?;
         match applied.data.0 {
-            Told::Writes(outcomes) => Ok(outcomes),
-            Told::Encoded(_) => Err("an entry's answer does not match its writes".to_owned()),
+            ApplyResult::Writes(outcomes) => Ok(outcomes),
+            ApplyResult::Encoded(_) => Err("unexpected apply result for a write entry".to_owned()),
         }
     }
 
-    /// Waits until so many bytes more may be worked on, and the engine has caught up.
-    async fn rest(&self, bytes: u64) {
-        let seconds = bytes as f64 / self.pace.bytes_per_second.max(1) as f64;
+    /// Waits until the rate limit allows `bytes` more and the engine has no write stall.
+    async fn throttle(&self, bytes: u64) {
+        let seconds = bytes as f64 / self.config.bytes_per_second.max(1) as f64;
         clock::sleep(Duration::from_secs_f64(seconds)).await;
-        while self.replica.site.flow.is_stopped() {
-            clock::sleep(PRESSED).await;
+        while self.replica.ctx.flow.is_stopped() {
+            clock::sleep(STALL_POLL_INTERVAL).await;
         }
     }
 
@@ -184,22 +208,26 @@ impl Pass<'_> {
     }
 }
 
-/// What became of one removal.
-type Outcome = Result<WriteOutcome, kv::Error>;
+/// The result of one delete.
+type DeleteResult = Result<WriteOutcome, kv::Error>;
 
-/// When something may be left to remove where a record had expired by `stamp_ms`.
-fn due_again(outcome: &Outcome, stamp_ms: u64, is_watched: bool) -> u64 {
+/// Returns when to scan again for a record that had expired by `timestamp_ms`, given the result of
+/// its delete.
+fn next_due_ms(outcome: &DeleteResult, timestamp_ms: u64, is_watched: bool) -> u64 {
     match outcome {
         Ok(WriteOutcome::WasAbsent) => NEVER,
-        Err(kv::Error::Locked(_)) if is_watched => stamp_ms.saturating_add(HELD_IF_WATCHED_MS),
-        Err(kv::Error::Locked(_)) => stamp_ms.saturating_add(HELD_MS),
-        // Written anew, or another range's by now.
+        Err(kv::Error::Locked(_)) if is_watched => {
+            timestamp_ms.saturating_add(WATCHED_LOCKED_RETRY_MS)
+        }
+        Err(kv::Error::Locked(_)) => timestamp_ms.saturating_add(LOCKED_RETRY_MS),
+        // The key was rewritten, or now belongs to another range.
         _ => UNKNOWN,
     }
 }
 
-/// An entry that removes the records under these keys, as far as none is live: an expired one counts as absent.
-fn removal(keys: &[Key], stamp: Revision) -> Encoded {
+/// Encodes an entry that deletes these keys unless they have a live record. An expired record
+/// counts as absent.
+fn encode_deletes(keys: &[Key], timestamp: Revision) -> Encoded {
     let write = |key: &Key| Write {
         session: SessionId::NONE,
         sequence: 0,
@@ -207,65 +235,85 @@ fn removal(keys: &[Key], stamp: Revision) -> Encoded {
         key: key.clone(),
         condition: Condition::Absent,
         mutation: Mutation::Delete,
-        once: None,
+        idempotency_key: None,
     };
     let writes: Vec<_> = keys.iter().map(write).collect();
-    Encoded(encode_writes(stamp, writes.iter()))
+    Encoded(encode_writes(timestamp, writes.iter()))
 }
 
-/// Whether a command may be one of those. The first write of an ordinary one says no.
-pub(crate) fn is_removal(command: &Command) -> bool {
+/// Returns true if a command looks like a TTL GC entry. An ordinary command is ruled out by its
+/// first write.
+pub(crate) fn is_ttl_gc_command(command: &Command) -> bool {
     let Command::Writes { writes, .. } = command else {
         return false;
     };
-    let removes = |write: &Write| {
+    let is_gc_delete = |write: &Write| {
         write.session == SessionId::NONE
             && write.condition == Condition::Absent
             && write.mutation == Mutation::Delete
     };
-    !writes.is_empty() && writes.iter().all(removes)
+    !writes.is_empty() && writes.iter().all(is_gc_delete)
 }
 
-fn told(error: impl std::fmt::Display) -> String {
+fn error_message(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::txn::{Holder, TxnId};
+    use holdfast_common::proto::txn::{LockInfo, TxnId};
 
     use super::*;
 
-    /// A range with one abandoned lock was read again and again.
+    /// Otherwise a single abandoned lock would cause the range to be scanned repeatedly.
     #[test]
-    fn what_a_transaction_holds_is_left_alone_for_hours() {
-        let (key, begun) = (Key::new("k").unwrap(), Revision(1));
-        let held = Err(kv::Error::Locked(Box::new(Holder {
+    fn locked_record_is_retried_after_a_long_delay() {
+        let (key, revision) = (Key::new("k").unwrap(), Revision(1));
+        let locked = Err(kv::Error::Locked(Box::new(LockInfo {
             key: key.clone(),
-            txn: TxnId { begun, router: 1 },
+            txn: TxnId {
+                started_at: revision,
+                router: 1,
+            },
             anchor: key,
         })));
-        assert_eq!(due_again(&held, 5_000, false), 5_000 + HELD_MS);
-        assert_eq!(due_again(&held, 5_000, true), 5_000 + HELD_IF_WATCHED_MS);
-        assert_eq!(due_again(&Ok(WriteOutcome::WasAbsent), 5_000, true), NEVER);
-        let anew = Ok(WriteOutcome::ConditionFailed(Some(begun)));
-        assert_eq!(due_again(&anew, 5_000, false), UNKNOWN);
+        assert_eq!(next_due_ms(&locked, 5_000, false), 5_000 + LOCKED_RETRY_MS);
+        assert_eq!(
+            next_due_ms(&locked, 5_000, true),
+            5_000 + WATCHED_LOCKED_RETRY_MS
+        );
+        assert_eq!(
+            next_due_ms(&Ok(WriteOutcome::WasAbsent), 5_000, true),
+            NEVER
+        );
+        let rewritten = Ok(WriteOutcome::ConditionFailed(Some(revision)));
+        assert_eq!(next_due_ms(&rewritten, 5_000, false), UNKNOWN);
     }
 
     #[test]
-    fn what_removes_expired_records_is_known_by_its_looks() {
+    fn ttl_gc_commands_are_recognized() {
         let keys = ["a", "b"].map(|name| Key::new(name).unwrap());
-        let decoded = |keys: &[Key]| Command::decode(&removal(keys, Revision::ZERO).0).unwrap();
-        assert!(is_removal(&decoded(&keys)));
-        assert!(!is_removal(&decoded(&[])), "there is nothing to read");
-        assert!(!is_removal(&Command::Check { check: 1 }));
+        let decoded =
+            |keys: &[Key]| Command::decode(&encode_deletes(keys, Revision::ZERO).0).unwrap();
+        assert!(is_ttl_gc_command(&decoded(&keys)));
+        assert!(
+            !is_ttl_gc_command(&decoded(&[])),
+            "an empty entry deletes nothing"
+        );
+        assert!(!is_ttl_gc_command(&Command::ConsistencyCheck {
+            check_id: 1
+        }));
 
         let with = |change: fn(&mut Write)| {
-            let Command::Writes { stamp, mut writes } = decoded(&keys) else {
-                unreachable!("it has writes");
+            let Command::Writes {
+                timestamp,
+                mut writes,
+            } = decoded(&keys)
+            else {
+                unreachable!("the command has writes");
             };
             change(&mut writes[1]);
-            is_removal(&Command::Writes { stamp, writes })
+            is_ttl_gc_command(&Command::Writes { timestamp, writes })
         };
         assert!(with(|_| {}));
         assert!(!with(|write| write.session = SessionId(7)));

@@ -1,4 +1,4 @@
-//! What happens when the disk gives up, or hangs.
+//! Tests of disk failures and disk stalls.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::raft::log::{Error, LocalWrite};
 use crate::raft::types::Vote;
 
 #[tokio::test]
-async fn a_failed_fsync_stops_everything() {
-    let dir = directory();
+async fn failed_fsync_fails_all_later_operations() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let mut failure = engine.failure();
     let mut log = group(&engine, 1);
@@ -26,18 +26,23 @@ async fn a_failed_fsync_stops_everything() {
         .database
         .fail_next_sync
         .store(true, Ordering::Relaxed);
-    let refused = begin_append(&mut log, vec![entry(1, 5)]).await.await;
-    assert!(refused.is_err(), "the callback gets the error");
-    failure.changed().await.expect("announced");
+    let result = begin_append(&mut log, vec![entry(1, 5)]).await.await;
+    assert!(result.is_err(), "the callback gets the error");
+    failure.changed().await.expect("receive the failure");
     assert!(matches!(*failure.borrow(), Some(Error::Failed(_))));
 
-    // The disk is fine again, and still nothing may succeed: what it holds is not known.
+    // The disk works again, but operations must keep failing because its contents are unknown.
     engine
         .shared
         .database
         .fail_next_sync
         .store(false, Ordering::Relaxed);
-    assert!(begin_append(&mut log, vec![entry(1, 6)]).await.await.is_err());
+    assert!(
+        begin_append(&mut log, vec![entry(1, 6)])
+            .await
+            .await
+            .is_err()
+    );
     assert!(log.save_vote(&Vote::new(2, ReplicaId(2))).await.is_err());
     assert!(log.truncate_after(None).await.is_err());
     assert!(log.purge(id(1, 3)).await.is_err());
@@ -51,81 +56,92 @@ async fn a_failed_fsync_stops_everything() {
     );
     assert!(engine.local_get(b"k").is_err());
     assert!(engine.groups().is_err());
-    assert!(engine.drop_group(RangeId(1), ReplicaId(1001)).await.is_err());
+    assert!(
+        engine
+            .drop_group(RangeId(1), ReplicaId(1001))
+            .await
+            .is_err()
+    );
     drop((log, engine));
 
-    // After a restart everything that was acknowledged is there.
+    // All acknowledged entries are present after a restart.
     let read = read(&group(&open(dir.path()), 1), 0..5).await;
-    assert_eq!(read, span(1, 0..=4));
+    assert_eq!(read, term_index_pairs(1, 0..=4));
 }
 
 #[tokio::test]
-async fn everyone_in_the_batch_and_behind_it_hears_of_a_failure() {
-    let dir = directory();
+async fn failure_reaches_current_batch_and_queued_writes() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     engine
         .shared
         .database
         .fail_next_sync
         .store(true, Ordering::Relaxed);
-    let mut waiting = Vec::new();
+    let mut pending = Vec::new();
     for n in 0..20 {
         let mut log = group(&engine, n);
-        waiting.push(begin_append(&mut log, vec![entry(1, 0)]).await);
+        pending.push(begin_append(&mut log, vec![entry(1, 0)]).await);
     }
-    for durable in waiting {
+    for durable in pending {
         assert!(durable.await.is_err());
     }
 }
 
 #[test]
-fn a_batch_that_does_not_come_to_an_end_shows() {
-    let dir = directory();
+fn stalled_batch_is_visible_to_monitor() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
-    let progress = engine.progress();
-    let held = engine.hang(Duration::from_secs(60));
+    let monitor = engine.stall_monitor();
+    let stall = engine.stall_disk(Duration::from_secs(60));
     let appended = block_on(begin_append(&mut log, vec![entry(1, 0)]));
-    while progress.held_up_for(clock::now()).is_zero() {
+    while monitor.batch_duration(clock::now()).is_zero() {
         std::thread::yield_now();
     }
-    drop(held);
-    block_on(appended).expect("appended");
-    assert!(progress.held_up_for(clock::now()).is_zero());
+    drop(stall);
+    block_on(appended).expect("append");
+    assert!(monitor.batch_duration(clock::now()).is_zero());
 }
 
 #[test]
-fn a_log_with_nothing_to_write_finds_out_whether_it_could() {
-    let dir = directory();
+fn sync_probes_disk_without_pending_writes() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let commits = engine.commits();
-    block_on(engine.sync()).expect("synced");
+    block_on(engine.sync()).expect("sync");
     assert!(engine.commits() > commits);
 
-    let held = engine.hang(Duration::from_secs(60));
+    let stall = engine.stall_disk(Duration::from_secs(60));
     let mut synced = Box::pin(engine.sync());
     assert_eq!((&mut synced).now_or_never(), None);
-    drop(held);
-    block_on(synced).expect("synced");
+    drop(stall);
+    block_on(synced).expect("sync");
 }
 
 #[tokio::test]
-async fn a_directory_is_open_once() {
-    let dir = directory();
+async fn directory_cannot_be_opened_twice() {
+    let dir = temp_dir();
     let engine = open(dir.path());
-    assert!(matches!(try_open(dir.path()), Err(OpenError::Locked { .. })));
+    assert!(matches!(
+        try_open(dir.path()),
+        Err(OpenError::Locked { .. })
+    ));
     drop(engine);
     open(dir.path());
 }
 
 #[tokio::test]
-async fn a_directory_of_another_format_is_refused_untouched() {
-    let dir = directory();
+async fn unsupported_format_is_rejected_without_changes() {
+    let dir = temp_dir();
     drop(open(dir.path()));
-    std::fs::write(dir.path().join("FORMAT"), "holdfast raft log 2\n").expect("written");
+    std::fs::write(dir.path().join("FORMAT"), "holdfast raft log 2\n").expect("write");
     let before = std::fs::read(dir.path().join("acknowledged")).expect("read");
-    let error = try_open(dir.path()).err().expect("refused");
-    assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
+    let error = try_open(dir.path()).err().expect("open is rejected");
+    assert!(
+        matches!(error, OpenError::UnsupportedFormat { .. }),
+        "{error}"
+    );
     assert_eq!(
         std::fs::read(dir.path().join("acknowledged")).expect("read"),
         before
@@ -133,25 +149,33 @@ async fn a_directory_of_another_format_is_refused_untouched() {
 }
 
 #[tokio::test]
-async fn who_only_looks_does_not_wait_for_a_disk_that_hangs() {
-    let dir = directory();
+async fn reads_and_metrics_do_not_block_on_stalled_disk() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let record = LocalWrite::Put(Bytes::from("a"), Bytes::from("1"));
-    engine.local_commit(vec![record]).await.expect("committed");
-    let hanging = engine.hang(Duration::from_secs(30));
+    engine.local_commit(vec![record]).await.expect("commit");
+    let stall = engine.stall_disk(Duration::from_secs(30));
     let commits = engine.commits();
     let mut log = group(&engine, 1);
     let appended = begin_append(&mut log, vec![entry(1, 0)]).await;
-    let asked = clock::now();
-    while engine.progress().held_up_for(clock::now()).is_zero() {
+    let submitted_at = clock::now();
+    while engine
+        .stall_monitor()
+        .batch_duration(clock::now())
+        .is_zero()
+    {
         clock::sleep(Duration::from_millis(1)).await;
     }
 
-    engine.observe();
-    assert_eq!(engine.local_scan(b"a").expect("scanned").len(), 1);
-    assert_eq!(engine.commits(), commits, "it has waited until the disk went on");
-    let later = asked + Duration::from_secs(5);
-    assert!(engine.progress().behind_by(later) >= Duration::from_secs(5));
-    drop(hanging);
-    appended.await.expect("appended");
+    engine.update_metrics();
+    assert_eq!(engine.local_scan(b"a").expect("scan").len(), 1);
+    assert_eq!(
+        engine.commits(),
+        commits,
+        "the reads blocked until the stall ended"
+    );
+    let later = submitted_at + Duration::from_secs(5);
+    assert!(engine.stall_monitor().oldest_append_age(later) >= Duration::from_secs(5));
+    drop(stall);
+    appended.await.expect("append");
 }

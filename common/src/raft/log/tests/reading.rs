@@ -1,66 +1,79 @@
-//! Reading entries back: from memory, from the disk, and while the log changes.
+//! Tests of reads from the cache, from disk, and concurrently with log changes.
 
 use futures::{FutureExt, StreamExt};
 use openraft::RaftLogReader;
 use openraft::storage::{LeaderBoundedStreamError, RaftLogStorage};
 
 use super::*;
-use crate::raft::log::reader::READERS;
+use crate::raft::log::reader::MAX_BLOCKING_READS;
 use crate::raft::types::Vote;
 
 #[tokio::test]
 async fn evicted_entries_are_read_from_the_disk() {
-    let dir = directory();
-    let options = Options {
+    let dir = temp_dir();
+    let options = LogOptions {
         group_cache_bytes: 8 << 10,
-        ..Options::default()
+        ..LogOptions::default()
     };
-    let engine = LogEngine::open(dir.path(), options).expect("opened");
+    let engine = LogEngine::open(dir.path(), options).expect("open");
     let mut log = group(&engine, 1);
     for index in 0..100 {
-        append(&mut log, vec![entry_of(1, index, 1000)]).await;
+        append(&mut log, vec![padded_entry(1, index, 1000)]).await;
     }
-    let cached = log.group.state.lock().cache.first().expect("something is cached");
+    let cached = log
+        .group
+        .state
+        .lock()
+        .cache
+        .first_index()
+        .expect("something is cached");
     assert!(cached > 80, "cached from {cached}");
-    assert_eq!(read(&log, 0..100).await, span(1, 0..=99));
-    assert_eq!(read(&log, 10..20).await, span(1, 10..=19));
+    assert_eq!(read(&log, 0..100).await, term_index_pairs(1, 0..=99));
+    assert_eq!(read(&log, 10..20).await, term_index_pairs(1, 10..=19));
     assert_eq!(
         read(&log, cached - 2..cached + 2).await,
-        span(1, cached - 2..=cached + 1)
+        term_index_pairs(1, cached - 2..=cached + 1)
     );
     assert_eq!(read(&log, 500..600).await, []);
 
-    log.truncate_after(Some(id(1, 49))).await.expect("truncated");
+    log.truncate_after(Some(id(1, 49))).await.expect("truncate");
     append_range(&mut log, 2, 50..=55).await;
     assert_eq!(
         read(&log, 48..99).await,
-        [span(1, 48..=49), span(2, 50..=55)].concat()
+        [term_index_pairs(1, 48..=49), term_index_pairs(2, 50..=55)].concat()
     );
 }
 
 #[tokio::test]
-async fn a_limited_read_keeps_to_its_bytes_and_returns_something() {
-    let dir = directory();
+async fn limited_read_respects_limit_and_is_never_empty() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
-    append(&mut log, vec![entry_of(1, 0, 3 << 20)]).await;
+    append(&mut log, vec![padded_entry(1, 0, 3 << 20)]).await;
     append(
         &mut log,
-        (1..=10).map(|index| entry_of(1, index, 300 << 10)).collect(),
+        (1..=10)
+            .map(|index| padded_entry(1, index, 300 << 10))
+            .collect(),
     )
     .await;
-    let lengths = |entries: Vec<Entry>| entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>();
+    let indices = |entries: Vec<Entry>| {
+        entries
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>()
+    };
     for _ in ["from the cache", "from the disk"] {
         assert_eq!(
-            lengths(log.limited_get_log_entries(0, 11).await.expect("read")),
+            indices(log.limited_get_log_entries(0, 11).await.expect("read")),
             [0]
         );
         assert_eq!(
-            lengths(log.limited_get_log_entries(1, 11).await.expect("read")),
+            indices(log.limited_get_log_entries(1, 11).await.expect("read")),
             [1, 2, 3, 4]
         );
         assert_eq!(
-            lengths(log.limited_get_log_entries(9, 11).await.expect("read")),
+            indices(log.limited_get_log_entries(9, 11).await.expect("read")),
             [9, 10]
         );
         log.group.state.lock().cache.truncate_from(0);
@@ -70,20 +83,23 @@ async fn a_limited_read_keeps_to_its_bytes_and_returns_something() {
 }
 
 #[tokio::test]
-async fn many_entries_that_are_not_cached_are_read_apart_and_closing_waits_for_that() {
-    let dir = directory();
+async fn large_uncached_read_is_offloaded_and_awaited_by_close() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
     append_range(&mut log, 1, 0..=99).await;
-    let readers = engine.shared.readers.clone();
-    let all = readers.acquire_many(READERS).await;
+    let readers = engine.shared.read_permits.clone();
+    let permits = readers.acquire_many(MAX_BLOCKING_READS).await;
     assert!(log.limited_get_log_entries(0, 100).now_or_never().is_some());
     log.group.state.lock().cache.truncate_from(0);
     assert!(log.limited_get_log_entries(0, 1).now_or_never().is_some());
     assert!(log.limited_get_log_entries(0, 100).now_or_never().is_none());
-    drop(all);
+    drop(permits);
     assert_eq!(
-        log.limited_get_log_entries(0, 100).await.expect("read").len(),
+        log.limited_get_log_entries(0, 100)
+            .await
+            .expect("read")
+            .len(),
         100
     );
 
@@ -94,42 +110,54 @@ async fn many_entries_that_are_not_cached_are_read_apart_and_closing_waits_for_t
 }
 
 #[tokio::test]
-async fn a_stream_ends_when_the_leader_changes() {
-    let dir = directory();
+async fn stream_ends_when_leader_changes() {
+    let dir = temp_dir();
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
     append(
         &mut log,
-        (0..=9).map(|index| entry_of(1, index, 400 << 10)).collect(),
+        (0..=9)
+            .map(|index| padded_entry(1, index, 400 << 10))
+            .collect(),
     )
     .await;
     let vote = Vote::new_committed(1, ReplicaId(1));
-    log.save_vote(&vote).await.expect("saved");
+    log.save_vote(&vote).await.expect("save the vote");
     let mut reader = log.get_log_reader().await;
     let mut stream = Box::pin(reader.leader_bounded_stream(vote.leader_id, 0..10).await);
-    let first = stream.next().await.expect("an entry").expect("the leader leads");
+    let first = stream
+        .next()
+        .await
+        .expect("stream yields an entry")
+        .expect("leader is unchanged");
     assert_eq!(first.log_id, id(1, 0));
-    log.save_vote(&Vote::new(2, ReplicaId(2))).await.expect("saved");
+    log.save_vote(&Vote::new(2, ReplicaId(2)))
+        .await
+        .expect("save the vote");
     let rest: Vec<_> = stream.collect().await;
-    assert!(rest.len() < 9, "what was not read yet must not be read any more");
+    assert!(
+        rest.len() < 9,
+        "no further entries are read after the leader change"
+    );
     assert!(matches!(
         rest.last(),
         Some(Err(LeaderBoundedStreamError::LeaderChanged(_)))
     ));
 }
 
-/// Nothing is cached once it is stored, so that every read goes to the disk, where tails are being rewritten and heads
-/// left out of tables. Each read must still see one log: consecutive, and every entry as it was appended.
+/// Stored entries are never cached, so every read goes to the database while the tail is rewritten
+/// and the head is compacted away. Each read must still see a consistent log: consecutive entries,
+/// each exactly as it was appended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn reads_see_one_log_while_it_is_truncated_and_purged() {
-    let dir = directory();
-    let options = Options {
+async fn reads_are_consistent_during_truncation_and_purge() {
+    let dir = temp_dir();
+    let options = LogOptions {
         group_cache_bytes: 0,
         total_cache_bytes: 0,
         memtable_bytes: 32 << 10,
-        ..Options::default()
+        ..LogOptions::default()
     };
-    let engine = LogEngine::open(dir.path(), options).expect("opened");
+    let engine = LogEngine::open(dir.path(), options).expect("open");
     let mut log = group(&engine, 1);
     append_range(&mut log, 1, 0..=30).await;
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -156,13 +184,13 @@ async fn reads_see_one_log_while_it_is_truncated_and_purged() {
         end -= term % 7;
         log.truncate_after(Some(id(log_term(&log, end - 1).await, end - 1)))
             .await
-            .expect("truncated");
+            .expect("truncate");
         append_range(&mut log, term, end..=end + 9).await;
         end += 10;
         let purged = end - 25;
         log.purge(id(log_term(&log, purged).await, purged))
             .await
-            .expect("purged");
+            .expect("purge");
     }
     stop.send_replace(true);
     let reads: u64 = readers.join_all().await.into_iter().sum();
@@ -170,7 +198,7 @@ async fn reads_see_one_log_while_it_is_truncated_and_purged() {
     assert_eq!(*engine.failure().borrow(), None);
 }
 
-/// The term of the entry at an index.
+/// Returns the term of the entry at `index`.
 async fn log_term(log: &GroupLog, index: u64) -> u64 {
     read(log, index..index + 1).await[0].0
 }

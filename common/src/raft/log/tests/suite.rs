@@ -1,4 +1,4 @@
-//! Openraft's own suite for storages, with a state machine that does as little as possible.
+//! Runs openraft's storage test suite with a minimal state machine.
 
 use std::io;
 
@@ -8,19 +8,19 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 
-use super::{GroupLog, directory, group, open};
+use super::{GroupLog, group, open, temp_dir};
 use crate::raft::types::{LogId, Membership, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, ()>;
 
 #[derive(Debug, Clone, Default)]
-struct Machine {
+struct MinimalStateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     has_snapshot: bool,
 }
 
-impl Machine {
+impl MinimalStateMachine {
     fn snapshot(&self) -> Snapshot {
         let meta = SnapshotMeta {
             last_log_id: self.applied,
@@ -30,7 +30,7 @@ impl Machine {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for MinimalStateMachine {
     type SnapshotData = ();
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -38,7 +38,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for MinimalStateMachine {
     type SnapshotData = ();
     type SnapshotBuilder = Self;
 
@@ -79,17 +79,21 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-struct Builder;
+struct SuiteStoreBuilder;
 
-impl StoreBuilder<TypeConfig, GroupLog, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, GroupLog, Machine), StorageError<TypeConfig>> {
-        let dir = directory();
+impl StoreBuilder<TypeConfig, GroupLog, MinimalStateMachine, TempDir> for SuiteStoreBuilder {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, GroupLog, MinimalStateMachine), StorageError<TypeConfig>> {
+        let dir = temp_dir();
         let log = group(&open(dir.path()), 1);
-        Ok((dir, log, Machine::default()))
+        Ok((dir, log, MinimalStateMachine::default()))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passes_openrafts_suite() {
-    Suite::test_all(Builder).await.expect("every case passes");
+async fn passes_openraft_storage_suite() {
+    Suite::test_all(SuiteStoreBuilder)
+        .await
+        .expect("every case passes");
 }

@@ -9,7 +9,7 @@ use openraft::storage::RaftStateMachine;
 use tokio::task::unconstrained;
 
 use super::respond;
-use crate::proto::raft::{Appended, Refusal};
+use crate::proto::raft::{AppendResponse, RaftRejection};
 use crate::raft::network::convert;
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 use crate::rpc::Reply;
@@ -17,15 +17,20 @@ use crate::rpc::Reply;
 /// Queues `append` for the core before returning, and responds once its entries are durable.
 ///
 /// Responses may leave in any order, because each one names its request.
-pub(super) fn submit<SM>(raft: Arc<Raft<SM>>, append: AppendEntriesRequest<TypeConfig>, reply: Reply)
-where
+pub(super) fn submit<SM>(
+    raft: Arc<Raft<SM>>,
+    append: AppendEntriesRequest<TypeConfig>,
+    reply: Reply,
+) where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let mut task = Box::pin(async move {
         let result = raft.append_entries(append).await;
-        respond::<Appended>(
+        respond::<AppendResponse>(
             reply,
-            &result.map(convert::appended).map_err(|_| Refusal::Stopped),
+            &result
+                .map(convert::append_response)
+                .map_err(|_| RaftRejection::Stopped),
         );
     });
     // Spawned tasks may start in any order, and a reordered append causes a conflict and a resend.

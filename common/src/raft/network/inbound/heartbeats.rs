@@ -1,55 +1,70 @@
-//! A message of heartbeats: each handed to its group, all answered in one message.
+//! Dispatches a batch of heartbeats to its Raft groups and returns all responses in one message.
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::storage::RaftStateMachine;
 
-use super::Addressee;
+use super::ReplicaLookup;
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::raft::{Appended, Beat, Heartbeats, HeartbeatsAnswer, MAX_BEATS, Refusal};
+use crate::proto::raft::{
+    AppendResponse, GroupHeartbeat, HeartbeatBatch, HeartbeatBatchResponse,
+    MAX_HEARTBEATS_PER_BATCH, RaftRejection,
+};
 use crate::proto::{self, DecodeError};
 use crate::raft::network::{RaftTimings, convert};
 use crate::raft::types::{SnapshotData, TypeConfig};
 use crate::rpc::Reply;
 
-/// Reads a message and checks its length.
-pub(super) fn read(body: &[u8]) -> Result<Heartbeats, DecodeError> {
-    let message: Heartbeats = proto::decode(body)?;
-    if message.beats.len() > MAX_BEATS {
-        return Err(DecodeError::Malformed(postcard::Error::DeserializeBadEncoding));
+/// Decodes a heartbeat batch and checks its length.
+pub(super) fn decode_batch(body: &[u8]) -> Result<HeartbeatBatch, DecodeError> {
+    let message: HeartbeatBatch = proto::decode(body)?;
+    if message.heartbeats.len() > MAX_HEARTBEATS_PER_BATCH {
+        return Err(DecodeError::Malformed(
+            postcard::Error::DeserializeBadEncoding,
+        ));
     }
     Ok(message)
 }
 
-/// Waits for all groups, but no longer than half the time that the sender waits: a group that is slow to answer must not
-/// cost the others their leases.
-pub(super) async fn answer<SM>(beats: Vec<(Beat, Addressee<SM>)>, deadline: Option<Instant>, reply: Reply)
-where
+/// Delivers the heartbeats and responds when all groups have, or after half of the sender's
+/// timeout. One slow group must not cost the others their leases.
+pub(super) async fn handle_batch<SM>(
+    heartbeats: Vec<(GroupHeartbeat, ReplicaLookup<SM>)>,
+    deadline: Option<Instant>,
+    reply: Reply,
+) where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let now = clock::now();
-    let patience = deadline.map_or(RaftTimings::default().heartbeat, |deadline| deadline - now) / 2;
-    let mut answers = vec![Err(Refusal::Late); beats.len()];
-    let mut asked: FuturesUnordered<_> = beats
+    let timeout = deadline.map_or(RaftTimings::default().heartbeat, |deadline| deadline - now) / 2;
+    let mut responses = vec![Err(RaftRejection::TimedOut); heartbeats.len()];
+    let mut pending: FuturesUnordered<_> = heartbeats
         .into_iter()
         .enumerate()
-        .map(|(at, (beat, raft))| async move { (at, ask(raft, beat).await) })
+        .map(|(index, (heartbeat, raft))| async move { (index, deliver(raft, heartbeat).await) })
         .collect();
-    let gather = async {
-        while let Some((at, answer)) = asked.next().await {
-            answers[at] = answer;
+    let collect_responses = async {
+        while let Some((index, response)) = pending.next().await {
+            responses[index] = response;
         }
     };
-    // Whoever is late stays `Late`.
-    let _ = clock::timeout_at(now + patience, gather).await;
-    reply.send(proto::encode(&HeartbeatsAnswer { answers }));
+    // Groups that miss the deadline keep their initial `TimedOut` result.
+    let _ = clock::timeout_at(now + timeout, collect_responses).await;
+    reply.send(proto::encode(&HeartbeatBatchResponse { responses }));
 }
 
-async fn ask<SM>(raft: Addressee<SM>, beat: Beat) -> Result<Appended, Refusal>
+async fn deliver<SM>(
+    raft: ReplicaLookup<SM>,
+    heartbeat: GroupHeartbeat,
+) -> Result<AppendResponse, RaftRejection>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    let response = raft?.append_entries(convert::from_beat(beat)).await;
-    response.map(convert::appended).map_err(|_| Refusal::Stopped)
+    let response = raft?
+        .append_entries(convert::from_heartbeat(heartbeat))
+        .await;
+    response
+        .map(convert::append_response)
+        .map_err(|_| RaftRejection::Stopped)
 }

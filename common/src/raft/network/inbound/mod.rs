@@ -1,8 +1,8 @@
-//! The receiving side: takes requests off the transport and hands them to the group they are for.
+//! Receiving side of the Raft transport: decodes requests and dispatches them to their Raft groups.
 //!
-//! Everything here runs on the task that reads a connection, up to the point where a group's core has the message:
-//! appends are queued there in the order of their frames. What takes longer is a task: votes, a message of heartbeats,
-//! a snapshot. All of that is bounded.
+//! Dispatch runs on the connection's reader task until the group's Raft core has the message, so
+//! appends are queued in frame order. Votes, heartbeat batches and snapshots take longer and run in
+//! their own tasks, whose number is bounded.
 
 mod appends;
 mod heartbeats;
@@ -18,52 +18,64 @@ use openraft::storage::RaftStateMachine;
 use serde::Serialize;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use self::snapshots::Snapshots;
-use self::votes::Early;
-use super::metrics::Received;
-use super::{Staging, convert};
-use crate::proto::raft::{Append, Refusal, Route, SnapshotHeader, Transfer, TransferAnswer, VoteRequest};
+use self::snapshots::SnapshotReceiver;
+use self::votes::PendingVotes;
+use super::metrics::ReceiveMetrics;
+use super::{SnapshotStaging, convert};
+use crate::proto::raft::{
+    AppendRequest, RaftRejection, Route, SnapshotHeader, TransferRequest, TransferResponse,
+    VoteRequest,
+};
 use crate::proto::{self, method};
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 use crate::rpc::{ErrorCode, Reply, Request};
 use crate::types::ids::{RangeId, ReplicaId};
 
-/// Votes, leadership transfers and messages of heartbeats being answered at a time.
+/// Maximum number of votes, leadership transfers and heartbeat batches handled concurrently.
 const MAX_TASKS: usize = 1024;
 
-/// Who sends entries and heartbeats to its followers.
+/// The leader that sent an append or a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leader {
-    /// Its replica.
+pub struct MessageLeader {
+    /// The leader's replica ID.
     pub replica: ReplicaId,
-    /// The term that it leads.
+    /// The leader's term.
     pub term: u64,
 }
 
-/// The groups of a process, as the network needs them.
-pub trait Groups<SM>: Send + Sync + 'static
+/// The transport's view of the Raft groups in this process.
+pub trait RaftGroups<SM>: Send + Sync + 'static
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    /// The group's replica here, if it is exactly this one and it runs. Asked before a message is handed on;
-    /// `leader` is who sends it, if it is of entries or a heartbeat.
-    fn raft(&self, range: RangeId, replica: ReplicaId, leader: Option<Leader>) -> Option<Arc<Raft<SM>>>;
+    /// Returns the local replica of `range` if it is running and has exactly this ID. Called before
+    /// each message is dispatched. `leader` is the sender of an append or heartbeat, and `None` for
+    /// other messages.
+    fn raft(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        leader: Option<MessageLeader>,
+    ) -> Option<Arc<Raft<SM>>>;
 
-    /// Whether the replica takes part in elections. False for a time after a restart: it may have acknowledged a
-    /// leader's lease before, which it does not remember, and a vote within that lease would let that leader serve stale
-    /// reads. `given_up`: the last term whose leader is known to have asked for another.
-    fn may_vote(&self, range: RangeId, replica: ReplicaId, given_up: Option<u64>) -> bool;
+    /// Returns true if the replica may take part in elections. This is false for a while after a
+    /// restart: the replica may have acknowledged a leader lease that it no longer remembers, and a
+    /// vote during that lease would let the old leader serve stale reads. `transfer_term` is the
+    /// latest term whose leader is known to have started a leadership transfer.
+    fn may_vote(&self, range: RangeId, replica: ReplicaId, transfer_term: Option<u64>) -> bool;
 
-    /// Tells all who wait whenever a replica has begun to run here. None if this one never will, as far as is known.
-    fn births(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {
+    /// Returns a notifier that wakes all waiters whenever any replica starts here. Returns `None`
+    /// if this replica is known never to be created here.
+    fn creation_notifier(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {
         let _ = (range, replica);
         None
     }
 
-    /// Whether the replica can take this snapshot now. Asked when it is offered, and again before it is installed.
+    /// Checks that the replica can accept this snapshot now. Called when it is offered, and again
+    /// before it is installed.
     ///
     /// # Errors
-    /// Why not, for people: the leader comes back later.
+    /// A human-readable reason for the rejection. The leader retries later.
     fn accept_snapshot(
         &self,
         range: RangeId,
@@ -71,18 +83,18 @@ where
         header: &SnapshotHeader,
     ) -> Result<(), String>;
 
-    /// Whether the replica can take what is in this file, which has arrived whole: asked right before it is installed,
-    /// since an installation that fails is the end of the group. May block.
+    /// Checks that the replica can install this fully received file. Called just before
+    /// installation, because a failed installation stops the group. May block.
     ///
     /// # Errors
-    /// Why not, for people: the leader comes back later.
+    /// A human-readable reason for the rejection. The leader retries later.
     fn accept_file(&self, range: RangeId, replica: ReplicaId, file: &Path) -> Result<(), String> {
         let _ = (range, replica, file);
         Ok(())
     }
 }
 
-/// Whether a method is one of those that [`Inbound::handle`] serves.
+/// Returns true if [`Inbound::handle`] serves `method`.
 pub fn is_raft(method: u16) -> bool {
     matches!(
         method,
@@ -94,190 +106,204 @@ pub fn is_raft(method: u16) -> bool {
     )
 }
 
-/// The replica that a message is for, or why it does not get there.
-type Addressee<SM> = Result<Arc<Raft<SM>>, Refusal>;
+/// The target replica of a message, or the reason for rejecting the message.
+type ReplicaLookup<SM> = Result<Arc<Raft<SM>>, RaftRejection>;
 
-/// A replica, and the place that the message for it takes among all that are being answered.
-type Voter<SM> = (Arc<Raft<SM>>, OwnedSemaphorePermit);
+/// A replica that may vote, and the concurrency permit held while it handles the request.
+type AdmittedVoter<SM> = (Arc<Raft<SM>>, OwnedSemaphorePermit);
 
-/// The replica that a candidate speaks to, or why it does not get there.
-type Admitted<SM> = Result<Voter<SM>, Refusal>;
+/// The target replica of a vote request with its permit, or the reason for rejecting the request.
+type VoterAdmission<SM> = Result<AdmittedVoter<SM>, RaftRejection>;
 
-/// Takes the Raft messages of all groups of a process.
+/// Receives the Raft messages of all groups in a process.
 pub struct Inbound<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    groups: Arc<dyn Groups<SM>>,
-    received: Arc<Received>,
-    snapshots: Snapshots<SM>,
-    early: Early<SM>,
-    tasks: Arc<Semaphore>,
+    groups: Arc<dyn RaftGroups<SM>>,
+    metrics: Arc<ReceiveMetrics>,
+    snapshots: SnapshotReceiver<SM>,
+    pending_votes: PendingVotes<SM>,
+    task_permits: Arc<Semaphore>,
 }
 
 impl<SM> Inbound<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    /// Call it after the metrics recorder is installed.
-    pub fn new(groups: Arc<dyn Groups<SM>>, staging: Arc<Staging>) -> Self {
-        let received = Arc::new(Received::new());
-        let snapshots = Snapshots::new(groups.clone(), staging, received.snapshots.clone());
-        let early = Early::new(groups.clone());
-        let tasks = Arc::new(Semaphore::new(MAX_TASKS));
+    /// Creates the receiver. Must be called after the metrics recorder is installed.
+    pub fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
+        let metrics = Arc::new(ReceiveMetrics::new());
+        let snapshots = SnapshotReceiver::new(groups.clone(), staging, metrics.snapshots.clone());
+        let pending_votes = PendingVotes::new(groups.clone());
+        let task_permits = Arc::new(Semaphore::new(MAX_TASKS));
         Self {
             groups,
-            received,
+            metrics,
             snapshots,
-            early,
-            tasks,
+            pending_votes,
+            task_permits,
         }
     }
 
-    /// Serves a request whose method [`is_raft`]; refuses any other. Never blocks. Must be called in a tokio runtime, and
-    /// for the requests of one connection in their order: [`net::Service::call`](crate::rpc::Service::call) is.
+    /// Serves a request for which [`is_raft`] is true, and rejects any other. Never blocks. Must be
+    /// called within a tokio runtime, and in order for the requests of one connection, as
+    /// [`net::Service::call`](crate::rpc::Service::call) is.
     pub fn handle(&self, request: Request, reply: Reply) {
         match request.method {
-            method::RAFT_APPEND => self.append(request, reply),
-            method::RAFT_VOTE => self.vote(&request, reply),
-            method::RAFT_SNAPSHOT => self.snapshot(&request, reply),
-            method::RAFT_TRANSFER => self.transfer(&request, reply),
-            method::RAFT_HEARTBEATS => self.heartbeats(&request, reply),
+            method::RAFT_APPEND => self.handle_append(request, reply),
+            method::RAFT_VOTE => self.handle_vote(&request, reply),
+            method::RAFT_SNAPSHOT => self.handle_snapshot(&request, reply),
+            method::RAFT_TRANSFER => self.handle_transfer(&request, reply),
+            method::RAFT_HEARTBEATS => self.handle_heartbeats(&request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a Raft method"),
         }
     }
 
-    fn append(&self, request: Request, reply: Reply) {
-        let append = match Append::decode(request.body) {
+    fn handle_append(&self, request: Request, reply: Reply) {
+        let append = match AppendRequest::decode(request.body) {
             Ok(append) => append,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
         let (route, term) = (append.route, append.term);
         let append = match convert::from_append(append) {
             Ok(append) => append,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
-        match self.led(route, term) {
+        match self.find_follower(route, term) {
             Ok(raft) => appends::submit(raft, append, reply),
-            Err(refusal) => self.refuse(reply, refusal),
+            Err(rejection) => self.reject(reply, rejection),
         }
     }
 
-    fn vote(&self, request: &Request, reply: Reply) {
+    fn handle_vote(&self, request: &Request, reply: Reply) {
         let message: VoteRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
-        let admitted = self.voter(message.route, votes::given_up(&message));
-        if let Err(Refusal::UnknownReplica) = admitted
-            && let Some(born) = self.early.voter(&message, request.deadline)
+        let admitted = self.admit_voter(message.route, votes::transfer_term(&message));
+        if let Err(RaftRejection::UnknownReplica) = admitted
+            && let Some(pending) = self
+                .pending_votes
+                .wait_for_voter(&message, request.deadline)
         {
-            let received = self.received.clone();
+            let metrics = self.metrics.clone();
             tokio::spawn(async move {
-                match born.await {
-                    Ok(admitted) => votes::answer(admitted, message, reply).await,
-                    Err(refusal) => refuse(&received, reply, refusal),
+                match pending.await {
+                    Ok(admitted) => votes::handle(admitted, message, reply).await,
+                    Err(rejection) => reject(&metrics, reply, rejection),
                 }
             });
             return;
         }
         match admitted {
-            Ok(admitted) => drop(tokio::spawn(votes::answer(admitted, message, reply))),
-            Err(refusal) => self.refuse(reply, refusal),
+            Ok(admitted) => drop(tokio::spawn(votes::handle(admitted, message, reply))),
+            Err(rejection) => self.reject(reply, rejection),
         }
     }
 
-    fn transfer(&self, request: &Request, reply: Reply) {
-        let message: Transfer = match proto::decode(&request.body) {
+    fn handle_transfer(&self, request: &Request, reply: Reply) {
+        let message: TransferRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
-        // Who may not vote may not campaign either.
-        let (raft, permit) = match self.voter(message.route, Some(message.term)) {
+        // A replica that may not vote may not campaign either.
+        let (raft, permit) = match self.admit_voter(message.route, Some(message.term)) {
             Ok(admitted) => admitted,
-            Err(refusal) => return self.refuse(reply, refusal),
+            Err(rejection) => return self.reject(reply, rejection),
         };
         tokio::spawn(async move {
             let _permit = permit;
             let response = raft
                 .handle_transfer_leader(convert::from_transfer(&message))
                 .await;
-            let answer = response.map(convert::transfer_answer);
-            respond::<TransferAnswer>(reply, &answer.map_err(|_| Refusal::Stopped));
+            let wire_response = response.map(convert::transfer_response);
+            respond::<TransferResponse>(reply, &wire_response.map_err(|_| RaftRejection::Stopped));
         });
     }
 
-    fn heartbeats(&self, request: &Request, reply: Reply) {
-        let message = match heartbeats::read(&request.body) {
+    fn handle_heartbeats(&self, request: &Request, reply: Reply) {
+        let message = match heartbeats::decode_batch(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
-        let permit = match self.permit() {
+        let permit = match self.acquire_permit() {
             Ok(permit) => permit,
-            Err(refusal) => return self.refuse(reply, refusal),
+            Err(rejection) => return self.reject(reply, rejection),
         };
-        let beats = message
-            .beats
+        let heartbeats = message
+            .heartbeats
             .into_iter()
-            .map(|beat| (beat, self.led(beat.route, beat.term)))
+            .map(|heartbeat| {
+                (
+                    heartbeat,
+                    self.find_follower(heartbeat.route, heartbeat.term),
+                )
+            })
             .collect();
         let deadline = request.deadline;
         tokio::spawn(async move {
             let _permit = permit;
-            heartbeats::answer(beats, deadline, reply).await;
+            heartbeats::handle_batch(heartbeats, deadline, reply).await;
         });
     }
 
-    fn snapshot(&self, request: &Request, reply: Reply) {
+    fn handle_snapshot(&self, request: &Request, reply: Reply) {
         let message = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.malformed(reply, &error),
+            Err(error) => return self.reject_malformed(reply, &error),
         };
-        if let Err((reply, refusal)) = self.snapshots.handle(message, reply) {
-            self.refuse(reply, refusal);
+        if let Err((reply, rejection)) = self.snapshots.handle(message, reply) {
+            self.reject(reply, rejection);
         }
     }
 
-    /// The replica that the leader of `term` speaks to.
-    fn led(&self, route: Route, term: u64) -> Addressee<SM> {
+    /// Looks up the target of a message from the leader of `term`.
+    fn find_follower(&self, route: Route, term: u64) -> ReplicaLookup<SM> {
         let replica = route.from;
-        let leader = Some(Leader { replica, term });
+        let leader = Some(MessageLeader { replica, term });
         let raft = self.groups.raft(route.range, route.to, leader);
-        raft.ok_or(Refusal::UnknownReplica)
+        raft.ok_or(RaftRejection::UnknownReplica)
     }
 
-    /// The replica that a candidate speaks to.
-    fn voter(&self, route: Route, given_up: Option<u64>) -> Admitted<SM> {
-        Ok((votes::voter(&*self.groups, route, given_up)?, self.permit()?))
+    /// Looks up the target of a vote or transfer request, and acquires a concurrency permit.
+    fn admit_voter(&self, route: Route, transfer_term: Option<u64>) -> VoterAdmission<SM> {
+        Ok((
+            votes::find_voter(&*self.groups, route, transfer_term)?,
+            self.acquire_permit()?,
+        ))
     }
 
-    fn permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        self.tasks.clone().try_acquire_owned().map_err(|_| Refusal::Busy)
+    fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RaftRejection> {
+        self.task_permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| RaftRejection::Busy)
     }
 
-    fn refuse(&self, reply: Reply, refusal: Refusal) {
-        refuse(&self.received, reply, refusal);
+    fn reject(&self, reply: Reply, rejection: RaftRejection) {
+        reject(&self.metrics, reply, rejection);
     }
 
-    fn malformed(&self, reply: Reply, error: &dyn Display) {
-        self.received.malformed.increment(1);
+    fn reject_malformed(&self, reply: Reply, error: &dyn Display) {
+        self.metrics.malformed.increment(1);
         reply.fail(ErrorCode::BadRequest, &error.to_string());
     }
 }
 
-/// Tells a sender why its message did not get there, and counts it.
-fn refuse(received: &Received, reply: Reply, refusal: Refusal) {
-    let counter = match &refusal {
-        Refusal::UnknownReplica => &received.unknown_replica,
-        Refusal::NotVotingYet => &received.not_voting_yet,
-        Refusal::Stopped => &received.stopped,
-        Refusal::Busy | Refusal::Late | Refusal::Snapshot(_) => &received.busy,
+/// Sends a rejection and counts the message as dropped.
+fn reject(metrics: &ReceiveMetrics, reply: Reply, rejection: RaftRejection) {
+    let counter = match &rejection {
+        RaftRejection::UnknownReplica => &metrics.unknown_replica,
+        RaftRejection::NotVotingYet => &metrics.not_voting_yet,
+        RaftRejection::Stopped => &metrics.stopped,
+        RaftRejection::Busy | RaftRejection::TimedOut | RaftRejection::Snapshot(_) => &metrics.busy,
     };
     counter.increment(1);
-    respond::<()>(reply, &Err(refusal));
+    respond::<()>(reply, &Err(rejection));
 }
 
-/// Answers a request. An `Err` reads the same whatever `T` is.
-fn respond<T: Serialize>(reply: Reply, answer: &Result<T, Refusal>) {
-    reply.send(proto::encode(answer));
+/// Encodes and sends a response. An `Err` has the same encoding for every `T`.
+fn respond<T: Serialize>(reply: Reply, response: &Result<T, RaftRejection>) {
+    reply.send(proto::encode(response));
 }

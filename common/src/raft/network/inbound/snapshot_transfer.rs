@@ -1,4 +1,4 @@
-//! One snapshot being received: chunks into a file, the file verified and installed.
+//! One incoming snapshot transfer: writes the chunks to a file, then verifies and installs it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -11,30 +11,34 @@ use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::{Groups, respond};
+use super::{RaftGroups, respond};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::raft::{MAX_CHUNK_BYTES, Refusal, SnapshotAnswer, SnapshotHeader, Vote};
+use crate::proto::raft::{MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, Vote};
 use crate::raft::network::staging::{self, TempFile};
 use crate::raft::network::{convert, metrics};
 use crate::raft::types::{Raft, Snapshot, SnapshotData, TypeConfig};
 use crate::rpc::Reply;
 use crate::telemetry::disk;
 
-/// A transfer that nothing was heard of for this long is given up, and its file removed.
-const IDLE: Duration = Duration::from_secs(60);
+/// A transfer that receives no message for this long is abandoned and its file removed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the sender wants next.
-pub(super) enum Step {
-    /// To know how far it has come.
+/// A request from the snapshot's sender.
+pub(super) enum TransferCommand {
+    /// Report the transfer's progress.
     Offer { reply: Reply },
-    /// To add a piece.
-    Chunk { offset: u64, data: Bytes, reply: Reply },
-    /// To have it installed.
+    /// Append a chunk.
+    Chunk {
+        offset: u64,
+        data: Bytes,
+        reply: Reply,
+    },
+    /// Verify and install the snapshot.
     Install { reply: Reply },
 }
 
-impl Step {
+impl TransferCommand {
     pub(super) fn into_reply(self) -> Reply {
         match self {
             Self::Offer { reply } | Self::Chunk { reply, .. } | Self::Install { reply } => reply,
@@ -42,81 +46,85 @@ impl Step {
     }
 }
 
-/// One transfer. It ends when its sender falls silent, when another takes its place, or when it fails.
-pub(super) struct Transfer<SM>
+/// An incoming transfer. It ends when it times out, is replaced by another transfer, or fails.
+pub(super) struct IncomingTransfer<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    groups: Arc<dyn Groups<SM>>,
+    groups: Arc<dyn RaftGroups<SM>>,
     raft: Arc<Raft<SM>>,
     header: SnapshotHeader,
-    phase: Phase,
-    begun: Instant,
-    metrics: metrics::Snapshots,
+    phase: TransferPhase,
+    started_at: Instant,
+    metrics: metrics::SnapshotMetrics,
 }
 
-enum Phase {
-    /// The file holds this many bytes from the start.
-    Receiving { staged: Staged, have: u64 },
-    /// Done, with this vote; kept for a sender that missed the answer.
+enum TransferPhase {
+    /// The first `received` bytes have been written to the file.
+    Receiving { staged: StagedFile, received: u64 },
+    /// Installation finished with this vote, which is kept in case the sender missed the response.
     Installed(Vote),
 }
 
-/// The file, and the right to have one.
-struct Staged {
-    /// Opened by the first chunk. Closed before its name goes: the last of the two waits for the disk.
+/// The file being received, and the slot that permits it.
+struct StagedFile {
+    /// Opened by the first chunk. Declared before `temp_file` so that it is closed before the file
+    /// is unlinked: whichever of the two happens last blocks on the disk.
     file: Option<Arc<File>>,
-    name: TempFile,
-    _place: Arc<Place>,
+    temp_file: TempFile,
+    _slot: Arc<ReceiveSlot>,
 }
 
-/// A transfer's place among those that a process receives at a time. Free once the transfer lets go of this, unless another has
-/// taken it over.
-pub(super) struct Place(Mutex<Option<OwnedSemaphorePermit>>);
+/// One of the process's slots for concurrent incoming snapshots. It is released on drop, unless
+/// another transfer has taken its permit.
+pub(super) struct ReceiveSlot(Mutex<Option<OwnedSemaphorePermit>>);
 
-impl Place {
+impl ReceiveSlot {
     pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
         Self(Mutex::new(Some(permit)))
     }
 
-    /// Gives it to another transfer, once.
-    pub(super) fn leave(&self) -> Option<OwnedSemaphorePermit> {
+    /// Takes the permit for a replacement transfer. Returns `None` if it was already taken.
+    pub(super) fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.0.lock().take()
     }
 }
 
-impl<SM> Transfer<SM>
+impl<SM> IncomingTransfer<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     pub(super) fn new(
-        groups: Arc<dyn Groups<SM>>,
+        groups: Arc<dyn RaftGroups<SM>>,
         raft: Arc<Raft<SM>>,
         header: SnapshotHeader,
-        name: TempFile,
-        place: Arc<Place>,
-        metrics: metrics::Snapshots,
+        temp_file: TempFile,
+        slot: Arc<ReceiveSlot>,
+        metrics: metrics::SnapshotMetrics,
     ) -> Self {
-        let staged = Staged {
-            name,
+        let staged = StagedFile {
+            temp_file,
             file: None,
-            _place: place,
+            _slot: slot,
         };
         Self {
             groups,
             raft,
             header,
-            phase: Phase::Receiving { staged, have: 0 },
-            begun: clock::now(),
+            phase: TransferPhase::Receiving {
+                staged,
+                received: 0,
+            },
+            started_at: clock::now(),
             metrics,
         }
     }
 
-    /// Takes steps in order until the transfer ends.
-    pub(super) async fn run(mut self, mut steps: mpsc::Receiver<Step>) {
+    /// Executes commands in order until the transfer ends.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<TransferCommand>) {
         let failure = loop {
-            match clock::timeout(IDLE, steps.recv()).await {
-                Ok(Some(step)) => match self.step(step).await {
+            match clock::timeout(IDLE_TIMEOUT, commands.recv()).await {
+                Ok(Some(command)) => match self.execute(command).await {
                     Ok(()) => {}
                     Err(failure) => break Some(failure),
                 },
@@ -127,122 +135,129 @@ where
         match (failure, &self.phase) {
             (Some(failure), _) => {
                 self.metrics.failed.increment(1);
-                tracing::warn!(?route, %failure, "a snapshot could not be received");
+                tracing::warn!(?route, %failure, "failed to receive snapshot");
             }
-            // It only kept a place for the snapshot that was being spooled.
+            // An empty offer only reserves a slot while the sender spools the snapshot.
             (None, _) if self.header.len == 0 => {}
-            (None, Phase::Receiving { have, .. }) => {
+            (None, TransferPhase::Receiving { received, .. }) => {
                 self.metrics.cancelled.increment(1);
                 tracing::info!(
                     ?route,
-                    have,
-                    of = self.header.len,
-                    "a snapshot's sender did not finish"
+                    received,
+                    total = self.header.len,
+                    "snapshot transfer abandoned by the sender"
                 );
             }
-            (None, Phase::Installed(_)) => {}
+            (None, TransferPhase::Installed(_)) => {}
         }
     }
 
-    /// Does a step and answers it. An error ends the transfer.
-    async fn step(&mut self, step: Step) -> Result<(), Refusal> {
-        let (outcome, reply) = match step {
-            Step::Offer { reply } => (Ok(()), reply),
-            Step::Chunk { offset, data, reply } => (self.chunk(offset, data).await, reply),
-            Step::Install { reply } => (self.install().await, reply),
+    /// Executes a command and sends its response. An error ends the transfer.
+    async fn execute(&mut self, command: TransferCommand) -> Result<(), RaftRejection> {
+        let (result, reply) = match command {
+            TransferCommand::Offer { reply } => (Ok(()), reply),
+            TransferCommand::Chunk {
+                offset,
+                data,
+                reply,
+            } => (self.write_chunk(offset, data).await, reply),
+            TransferCommand::Install { reply } => (self.install().await, reply),
         };
-        respond(reply, &outcome.clone().map(|()| self.state()));
-        outcome
+        respond(reply, &result.clone().map(|()| self.ack()));
+        result
     }
 
-    fn state(&self) -> SnapshotAnswer {
+    fn ack(&self) -> SnapshotAck {
         match self.phase {
-            Phase::Receiving { have, .. } => SnapshotAnswer::Have(have),
-            Phase::Installed(vote) => SnapshotAnswer::Installed(vote),
+            TransferPhase::Receiving { received, .. } => SnapshotAck::Received(received),
+            TransferPhase::Installed(vote) => SnapshotAck::Installed(vote),
         }
     }
 
-    /// Writes the chunk if it is the next one. Any other changes nothing: the answer tells the sender where it stands.
-    async fn chunk(&mut self, offset: u64, data: Bytes) -> Result<(), Refusal> {
-        let Phase::Receiving { staged, have } = &mut self.phase else {
+    /// Writes the chunk if it is the next one. Any other chunk is ignored, and the response tells
+    /// the sender where to resume.
+    async fn write_chunk(&mut self, offset: u64, data: Bytes) -> Result<(), RaftRejection> {
+        let TransferPhase::Receiving { staged, received } = &mut self.phase else {
             return Ok(());
         };
-        if offset != *have {
+        if offset != *received {
             return Ok(());
         }
         let len = data.len() as u64;
         if data.len() > MAX_CHUNK_BYTES || len > self.header.len - offset {
-            return Err(Refusal::Snapshot("a chunk is longer than it may be".to_owned()));
+            return Err(RaftRejection::Snapshot(
+                "chunk exceeds the maximum size or the announced snapshot length".to_owned(),
+            ));
         }
         staged
             .write(offset, data)
             .await
-            .map_err(|error| refuse("can't be written", &error))?;
-        *have += len;
+            .map_err(|error| file_error("cannot be written", &error))?;
+        *received += len;
         self.metrics.bytes.increment(len);
-        disk::written(disk::Kind::Snapshot, len);
+        disk::record_write(disk::DiskIoKind::Snapshot, len);
         Ok(())
     }
 
-    /// Verifies and installs what was received, if all was.
-    async fn install(&mut self) -> Result<(), Refusal> {
-        let Phase::Receiving { staged, have } = &mut self.phase else {
+    /// Verifies and installs the snapshot. Does nothing if it is incomplete.
+    async fn install(&mut self) -> Result<(), RaftRejection> {
+        let TransferPhase::Receiving { staged, received } = &mut self.phase else {
             return Ok(());
         };
-        if *have != self.header.len {
+        if *received != self.header.len {
             return Ok(());
         }
         let checksum = staged
-            .finish()
+            .sync_and_checksum()
             .await
-            .map_err(|error| refuse("can't be verified", &error))?;
+            .map_err(|error| file_error("cannot be verified", &error))?;
         if checksum != self.header.checksum {
-            return Err(Refusal::Snapshot("the checksum does not match".to_owned()));
+            return Err(RaftRejection::Snapshot("checksum mismatch".to_owned()));
         }
-        // Once for the checksum, once to install it.
-        disk::read(disk::Kind::Snapshot, 2 * self.header.len);
-        self.metrics.staged(self.begun.elapsed());
-        let verified = clock::now();
+        // The file is read twice: for the checksum and for installation.
+        disk::record_read(disk::DiskIoKind::Snapshot, 2 * self.header.len);
+        self.metrics.record_staged(self.started_at.elapsed());
+        let verified_at = clock::now();
         let route = self.header.route;
         self.groups
             .accept_snapshot(route.range, route.to, &self.header)
-            .map_err(Refusal::Snapshot)?;
-        let (groups, path) = (self.groups.clone(), staged.name.path().to_owned());
+            .map_err(RaftRejection::Snapshot)?;
+        let (groups, path) = (self.groups.clone(), staged.temp_file.path().to_owned());
         let accepted = blocking(move || Ok(groups.accept_file(route.range, route.to, &path))).await;
         accepted
-            .map_err(|error| refuse("can't be judged", &error))?
-            .map_err(Refusal::Snapshot)?;
+            .map_err(|error| file_error("cannot be validated", &error))?
+            .map_err(RaftRejection::Snapshot)?;
         let meta = convert::from_snapshot_header(self.header.clone())
-            .map_err(|error| Refusal::Snapshot(error.to_string()))?;
+            .map_err(|error| RaftRejection::Snapshot(error.to_string()))?;
         let snapshot = Snapshot {
             meta,
-            snapshot: SnapshotData::Staged(staged.name.path().to_owned()),
+            snapshot: SnapshotData::Staged(staged.temp_file.path().to_owned()),
         };
         let vote = convert::leader_vote(route, self.header.term);
         let installed = self
             .raft
             .install_full_snapshot(vote, snapshot)
             .await
-            .map_err(|_| Refusal::Stopped)?;
-        self.metrics.landed(verified.elapsed());
-        tracing::info!(?route, bytes = self.header.len, last = ?self.header.last, "a snapshot was received");
-        self.phase = Phase::Installed(convert::vote(installed.vote));
+            .map_err(|_| RaftRejection::Stopped)?;
+        self.metrics.record_completed(verified_at.elapsed());
+        tracing::info!(?route, bytes = self.header.len, last = ?self.header.last, "received snapshot");
+        self.phase = TransferPhase::Installed(convert::vote(installed.vote));
         Ok(())
     }
 }
 
-impl Staged {
+impl StagedFile {
     async fn write(&mut self, offset: u64, data: Bytes) -> io::Result<()> {
-        let file = self.file().await?;
+        let file = self.open().await?;
         blocking(move || file.write_all_at(&data, offset)).await
     }
 
-    /// Makes the file durable and tells its checksum, read back from it. Once.
-    async fn finish(&mut self) -> io::Result<u64> {
-        let file = self.file().await?;
-        // Whoever installs it removes it.
+    /// Syncs the file and reads it back to compute its checksum. Must be called only once.
+    async fn sync_and_checksum(&mut self) -> io::Result<u64> {
+        let file = self.open().await?;
+        // Close the handle, because the state machine removes the file when it installs it.
         self.file = None;
-        let path = self.name.path().to_owned();
+        let path = self.temp_file.path().to_owned();
         blocking(move || {
             file.sync_all()?;
             staging::checksum(&mut File::open(path)?)
@@ -250,20 +265,23 @@ impl Staged {
         .await
     }
 
-    async fn file(&mut self) -> io::Result<Arc<File>> {
+    async fn open(&mut self) -> io::Result<Arc<File>> {
         if let Some(file) = &self.file {
             return Ok(file.clone());
         }
-        let path = self.name.path().to_owned();
-        let file = blocking(move || OpenOptions::new().write(true).create_new(true).open(path)).await?;
+        let path = self.temp_file.path().to_owned();
+        let file =
+            blocking(move || OpenOptions::new().write(true).create_new(true).open(path)).await?;
         Ok(self.file.insert(Arc::new(file)).clone())
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     crate::env::blocking::run(work).await?
 }
 
-fn refuse(what: &str, error: &io::Error) -> Refusal {
-    Refusal::Snapshot(format!("the received file {what}: {error}"))
+fn file_error(problem: &str, error: &io::Error) -> RaftRejection {
+    RaftRejection::Snapshot(format!("the received file {problem}: {error}"))
 }

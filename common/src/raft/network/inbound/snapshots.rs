@@ -1,4 +1,4 @@
-//! The snapshots being received: which transfer of which replica is the current one.
+//! Tracks incoming snapshot transfers and routes each message to its replica's current transfer.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -7,45 +7,46 @@ use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::Groups;
-use super::snapshot_transfer::{Place, Step, Transfer};
-use crate::proto::raft::{Refusal, Route, SnapshotHeader, SnapshotMessage};
-use crate::raft::network::{Staging, metrics};
+use super::RaftGroups;
+use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot, TransferCommand};
+use crate::proto::raft::{RaftRejection, Route, SnapshotHeader, SnapshotMessage};
+use crate::raft::network::{SnapshotStaging, metrics};
 use crate::raft::types::{SnapshotData, TypeConfig};
 use crate::rpc::Reply;
 use crate::types::ids::{RangeId, ReplicaId};
 
-/// Messages of one transfer that may wait: more than a sender has under way.
-const MAX_WAITING: usize = 16;
+/// Capacity of a transfer's command queue. It exceeds the number of requests that a sender keeps in
+/// flight.
+const MAX_QUEUED_COMMANDS: usize = 16;
 
-/// All transfers under way, one for each replica at most.
-pub(super) struct Snapshots<SM>
+/// All incoming transfers, at most one per replica.
+pub(super) struct SnapshotReceiver<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    groups: Arc<dyn Groups<SM>>,
-    staging: Arc<Staging>,
-    metrics: metrics::Snapshots,
-    transfers: Mutex<HashMap<(RangeId, ReplicaId), Current>>,
+    groups: Arc<dyn RaftGroups<SM>>,
+    staging: Arc<SnapshotStaging>,
+    metrics: metrics::SnapshotMetrics,
+    transfers: Mutex<HashMap<(RangeId, ReplicaId), TransferHandle>>,
 }
 
-/// The transfer that a replica is receiving.
-struct Current {
-    transfer: u64,
+/// A handle to the transfer that a replica is receiving.
+struct TransferHandle {
+    transfer_id: u64,
     term: u64,
-    steps: mpsc::Sender<Step>,
-    /// Gone once the snapshot has arrived, or the transfer has ended.
-    place: Weak<Place>,
+    commands: mpsc::Sender<TransferCommand>,
+    /// Dropped once the snapshot is installed or the transfer has ended.
+    slot: Weak<ReceiveSlot>,
 }
 
-impl<SM> Snapshots<SM>
+impl<SM> SnapshotReceiver<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     pub(super) fn new(
-        groups: Arc<dyn Groups<SM>>,
-        staging: Arc<Staging>,
-        metrics: metrics::Snapshots,
+        groups: Arc<dyn RaftGroups<SM>>,
+        staging: Arc<SnapshotStaging>,
+        metrics: metrics::SnapshotMetrics,
     ) -> Self {
         Self {
             groups,
@@ -55,118 +56,141 @@ where
         }
     }
 
-    /// Takes one message of a transfer, or gives the reply back with the reason to refuse.
-    pub(super) fn handle(&self, message: SnapshotMessage, reply: Reply) -> Result<(), (Reply, Refusal)> {
+    /// Dispatches one snapshot message. On failure, returns `reply` with the reason for rejecting
+    /// it.
+    pub(super) fn handle(
+        &self,
+        message: SnapshotMessage,
+        reply: Reply,
+    ) -> Result<(), (Reply, RaftRejection)> {
         match message {
             SnapshotMessage::Offer(header) => self.offer(header, reply),
             SnapshotMessage::Chunk(chunk) => {
-                let (route, transfer) = (chunk.route, chunk.transfer);
-                self.step(
+                let (route, transfer_id) = (chunk.route, chunk.transfer_id);
+                self.dispatch(
                     route,
-                    transfer,
-                    Step::Chunk {
+                    transfer_id,
+                    TransferCommand::Chunk {
                         offset: chunk.offset,
                         data: chunk.data,
                         reply,
                     },
                 )
             }
-            SnapshotMessage::Install { route, transfer } => {
-                self.step(route, transfer, Step::Install { reply })
+            SnapshotMessage::Install { route, transfer_id } => {
+                self.dispatch(route, transfer_id, TransferCommand::Install { reply })
             }
         }
     }
 
-    /// Begins a transfer, or tells how far it has come. One that was offered by a later leader, or later by the same
-    /// leader, takes the place of the one before.
-    fn offer(&self, header: SnapshotHeader, reply: Reply) -> Result<(), (Reply, Refusal)> {
+    /// Starts a transfer, or reports its progress. A new offer from the same or a later leader
+    /// replaces the current transfer.
+    fn offer(&self, header: SnapshotHeader, reply: Reply) -> Result<(), (Reply, RaftRejection)> {
         let Route { range, to, .. } = header.route;
         let mut transfers = self.transfers.lock();
-        let before = transfers.get(&(range, to));
-        if let Some(current) = before.filter(|current| !current.steps.is_closed()) {
-            if current.transfer == header.transfer {
-                return current.send(Step::Offer { reply });
+        let previous = transfers.get(&(range, to));
+        if let Some(current) = previous.filter(|current| !current.commands.is_closed()) {
+            if current.transfer_id == header.transfer_id {
+                return current.send(TransferCommand::Offer { reply });
             }
             if current.term > header.term {
                 return Err((
                     reply,
-                    Refusal::Snapshot("a later leader is sending one".to_owned()),
+                    RaftRejection::Snapshot(
+                        "a leader of a later term is sending a snapshot".to_owned(),
+                    ),
                 ));
             }
         }
-        let (transfer, term) = (header.transfer, header.term);
-        let begun = self.begin(header, before);
-        transfers.retain(|_, current| !current.steps.is_closed());
-        let (receiving, place) = match begun {
-            Ok(begun) => begun,
-            Err(refusal) => return Err((reply, refusal)),
+        let (transfer_id, term) = (header.transfer_id, header.term);
+        let started = self.start_transfer(header, previous);
+        transfers.retain(|_, current| !current.commands.is_closed());
+        let (incoming, slot) = match started {
+            Ok(started) => started,
+            Err(rejection) => return Err((reply, rejection)),
         };
-        let (steps, inbox) = mpsc::channel(MAX_WAITING);
-        tokio::spawn(receiving.run(inbox));
-        let current = Current {
-            transfer,
+        let (commands, inbox) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        tokio::spawn(incoming.run(inbox));
+        let current = TransferHandle {
+            transfer_id,
             term,
-            steps,
-            place,
+            commands,
+            slot,
         };
-        let told = current.send(Step::Offer { reply });
-        // The one before ends when it finds that nobody can send to it any more.
+        let result = current.send(TransferCommand::Offer { reply });
+        // Replacing the handle closes the previous transfer's channel, which ends that transfer.
         transfers.insert((range, to), current);
-        told
+        result
     }
 
-    /// Begins a transfer that takes over the place of the one `before` it, if there is one: that may need a moment to end.
-    fn begin(
+    /// Starts a transfer. It inherits the receive slot of the `previous` transfer, if any, because
+    /// that one may take a moment to end.
+    fn start_transfer(
         &self,
         header: SnapshotHeader,
-        before: Option<&Current>,
-    ) -> Result<(Transfer<SM>, Weak<Place>), Refusal> {
+        previous: Option<&TransferHandle>,
+    ) -> Result<(IncomingTransfer<SM>, Weak<ReceiveSlot>), RaftRejection> {
         let Route { range, to, .. } = header.route;
-        let raft = self.groups.raft(range, to, None).ok_or(Refusal::UnknownReplica)?;
+        let raft = self
+            .groups
+            .raft(range, to, None)
+            .ok_or(RaftRejection::UnknownReplica)?;
         self.groups
             .accept_snapshot(range, to, &header)
-            .map_err(Refusal::Snapshot)?;
-        let left = before.and_then(|before| before.place.upgrade()?.leave());
-        let permit = match left {
+            .map_err(RaftRejection::Snapshot)?;
+        let inherited_permit = previous.and_then(|previous| previous.slot.upgrade()?.take_permit());
+        let permit = match inherited_permit {
             Some(permit) => permit,
             None => {
-                let free = self.staging.incoming.clone().try_acquire_owned();
-                free.map_err(|_| Refusal::Busy)?
+                let acquired = self.staging.incoming.clone().try_acquire_owned();
+                acquired.map_err(|_| RaftRejection::Busy)?
             }
         };
-        let (place, file) = (Arc::new(Place::new(permit)), self.staging.file("staged"));
-        let held = Arc::downgrade(&place);
-        let transfer = Transfer::new(
+        let (slot, file) = (
+            Arc::new(ReceiveSlot::new(permit)),
+            self.staging.temp_file("staged"),
+        );
+        let weak_slot = Arc::downgrade(&slot);
+        let transfer = IncomingTransfer::new(
             self.groups.clone(),
             raft,
             header,
             file,
-            place,
+            slot,
             self.metrics.clone(),
         );
-        Ok((transfer, held))
+        Ok((transfer, weak_slot))
     }
 
-    fn step(&self, route: Route, transfer: u64, step: Step) -> Result<(), (Reply, Refusal)> {
+    fn dispatch(
+        &self,
+        route: Route,
+        transfer_id: u64,
+        command: TransferCommand,
+    ) -> Result<(), (Reply, RaftRejection)> {
         match self.transfers.lock().get(&(route.range, route.to)) {
-            Some(current) if current.transfer == transfer => current.send(step),
-            // The sender offers it again and learns where to begin.
+            Some(current) if current.transfer_id == transfer_id => current.send(command),
+            // The sender will offer the snapshot again and learn where to resume.
             _ => Err((
-                step.into_reply(),
-                Refusal::Snapshot("no such transfer is under way".to_owned()),
+                command.into_reply(),
+                RaftRejection::Snapshot("no such transfer is in progress".to_owned()),
             )),
         }
     }
 }
 
-impl Current {
-    fn send(&self, step: Step) -> Result<(), (Reply, Refusal)> {
-        self.steps.try_send(step).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(step) => (step.into_reply(), Refusal::Busy),
-            mpsc::error::TrySendError::Closed(step) => (
-                step.into_reply(),
-                Refusal::Snapshot("the transfer has ended".to_owned()),
-            ),
-        })
+impl TransferHandle {
+    fn send(&self, command: TransferCommand) -> Result<(), (Reply, RaftRejection)> {
+        self.commands
+            .try_send(command)
+            .map_err(|error| match error {
+                mpsc::error::TrySendError::Full(command) => {
+                    (command.into_reply(), RaftRejection::Busy)
+                }
+                mpsc::error::TrySendError::Closed(command) => (
+                    command.into_reply(),
+                    RaftRejection::Snapshot("the transfer has ended".to_owned()),
+                ),
+            })
     }
 }

@@ -1,97 +1,111 @@
-//! Requests for a vote. One for a replica that is not here yet waits for it: when a range is split, the right part's replica beside
-//! the leader is born first and campaigns at once, before the other stores have heard that the split is committed. Refused, it would
-//! try again after an election timeout, and nobody could reach the range until then. (TiKV keeps such requests as `pending_votes`.)
+//! Handles vote requests, including those for a replica that has not been created yet.
+//!
+//! After a split, the right-hand replica on the leader's store is created first and campaigns
+//! immediately, before the other stores learn that the split is committed. If they rejected its
+//! request, it would retry only after an election timeout and the range would be unavailable until
+//! then. So the request waits for its replica, like TiKV's `pending_votes`.
 
 use std::sync::Arc;
 
 use openraft::storage::RaftStateMachine;
 use tokio::sync::Semaphore;
 
-use super::{Addressee, Admitted, Groups, Voter, respond};
+use super::{AdmittedVoter, RaftGroups, ReplicaLookup, VoterAdmission, respond};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::raft::{Refusal, Route, VoteAnswer, VoteRequest};
+use crate::proto::raft::{RaftRejection, Route, VoteReply, VoteRequest};
 use crate::raft::network::convert;
 use crate::raft::types::{SnapshotData, TypeConfig};
 use crate::rpc::Reply;
 
-/// Requests that wait for their replica at a time.
-const MAX_EARLY: usize = 1024;
+/// Maximum number of vote requests waiting for their replica.
+const MAX_PENDING_VOTES: usize = 1024;
 
-/// Lets requests wait for replicas that are not here yet.
-pub(super) struct Early<SM> {
-    groups: Arc<dyn Groups<SM>>,
-    places: Arc<Semaphore>,
+/// Holds vote requests for replicas that have not been created yet.
+pub(super) struct PendingVotes<SM> {
+    groups: Arc<dyn RaftGroups<SM>>,
+    permits: Arc<Semaphore>,
 }
 
-impl<SM> Early<SM>
+impl<SM> PendingVotes<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
-    pub(super) fn new(groups: Arc<dyn Groups<SM>>) -> Self {
-        let places = Arc::new(Semaphore::new(MAX_EARLY));
-        Self { groups, places }
+    pub(super) fn new(groups: Arc<dyn RaftGroups<SM>>) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_PENDING_VOTES));
+        Self { groups, permits }
     }
 
-    /// The voter that is asked, with the place that the request takes, once it runs here; until `deadline`, which is the
-    /// candidate's. None if it is not worth waiting for.
-    pub(super) fn voter(
+    /// Returns a future that yields the target replica and the request's permit once the replica is
+    /// running, or fails at the candidate's `deadline`. Returns `None` if the request has no
+    /// deadline, the replica will never be created, or too many requests are waiting.
+    pub(super) fn wait_for_voter(
         &self,
         request: &VoteRequest,
         deadline: Option<Instant>,
-    ) -> Option<impl Future<Output = Admitted<SM>> + Send + use<SM>> {
-        let (route, given_up) = (request.route, given_up(request));
-        let (deadline, births) = (deadline?, self.groups.births(route.range, route.to)?);
-        let place = self.places.clone().try_acquire_owned().ok()?;
-        // A process that stops is not kept by a request that waits in vain.
+    ) -> Option<impl Future<Output = VoterAdmission<SM>> + Send + use<SM>> {
+        let (route, transfer_term) = (request.route, transfer_term(request));
+        let (deadline, created) = (
+            deadline?,
+            self.groups.creation_notifier(route.range, route.to)?,
+        );
+        let permit = self.permits.clone().try_acquire_owned().ok()?;
+        // Hold only a weak reference, so that a waiting request does not block shutdown.
         let groups = Arc::downgrade(&self.groups);
         Some(async move {
             loop {
-                let birth = births.notified();
-                let found = groups.upgrade().ok_or(Refusal::Stopped)?;
-                match voter(&*found, route, given_up) {
-                    Err(Refusal::UnknownReplica) => drop(found),
-                    found => return Ok((found?, place)),
+                let notified = created.notified();
+                let lookup = groups.upgrade().ok_or(RaftRejection::Stopped)?;
+                match find_voter(&*lookup, route, transfer_term) {
+                    Err(RaftRejection::UnknownReplica) => drop(lookup),
+                    lookup => return Ok((lookup?, permit)),
                 }
-                if clock::timeout_at(deadline, birth).await.is_err() {
-                    return Err(Refusal::UnknownReplica);
+                if clock::timeout_at(deadline, notified).await.is_err() {
+                    return Err(RaftRejection::UnknownReplica);
                 }
             }
         })
     }
 }
 
-/// The last term whose leader has asked for another, as far as `request` tells.
-pub(super) fn given_up(request: &VoteRequest) -> Option<u64> {
+/// Returns the term of the leader whose leadership transfer triggered `request`, if any.
+pub(super) fn transfer_term(request: &VoteRequest) -> Option<u64> {
     request.transfer_from.map(|leader| leader.term)
 }
 
-/// The replica that `route` names, if it is here and may vote.
-pub(super) fn voter<SM>(groups: &dyn Groups<SM>, route: Route, given_up: Option<u64>) -> Addressee<SM>
+/// Returns the target replica of `route` if it exists here and may vote.
+pub(super) fn find_voter<SM>(
+    groups: &dyn RaftGroups<SM>,
+    route: Route,
+    transfer_term: Option<u64>,
+) -> ReplicaLookup<SM>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let raft = groups
         .raft(route.range, route.to, None)
-        .ok_or(Refusal::UnknownReplica)?;
-    if groups.may_vote(route.range, route.to, given_up) {
+        .ok_or(RaftRejection::UnknownReplica)?;
+    if groups.may_vote(route.range, route.to, transfer_term) {
         Ok(raft)
     } else {
-        Err(Refusal::NotVotingYet)
+        Err(RaftRejection::NotVotingYet)
     }
 }
 
-/// Has the replica decide, and tells the candidate.
-pub(super) async fn answer<SM>((raft, _place): Voter<SM>, message: VoteRequest, reply: Reply)
-where
+/// Passes the request to the replica and sends its decision to the candidate.
+pub(super) async fn handle<SM>(
+    (raft, _permit): AdmittedVoter<SM>,
+    message: VoteRequest,
+    reply: Reply,
+) where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
 {
     let rpc = convert::from_vote_request(&message);
-    let response = if message.pre {
+    let response = if message.pre_vote {
         raft.pre_vote(rpc).await
     } else {
         raft.vote(rpc).await
     };
-    let answer = response.map(|response| convert::vote_answer(&response));
-    respond::<VoteAnswer>(reply, &answer.map_err(|_| Refusal::Stopped));
+    let wire_response = response.map(|response| convert::vote_reply(&response));
+    respond::<VoteReply>(reply, &wire_response.map_err(|_| RaftRejection::Stopped));
 }

@@ -32,8 +32,8 @@ pub(super) const MAX_APPEND_WEIGHT: usize = WINDOW_BYTES / 2;
 /// A follower that lags by less than this many weighted bytes bypasses the window.
 const SMALL_LAG: usize = 16 * MIN_ENTRY_WEIGHT;
 
-/// How often a stream that waits for a permit, or holds an unused one, is polled. Nothing else
-/// wakes it when the purge horizon passes its follower or when another stream's read ends.
+/// Polling interval for a stream that waits for a permit or holds an unused one. Nothing else wakes
+/// it when the purge watermark passes its follower or when another stream's read ends.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes that may be in flight to one store's lagging followers, granted in FIFO order.
@@ -42,7 +42,7 @@ pub(super) type Window = Arc<Semaphore>;
 /// An append's share of a [`Window`], held until the response arrives.
 pub(super) type Permit = OwnedSemaphorePermit;
 
-/// What the leader knows about a follower's lag. It carries over from one stream to the next.
+/// The leader's estimate of a follower's lag. It carries over from one stream to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Lag {
     /// The follower keeps up, or nothing is known yet.
@@ -81,7 +81,8 @@ impl SentAppend {
         self.bytes.max(self.entries * MIN_ENTRY_WEIGHT)
     }
 
-    /// Estimates the lag after this append, assuming that the remaining entries are of similar size.
+    /// Estimates the lag after this append, assuming that the remaining entries are of similar
+    /// size.
     fn lag_after(&self) -> Lag {
         let per_entry = self.weight() / self.entries.max(1);
         if self.remaining.saturating_mul(per_entry as u64) < SMALL_LAG as u64 {
@@ -120,7 +121,10 @@ impl CatchUp {
             return true;
         }
         let (reservation, recheck) = self.reservation.get_or_insert_with(|| {
-            let permit = self.window.clone().acquire_many_owned(MAX_APPEND_WEIGHT as u32);
+            let permit = self
+                .window
+                .clone()
+                .acquire_many_owned(MAX_APPEND_WEIGHT as u32);
             let waiting = Reservation::Waiting(permit.map(Result::ok).boxed());
             (waiting, Box::pin(clock::sleep(RECHECK_INTERVAL)))
         });

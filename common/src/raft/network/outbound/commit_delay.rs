@@ -56,7 +56,11 @@ impl CommitDelay {
             *urgent_end = entry.log_id.index + 1;
         }
         // A follower commits no further than the end of the append.
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let last = rpc
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(rpc.prev_log_id);
         self.sent_commit_end = rpc.leader_commit.min(last).next_index();
     }
 }

@@ -1,4 +1,4 @@
-//! Why a message had no effect, and what openraft is told.
+//! Send failures and their mapping to metrics and openraft errors.
 
 use std::time::Duration;
 
@@ -6,57 +6,67 @@ use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 
 use crate::proto::DecodeError;
-use crate::proto::raft::{Refusal, Route};
-use crate::raft::network::convert::{Implausible, Unsendable};
-use crate::raft::network::metrics::Sent;
+use crate::proto::raft::{RaftRejection, Route};
+use crate::raft::network::convert::{InvalidInbound, InvalidOutbound};
+use crate::raft::network::metrics::SendMetrics;
 use crate::raft::types::TypeConfig;
 use crate::rpc;
 use crate::types::ids::StoreId;
 
-/// Why a message had no effect, or none that is known.
+/// The reason why a message failed or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(super) enum Failure {
-    #[error("the address of store {0} is not known")]
+pub(super) enum SendFailure {
+    #[error("address of store {0} is unknown")]
     NoAddress(StoreId),
     #[error(transparent)]
     Net(#[from] rpc::Error),
-    #[error("the peer refused: {0}")]
-    Refused(#[from] Refusal),
-    #[error("the peer's answer makes no sense: {0}")]
-    BadAnswer(#[from] DecodeError),
-    #[error("the peer's answer makes no sense: {0}")]
-    Implausible(#[from] Implausible),
-    #[error("can't be sent: {0}")]
-    Unsendable(#[from] Unsendable),
-    #[error("too many heartbeats wait for this peer")]
-    TooManyBeats,
-    #[error("the leader keeps silent, for want of a majority")]
-    Hushed,
-    #[error("the follower takes less than is written: the log is not kept for it any longer")]
-    LeftBehind,
-    #[error("the follower's store runs out of room, and a majority does without it")]
-    LeftAlone,
+    #[error("rejected by peer: {0}")]
+    Rejected(#[from] RaftRejection),
+    #[error("malformed response from peer: {0}")]
+    MalformedResponse(#[from] DecodeError),
+    #[error("invalid response from peer: {0}")]
+    InvalidResponse(#[from] InvalidInbound),
+    #[error("invalid outgoing message: {0}")]
+    InvalidRequest(#[from] InvalidOutbound),
+    #[error("heartbeat queue for this peer is full")]
+    HeartbeatQueueFull,
+    #[error("heartbeats are suppressed because the leader has lost its quorum")]
+    HeartbeatsSuppressed,
+    #[error("follower is behind the log purge watermark and needs a snapshot")]
+    BehindPurgeWatermark,
+    #[error(
+        "replication is paused: the follower's disk is almost full and the quorum does not need it"
+    )]
+    ReplicationPaused,
     #[error("the sender has stopped")]
     Stopped,
 }
 
-impl Failure {
-    /// Counts the message as lost.
-    pub(super) fn count(&self, sent: &Sent) {
+impl SendFailure {
+    /// Counts the message as dropped, unless it was withheld on purpose.
+    pub(super) fn record(&self, metrics: &SendMetrics) {
         let counter = match self {
-            Self::Hushed | Self::LeftBehind | Self::LeftAlone => return,
-            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => &sent.timeout,
-            Self::Net(error) if !error.certainly_not_delivered() => &sent.lost,
-            Self::Refused(_) => &sent.refused,
-            Self::BadAnswer(_) | Self::Implausible(_) => &sent.bad_answer,
-            _ => &sent.unreachable,
+            Self::HeartbeatsSuppressed | Self::BehindPurgeWatermark | Self::ReplicationPaused => {
+                return;
+            }
+            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => &metrics.timeout,
+            Self::Net(error) if !error.certainly_not_delivered() => &metrics.lost,
+            Self::Rejected(_) => &metrics.rejected,
+            Self::MalformedResponse(_) | Self::InvalidResponse(_) => &metrics.bad_response,
+            _ => &metrics.unreachable,
         };
         counter.increment(1);
     }
 
-    /// What openraft is told. It retries at once after a timeout or a lost connection, for the next attempt may well
-    /// succeed, and backs off from all else.
-    pub(super) fn into_rpc(self, action: RPCTypes, route: Route, timeout: Duration) -> RPCError<TypeConfig> {
+    /// Converts the failure for openraft. It retries immediately after a timeout or a lost
+    /// connection, because the next attempt may well succeed, and backs off after any other
+    /// failure.
+    pub(super) fn into_rpc_error(
+        self,
+        action: RPCTypes,
+        route: Route,
+        timeout: Duration,
+    ) -> RPCError<TypeConfig> {
         match self {
             Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => Timeout {
                 action,
@@ -65,7 +75,9 @@ impl Failure {
                 timeout,
             }
             .into(),
-            Self::Net(error @ rpc::Error::Lost { .. }) => NetworkError::new(&error).into(),
+            Self::Net(error @ rpc::Error::ConnectionLost { .. }) => {
+                NetworkError::new(&error).into()
+            }
             other => Unreachable::new(&other).into(),
         }
     }

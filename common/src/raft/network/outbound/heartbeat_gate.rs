@@ -1,25 +1,26 @@
-//! Keeps a replica's heartbeats back.
+//! A switch that suppresses a replica's outgoing heartbeats.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// While it is set, the heartbeats of one replica go nowhere. Clones are the same.
+/// Drops the heartbeats of one replica while suppression is on. Clones share the state.
 ///
-/// A leader that has lost its majority has to fall silent now and then, so that followers that still hear it can elect
-/// another. openraft can do that by itself, counting from the last acknowledgement of a majority; but for a leader whose
-/// group slept that is long ago, and the silence would begin just when somebody asks for it. So whoever knows that a group
-/// slept decides.
+/// A leader that has lost its quorum must pause its heartbeats periodically, so that followers that
+/// can still hear it are able to elect another. openraft can do this itself, timed from the last
+/// quorum acknowledgement. After hibernation that acknowledgement is old, so the pause would start
+/// just when a request wakes the range. The decision is therefore left to the replica's owner,
+/// which knows about hibernation.
 #[derive(Clone, Debug, Default)]
-pub struct Hush(Arc<AtomicBool>);
+pub struct HeartbeatGate(Arc<AtomicBool>);
 
-impl Hush {
-    /// Holds heartbeats back from now on, or lets them go.
-    pub fn set(&self, silent: bool) {
-        self.0.store(silent, Ordering::Relaxed);
+impl HeartbeatGate {
+    /// Starts or stops suppressing heartbeats.
+    pub fn set_suppressed(&self, suppressed: bool) {
+        self.0.store(suppressed, Ordering::Relaxed);
     }
 
-    /// Whether they are held back.
-    pub fn is_set(&self) -> bool {
+    /// Returns true if heartbeats are suppressed.
+    pub fn is_suppressed(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

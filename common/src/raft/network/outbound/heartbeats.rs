@@ -1,12 +1,14 @@
-//! Heartbeats of all groups that two processes share, gathered into one message.
+//! Heartbeat batching: coalesces the heartbeats of all Raft groups that two processes share into
+//! one message.
 //!
-//! A thousand groups with a heartbeat every 200 ms would send five thousand messages a second to a peer, and as many
-//! answers. Instead their heartbeats wait a moment for each other. The moment grows with the number of groups, up to
-//! [`RaftTimings::heartbeat_gather`](crate::raft::network::RaftTimings::heartbeat_gather): where there are few there is
-//! little to gather, and a read that has to confirm its leader's lease goes this way too and should not wait. A
-//! heartbeat after a silence leaves at once.
+//! A thousand groups with a 200 ms heartbeat interval would send 5,000 messages per second to a
+//! peer, and receive as many responses. Instead, heartbeats wait briefly to be batched. The delay
+//! grows with the number of groups, up to
+//! [`RaftTimings::heartbeat_batch_delay`](crate::raft::network::RaftTimings::heartbeat_batch_delay).
+//! With few groups there is little to batch, and reads that must confirm leadership also take this
+//! path and should not wait. The first heartbeat after an idle period is sent immediately.
 //!
-//! The task that gathers lives while there is something to send.
+//! The batching task runs only while there are heartbeats to send.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,183 +19,200 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::Shared;
-use super::failure::Failure;
-use super::per_store::ByStore;
+use super::OutboundShared;
+use super::failure::SendFailure;
+use super::per_store::PerStore;
 use crate::env::clock;
-use crate::proto::raft::{Appended, Beat, Heartbeats, HeartbeatsAnswer, MAX_BEATS};
+use crate::proto::raft::{
+    AppendResponse, GroupHeartbeat, HeartbeatBatch, HeartbeatBatchResponse,
+    MAX_HEARTBEATS_PER_BATCH,
+};
 use crate::proto::{self, DecodeError, method};
 use crate::raft::network::metrics;
 use crate::rpc;
 use crate::rpc::Lane;
 use crate::types::ids::StoreId;
 
-/// How much longer heartbeats wait for each group that shares the link.
-const GATHER_PER_GROUP: Duration = Duration::from_micros(200);
+/// Batching delay added for each group that shares the batcher.
+const BATCH_DELAY_PER_GROUP: Duration = Duration::from_micros(200);
 
-/// Most heartbeats that wait for one peer. A group has one under way, so this is beyond any number of groups.
-const MAX_WAITING: usize = 16 * MAX_BEATS;
+/// Maximum number of heartbeats queued for one peer. Each group has one in flight, so this exceeds
+/// any realistic number of groups.
+const MAX_QUEUED_HEARTBEATS: usize = 16 * MAX_HEARTBEATS_PER_BATCH;
 
-type Answer = Result<Appended, Failure>;
+type HeartbeatResult = Result<AppendResponse, SendFailure>;
 
-/// The links of a process, one for each peer that any of its groups leads a replica on.
-pub(super) type Links = ByStore<Link>;
+/// The batchers of a process, one for each store that hosts a follower of a local leader.
+pub(super) type HeartbeatBatchers = PerStore<HeartbeatBatcher>;
 
-/// A group's way to a peer, by the link that all share.
-pub(super) struct BeatLine {
-    link: Arc<Link>,
-    shared: Arc<Shared>,
+/// One group's handle to the shared batcher for a peer.
+pub(super) struct HeartbeatSender {
+    batcher: Arc<HeartbeatBatcher>,
+    shared: Arc<OutboundShared>,
 }
 
-/// The heartbeats for one peer.
-pub(super) struct Link {
+/// Batches the heartbeats for one peer store.
+pub(super) struct HeartbeatBatcher {
     store: StoreId,
-    /// Lines that use it.
-    lines: AtomicU32,
-    queue: Mutex<Queue>,
+    /// Number of live senders that use this batcher.
+    senders: AtomicU32,
+    queue: Mutex<HeartbeatQueue>,
     rtt: Histogram,
 }
 
 #[derive(Default)]
-struct Queue {
-    waiting: Vec<Waiting>,
-    /// Whether a task sends what waits.
-    gathering: bool,
+struct HeartbeatQueue {
+    pending: Vec<PendingHeartbeat>,
+    /// True while the batching task is running.
+    task_running: bool,
 }
 
-struct Waiting {
-    beat: Beat,
-    answer: oneshot::Sender<Answer>,
+struct PendingHeartbeat {
+    heartbeat: GroupHeartbeat,
+    response_tx: oneshot::Sender<HeartbeatResult>,
 }
 
-impl BeatLine {
-    /// A line to `store`.
-    pub(super) fn to(shared: &Arc<Shared>, store: StoreId) -> Self {
-        let link = shared.heartbeats.share(store, || Link::new(store));
-        link.lines.fetch_add(1, Ordering::Relaxed);
+impl HeartbeatSender {
+    /// Creates a sender for heartbeats to `store`.
+    pub(super) fn new(shared: &Arc<OutboundShared>, store: StoreId) -> Self {
+        let batcher = shared
+            .heartbeat_batchers
+            .get_or_create(store, || HeartbeatBatcher::new(store));
+        batcher.senders.fetch_add(1, Ordering::Relaxed);
         Self {
-            link,
+            batcher,
             shared: shared.clone(),
         }
     }
 
-    /// Has a heartbeat sent soon.
-    pub(super) fn push(&self, beat: Beat) -> Result<oneshot::Receiver<Answer>, Failure> {
-        let (answer, receiver) = oneshot::channel();
-        let mut queue = self.link.queue.lock();
-        if queue.waiting.len() >= MAX_WAITING {
-            return Err(Failure::TooManyBeats);
+    /// Queues a heartbeat for the next batch, and returns a receiver for its response.
+    pub(super) fn push(
+        &self,
+        heartbeat: GroupHeartbeat,
+    ) -> Result<oneshot::Receiver<HeartbeatResult>, SendFailure> {
+        let (response_tx, response_rx) = oneshot::channel();
+        let mut queue = self.batcher.queue.lock();
+        if queue.pending.len() >= MAX_QUEUED_HEARTBEATS {
+            return Err(SendFailure::HeartbeatQueueFull);
         }
-        queue.waiting.push(Waiting { beat, answer });
-        if !std::mem::replace(&mut queue.gathering, true) {
+        queue.pending.push(PendingHeartbeat {
+            heartbeat,
+            response_tx,
+        });
+        if !std::mem::replace(&mut queue.task_running, true) {
             drop(queue);
-            tokio::spawn(self.link.clone().gather(self.shared.clone()));
+            tokio::spawn(self.batcher.clone().run(self.shared.clone()));
         }
-        Ok(receiver)
+        Ok(response_rx)
     }
 }
 
-impl Drop for BeatLine {
+impl Drop for HeartbeatSender {
     fn drop(&mut self) {
-        self.link.lines.fetch_sub(1, Ordering::Relaxed);
+        self.batcher.senders.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Link {
+impl HeartbeatBatcher {
     fn new(store: StoreId) -> Self {
         Self {
             store,
-            lines: AtomicU32::new(0),
+            senders: AtomicU32::new(0),
             queue: Mutex::default(),
             rtt: metrics::rtt(store),
         }
     }
 
-    /// Sends what waits, again and again, until nothing does.
-    async fn gather(self: Arc<Self>, shared: Arc<Shared>) {
+    /// Sends batches until the queue is empty.
+    async fn run(self: Arc<Self>, shared: Arc<OutboundShared>) {
         loop {
-            // Lets the groups that tick at this very moment join.
+            // Let other groups that tick at the same instant join the batch.
             tokio::task::yield_now().await;
-            let Some(waiting) = self.take() else { return };
-            self.send(&shared, waiting);
-            let lines = self.lines.load(Ordering::Relaxed);
-            clock::sleep(gather_time(lines, shared.timings.heartbeat_gather)).await;
+            let Some(pending) = self.take_pending() else {
+                return;
+            };
+            self.send(&shared, pending);
+            let senders = self.senders.load(Ordering::Relaxed);
+            clock::sleep(batch_delay(senders, shared.timings.heartbeat_batch_delay)).await;
         }
     }
 
-    /// What waits, without those whose sender has given up. With nothing there, the gathering has ended.
-    fn take(&self) -> Option<Vec<Waiting>> {
+    /// Takes the queued heartbeats whose callers are still waiting. If there are none, marks the
+    /// task as stopped and returns `None`.
+    fn take_pending(&self) -> Option<Vec<PendingHeartbeat>> {
         let mut queue = self.queue.lock();
-        let mut waiting = std::mem::take(&mut queue.waiting);
-        waiting.retain(|waiting| !waiting.answer.is_closed());
-        queue.gathering = !waiting.is_empty();
-        queue.gathering.then_some(waiting)
+        let mut pending = std::mem::take(&mut queue.pending);
+        pending.retain(|pending| !pending.response_tx.is_closed());
+        queue.task_running = !pending.is_empty();
+        queue.task_running.then_some(pending)
     }
 
-    fn send(self: &Arc<Self>, shared: &Arc<Shared>, mut waiting: Vec<Waiting>) {
-        let Some(address) = shared.resolve.address(self.store) else {
-            return answer_all(waiting, &Failure::NoAddress(self.store));
+    fn send(self: &Arc<Self>, shared: &Arc<OutboundShared>, mut pending: Vec<PendingHeartbeat>) {
+        let Some(address) = shared.resolver.address(self.store) else {
+            return fail_all(pending, &SendFailure::NoAddress(self.store));
         };
         let peer = shared.client.peer(&address, Lane::Fast);
-        while !waiting.is_empty() {
-            let rest = waiting.split_off(waiting.len().min(MAX_BEATS));
-            let message = Heartbeats {
-                beats: waiting.iter().map(|waiting| waiting.beat).collect(),
+        while !pending.is_empty() {
+            let rest = pending.split_off(pending.len().min(MAX_HEARTBEATS_PER_BATCH));
+            let message = HeartbeatBatch {
+                heartbeats: pending.iter().map(|pending| pending.heartbeat).collect(),
             };
             let sent_at = clock::now();
-            shared.sent.heartbeats.increment(1);
-            let link = self.clone();
-            // openraft gives up a heartbeat that is not answered within the interval.
+            shared.metrics.heartbeats.increment(1);
+            let batcher = self.clone();
+            // openraft abandons a heartbeat that gets no response within one interval.
             peer.call_with(
                 method::RAFT_HEARTBEATS,
                 proto::encode(&message),
                 sent_at + shared.timings.heartbeat,
-                move |outcome| {
-                    if outcome.is_ok() {
-                        link.rtt.record(sent_at.elapsed());
+                move |result| {
+                    if result.is_ok() {
+                        batcher.rtt.record(sent_at.elapsed());
                     }
-                    distribute(waiting, outcome);
+                    distribute_responses(pending, result);
                 },
             );
-            waiting = rest;
+            pending = rest;
         }
     }
 }
 
-/// How long heartbeats of `lines` groups wait for each other.
-fn gather_time(lines: u32, longest: Duration) -> Duration {
-    GATHER_PER_GROUP.saturating_mul(lines).min(longest)
+/// Returns the batching delay for the given number of groups.
+fn batch_delay(senders: u32, max_delay: Duration) -> Duration {
+    BATCH_DELAY_PER_GROUP.saturating_mul(senders).min(max_delay)
 }
 
-/// Gives every heartbeat its answer.
-fn distribute(waiting: Vec<Waiting>, outcome: Result<Bytes, rpc::Error>) {
-    let answers = match outcome
-        .map_err(Failure::from)
-        .and_then(|body| read_answers(&body, waiting.len()))
+/// Delivers each response of a batch to its caller.
+fn distribute_responses(pending: Vec<PendingHeartbeat>, result: Result<Bytes, rpc::Error>) {
+    let responses = match result
+        .map_err(SendFailure::from)
+        .and_then(|body| decode_responses(&body, pending.len()))
     {
-        Ok(answers) => answers,
-        Err(failure) => return answer_all(waiting, &failure),
+        Ok(responses) => responses,
+        Err(failure) => return fail_all(pending, &failure),
     };
-    for (waiting, answer) in waiting.into_iter().zip(answers) {
-        // Its sender may have given up.
-        let _ = waiting.answer.send(answer.map_err(Failure::from));
+    for (pending, response) in pending.into_iter().zip(responses) {
+        // The caller may have stopped waiting.
+        let _ = pending
+            .response_tx
+            .send(response.map_err(SendFailure::from));
     }
 }
 
-fn read_answers(
+fn decode_responses(
     body: &[u8],
     expected: usize,
-) -> Result<Vec<Result<Appended, crate::proto::raft::Refusal>>, Failure> {
-    let HeartbeatsAnswer { answers } = proto::decode(body)?;
-    if answers.len() != expected {
+) -> Result<Vec<Result<AppendResponse, crate::proto::raft::RaftRejection>>, SendFailure> {
+    let HeartbeatBatchResponse { responses } = proto::decode(body)?;
+    if responses.len() != expected {
         return Err(DecodeError::Malformed(postcard::Error::DeserializeUnexpectedEnd).into());
     }
-    Ok(answers)
+    Ok(responses)
 }
 
-fn answer_all(waiting: Vec<Waiting>, failure: &Failure) {
-    for waiting in waiting {
-        let _ = waiting.answer.send(Err(failure.clone()));
+fn fail_all(pending: Vec<PendingHeartbeat>, failure: &SendFailure) {
+    for pending in pending {
+        let _ = pending.response_tx.send(Err(failure.clone()));
     }
 }
 
@@ -202,10 +221,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_groups_hardly_wait_and_many_wait_no_longer_than_the_bound() {
-        let longest = Duration::from_millis(10);
-        assert_eq!(gather_time(1, longest), Duration::from_micros(200));
-        assert_eq!(gather_time(50, longest), longest);
-        assert_eq!(gather_time(u32::MAX, longest), longest);
+    fn batch_delay_grows_with_groups_up_to_the_maximum() {
+        let max_delay = Duration::from_millis(10);
+        assert_eq!(batch_delay(1, max_delay), Duration::from_micros(200));
+        assert_eq!(batch_delay(50, max_delay), max_delay);
+        assert_eq!(batch_delay(u32::MAX, max_delay), max_delay);
     }
 }

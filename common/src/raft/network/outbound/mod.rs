@@ -1,7 +1,8 @@
-//! The sending side: openraft's network factory and clients.
+//! Sending side of the Raft transport: openraft's network factory and clients.
 //!
-//! One [`Outbound`] serves the process. A group has a [`GroupNetwork`], which makes a [`PeerReplica`] for every use that
-//! openraft has for a peer: replication, heartbeats, votes, a snapshot.
+//! A process has one [`Outbound`], and each Raft group has a [`GroupNetwork`]. That creates a
+//! [`PeerReplica`] client for each of openraft's uses of a peer: replication, heartbeats, votes and
+//! snapshots.
 
 mod catch_up;
 mod commit_delay;
@@ -22,63 +23,66 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 pub use self::commit_delay::CanDelayCommit;
-pub use self::heartbeat_gate::Hush;
+pub use self::heartbeat_gate::HeartbeatGate;
 pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
-use self::per_store::ByStore;
-pub use self::purge_watermark::Horizon;
-use super::metrics::Sent;
-use super::{RaftTimings, Staging};
+use self::per_store::PerStore;
+pub use self::purge_watermark::PurgeWatermark;
+use super::metrics::SendMetrics;
+use super::{RaftTimings, SnapshotStaging};
 use crate::proto::raft::Route;
 use crate::raft::types::{Node, TypeConfig};
 use crate::rpc;
 use crate::types::ids::{RangeId, ReplicaId, StoreId};
 
-/// Knows where processes can be reached at this moment.
-pub trait Resolve: Send + Sync + 'static {
-    /// What to dial for a store (or member); `None` while that is not known. Asked for every message, so it must be cheap.
+/// Resolves store IDs to their current RPC addresses.
+pub trait AddressResolver: Send + Sync + 'static {
+    /// Returns the address of a store or placement member, or `None` while it is unknown. Called
+    /// for every message, so it must be cheap.
     fn address(&self, store: StoreId) -> Option<Arc<str>>;
 }
 
-/// Sends the Raft messages of all groups of a process. Clones share everything.
+/// Sends the Raft messages of all groups in a process. Clones share their state.
 #[derive(Clone)]
-pub struct Outbound(Arc<Shared>);
+pub struct Outbound(Arc<OutboundShared>);
 
-/// What all senders of a process share.
-struct Shared {
+/// State shared by all Raft senders in a process.
+struct OutboundShared {
     client: rpc::Client,
-    resolve: Arc<dyn Resolve>,
-    staging: Arc<Staging>,
+    resolver: Arc<dyn AddressResolver>,
+    staging: Arc<SnapshotStaging>,
     timings: RaftTimings,
-    sent: Sent,
-    heartbeats: heartbeats::Links,
-    /// Of followers that [lack much](catch_up).
-    windows: ByStore<Semaphore>,
+    metrics: SendMetrics,
+    heartbeat_batchers: heartbeats::HeartbeatBatchers,
+    /// Flow control windows for [lagging followers](catch_up), one per store.
+    catch_up_windows: PerStore<Semaphore>,
 }
 
 impl Outbound {
-    /// Call it in a tokio runtime, after the metrics recorder is installed.
+    /// Creates the sender. Must be called within a tokio runtime, after the metrics recorder is
+    /// installed.
     pub fn new(
         client: rpc::Client,
-        resolve: Arc<dyn Resolve>,
-        staging: Arc<Staging>,
+        resolver: Arc<dyn AddressResolver>,
+        staging: Arc<SnapshotStaging>,
         timings: RaftTimings,
     ) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(OutboundShared {
             client,
-            resolve,
+            resolver,
             staging,
             timings,
-            sent: Sent::new(),
-            heartbeats: ByStore::new(),
-            windows: ByStore::new(),
+            metrics: SendMetrics::new(),
+            heartbeat_batchers: PerStore::new(),
+            catch_up_windows: PerStore::new(),
         }))
     }
 
     /// Creates the network for one local replica.
     ///
     /// `can_delay_commit` selects the commands whose commit followers may learn late. `disk_reads`
-    /// comes from the replica's log: see [`GroupLog::disk_reads`](crate::raft::log::GroupLog::disk_reads).
+    /// comes from the replica's log: see
+    /// [`GroupLog::disk_reads`](crate::raft::log::GroupLog::disk_reads).
     pub fn group(
         &self,
         range: RangeId,
@@ -92,9 +96,9 @@ impl Outbound {
             replica,
             can_delay_commit,
             disk_reads,
-            hush: Hush::default(),
+            heartbeat_gate: HeartbeatGate::default(),
             paused: PausedFollowers::default(),
-            horizon: Horizon::default(),
+            purge_watermark: PurgeWatermark::default(),
         }
     }
 }
@@ -102,20 +106,20 @@ impl Outbound {
 /// The network of one replica, which openraft uses to create a client for each peer.
 #[derive(Clone)]
 pub struct GroupNetwork {
-    shared: Arc<Shared>,
+    shared: Arc<OutboundShared>,
     range: RangeId,
     replica: ReplicaId,
     can_delay_commit: CanDelayCommit,
     disk_reads: TaskTracker,
-    hush: Hush,
+    heartbeat_gate: HeartbeatGate,
     paused: PausedFollowers,
-    horizon: Horizon,
+    purge_watermark: PurgeWatermark,
 }
 
 impl GroupNetwork {
-    /// Returns the switch that suppresses this replica's heartbeats.
-    pub fn hush(&self) -> Hush {
-        self.hush.clone()
+    /// Returns the gate that suppresses this replica's heartbeats.
+    pub fn heartbeat_gate(&self) -> HeartbeatGate {
+        self.heartbeat_gate.clone()
     }
 
     /// Returns the set of followers to which replication is paused, initially empty.
@@ -124,8 +128,8 @@ impl GroupNetwork {
     }
 
     /// Returns the purge watermark of this replica's log, initially zero.
-    pub fn horizon(&self) -> Horizon {
-        self.horizon.clone()
+    pub fn purge_watermark(&self) -> PurgeWatermark {
+        self.purge_watermark.clone()
     }
 
     fn route(&self, to: ReplicaId) -> Route {

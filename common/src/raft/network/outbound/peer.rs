@@ -10,8 +10,8 @@ use openraft::base::{BoxFuture, BoxStream, OptionalSend};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,13 +19,15 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::catch_up::{CatchUp, Lag, WINDOW_BYTES};
 use super::commit_delay::CommitDelay;
-use super::failure::Failure;
-use super::heartbeats::BeatLine;
+use super::failure::SendFailure;
+use super::heartbeats::HeartbeatSender;
 use super::pipeline::{Pipeline, Transport};
-use super::snapshot::SendError;
+use super::snapshot::SnapshotSendError;
 use super::{GroupNetwork, snapshot};
 use crate::env::clock;
-use crate::proto::raft::{Appended, Heartbeats, Refusal, Route, TransferAnswer, VoteAnswer};
+use crate::proto::raft::{
+    AppendResponse, HeartbeatBatch, RaftRejection, Route, TransferResponse, VoteReply,
+};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
 use crate::raft::types::{Snapshot, SnapshotData, TypeConfig, Vote};
@@ -40,7 +42,7 @@ pub struct PeerReplica {
     /// The connection to the address that the store last resolved to.
     peer: Option<Peer>,
     /// Set on a heartbeat client, whose requests are batched with those of other groups.
-    beats: Option<BeatLine>,
+    heartbeat_sender: Option<HeartbeatSender>,
     lag: Lag,
 }
 
@@ -49,9 +51,9 @@ pub(super) enum AppendCall {
     /// A request of its own.
     Sent(Call),
     /// Part of a batch of heartbeats.
-    Batched(oneshot::Receiver<Result<Appended, Failure>>),
+    Batched(oneshot::Receiver<Result<AppendResponse, SendFailure>>),
     /// Never sent. The first poll takes the failure.
-    Failed(Option<Failure>),
+    Failed(Option<SendFailure>),
 }
 
 impl PeerReplica {
@@ -61,36 +63,42 @@ impl PeerReplica {
             group,
             store,
             peer: None,
-            beats: None,
+            heartbeat_sender: None,
             lag: Lag::default(),
         }
     }
 
     pub(super) fn for_heartbeats(self) -> Self {
-        let beats = Some(BeatLine::to(&self.group.shared, self.store));
-        Self { beats, ..self }
+        let heartbeat_sender = Some(HeartbeatSender::new(&self.group.shared, self.store));
+        Self {
+            heartbeat_sender,
+            ..self
+        }
     }
 
     fn is_paused(&self) -> bool {
         self.group.paused.contains(self.route.to)
     }
 
-    fn try_append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<(AppendCall, usize), Failure> {
-        if let Some(beats) = &self.beats
-            && let Some(beat) = convert::beat(self.route, &rpc)
+    fn try_append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(AppendCall, usize), SendFailure> {
+        if let Some(heartbeat_sender) = &self.heartbeat_sender
+            && let Some(heartbeat) = convert::heartbeat(self.route, &rpc)
         {
-            if self.group.hush.is_set() {
-                return Err(Failure::Hushed);
+            if self.group.heartbeat_gate.is_suppressed() {
+                return Err(SendFailure::HeartbeatsSuppressed);
             }
-            return Ok((AppendCall::Batched(beats.push(beat?)?), 0));
+            return Ok((AppendCall::Batched(heartbeat_sender.push(heartbeat?)?), 0));
         }
         if self.is_paused() {
-            return Err(Failure::LeftAlone);
+            return Err(SendFailure::ReplicationPaused);
         }
         let body = convert::append(self.route, rpc)?.encode();
         let deadline = clock::now() + self.group.shared.timings.append_timeout;
         let len = body.len();
-        self.group.shared.sent.append.increment(1);
+        self.group.shared.metrics.append.increment(1);
         let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
         Ok((AppendCall::Sent(call), len))
     }
@@ -100,24 +108,28 @@ impl PeerReplica {
     ///
     /// The request is an empty batch of heartbeats. It reaches no Raft group, so it cannot renew
     /// the lease of a leader that should stay silent.
-    async fn probe(&mut self) -> Result<(), Failure> {
+    async fn probe(&mut self) -> Result<(), SendFailure> {
         if self.is_paused() {
-            return Err(Failure::LeftAlone);
+            return Err(SendFailure::ReplicationPaused);
         }
-        let body = proto::encode(&Heartbeats { beats: Vec::new() });
+        let body = proto::encode(&HeartbeatBatch {
+            heartbeats: Vec::new(),
+        });
         let deadline = clock::now() + self.group.shared.timings.append_timeout;
-        self.peer()?.call(method::RAFT_HEARTBEATS, body, deadline).await?;
+        self.peer()?
+            .call(method::RAFT_HEARTBEATS, body, deadline)
+            .await?;
         Ok(())
     }
 
-    /// The peer on the fast lane, at its present address.
-    fn peer(&mut self) -> Result<&Peer, Failure> {
+    /// Returns the fast-lane connection to the store's current address.
+    fn peer(&mut self) -> Result<&Peer, SendFailure> {
         let address = self
             .group
             .shared
-            .resolve
+            .resolver
             .address(self.store)
-            .ok_or(Failure::NoAddress(self.store))?;
+            .ok_or(SendFailure::NoAddress(self.store))?;
         let peer = match self.peer.take() {
             Some(peer) if peer.addr() == &*address => peer,
             _ => self.group.shared.client.peer(&address, Lane::Fast),
@@ -125,42 +137,44 @@ impl PeerReplica {
         Ok(self.peer.insert(peer))
     }
 
-    /// Sends a small message and waits for its answer.
-    async fn ask<Q: Serialize, A: DeserializeOwned>(
+    /// Sends a small request and waits for its response.
+    async fn call<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         (method, action): (u16, RPCTypes),
-        sent: Counter,
-        request: Result<Q, convert::Unsendable>,
+        sent_counter: Counter,
+        request: Result<Q, convert::InvalidOutbound>,
         ttl: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let asked = async {
+        let exchange = async {
             let body = proto::encode(&request?);
-            sent.increment(1);
-            let answer = self.peer()?.call(method, body, clock::now() + ttl).await?;
-            proto::decode::<Result<A, Refusal>>(&answer)?.map_err(Failure::from)
+            sent_counter.increment(1);
+            let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
+            proto::decode::<Result<A, RaftRejection>>(&response)?.map_err(SendFailure::from)
         };
-        asked.await.map_err(|failure: Failure| {
-            failure.count(&self.group.shared.sent);
-            failure.into_rpc(action, self.route, ttl)
+        exchange.await.map_err(|failure: SendFailure| {
+            failure.record(&self.group.shared.metrics);
+            failure.into_rpc_error(action, self.route, ttl)
         })
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &mut self,
         rpc: &VoteRequest<TypeConfig>,
-        pre: bool,
+        pre_vote: bool,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let sent = if pre {
-            &self.group.shared.sent.pre_vote
+        let sent_counter = if pre_vote {
+            &self.group.shared.metrics.pre_vote
         } else {
-            &self.group.shared.sent.vote
+            &self.group.shared.metrics.vote
         }
         .clone();
-        let request = convert::vote_request(self.route, rpc, pre);
-        let how = (method::RAFT_VOTE, RPCTypes::Vote);
-        let answer: VoteAnswer = self.ask(how, sent, request, option.soft_ttl()).await?;
-        Ok(convert::from_vote_answer(&answer))
+        let request = convert::vote_request(self.route, rpc, pre_vote);
+        let method = (method::RAFT_VOTE, RPCTypes::Vote);
+        let response: VoteReply = self
+            .call(method, sent_counter, request, option.soft_ttl())
+            .await?;
+        Ok(convert::from_vote_reply(&response))
     }
 }
 
@@ -172,10 +186,10 @@ impl Transport for PeerReplica {
             .unwrap_or_else(|failure| (AppendCall::Failed(Some(failure)), 0))
     }
 
-    fn failed(&self, failure: Failure) -> RPCError<TypeConfig> {
-        failure.count(&self.group.shared.sent);
+    fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
+        failure.record(&self.group.shared.metrics);
         let timeout = self.group.shared.timings.append_timeout;
-        failure.into_rpc(RPCTypes::AppendEntries, self.route, timeout)
+        failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
     }
 
     fn lag(&mut self) -> &mut Lag {
@@ -196,8 +210,9 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         let prev = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
         let response = self.append(rpc).0.await;
-        let result = response.and_then(|appended| Ok(convert::append_result(appended, prev, last)?));
-        result.map_err(|failure| self.failed(failure))
+        let result =
+            response.and_then(|response| Ok(convert::append_result(response, prev, last)?));
+        result.map_err(|failure| self.record_failure(failure))
     }
 
     fn stream_append<'s, S>(
@@ -208,19 +223,30 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.beats.is_some() {
+        if self.heartbeat_sender.is_some() {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
             if self.lag == Lag::Unknown {
-                self.probe().await.map_err(|failure| self.failed(failure))?;
+                self.probe()
+                    .await
+                    .map_err(|failure| self.record_failure(failure))?;
             }
             let GroupNetwork { shared, .. } = &self.group;
-            let commit_delay = CommitDelay::new(self.group.can_delay_commit, shared.timings.heartbeat);
-            let window = shared.windows.share(self.store, || Semaphore::new(WINDOW_BYTES));
+            let commit_delay =
+                CommitDelay::new(self.group.can_delay_commit, shared.timings.heartbeat);
+            let window = shared
+                .catch_up_windows
+                .get_or_create(self.store, || Semaphore::new(WINDOW_BYTES));
             let catch_up = CatchUp::new(window, self.group.disk_reads.clone());
-            let horizon = self.group.horizon.clone();
-            Ok(Box::pin(Pipeline::new(self, input, commit_delay, catch_up, horizon)) as BoxStream<'s, _>)
+            let purge_watermark = self.group.purge_watermark.clone();
+            Ok(Box::pin(Pipeline::new(
+                self,
+                input,
+                commit_delay,
+                catch_up,
+                purge_watermark,
+            )) as BoxStream<'s, _>)
         })
     }
 
@@ -229,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(&rpc, false, &option).await
+        self.request_vote(&rpc, false, &option).await
     }
 
     async fn pre_vote(
@@ -237,7 +263,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(&rpc, true, &option).await
+        self.request_vote(&rpc, true, &option).await
     }
 
     async fn full_snapshot(
@@ -251,25 +277,27 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
             drop(snapshot);
             return tokio::select! {
                 closed = cancel => Err(closed.into()),
-                () = clock::sleep(snapshot::PUT_OFF) => Err(SendError::from(Failure::LeftAlone).into_streaming()),
+                () = clock::sleep(snapshot::PAUSED_RETRY_DELAY) => Err(SnapshotSendError::from(SendFailure::ReplicationPaused).into_streaming_error()),
             };
         }
         let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
-        let snapshots = &self.group.shared.sent.snapshots;
+        let metrics = &self.group.shared.metrics.snapshots;
         tokio::select! {
             biased;
             closed = cancel => {
-                snapshots.cancelled.increment(1);
+                metrics.cancelled.increment(1);
                 Err(closed.into())
             }
-            sent = sending => sent.map(SnapshotResponse::new).map_err(|failure| {
-                snapshots.failed.increment(1);
-                if failure.is_waiting() {
-                    tracing::debug!(route = ?self.route, store = %self.store, %failure, "a snapshot has to wait");
+            result = sending => result.map(SnapshotResponse::new).map_err(|failure| {
+                metrics.failed.increment(1);
+                if failure.is_busy() {
+                    tracing::debug!(route = ?self.route, store = %self.store, %failure, "snapshot \
+                        deferred: too many concurrent transfers");
                 } else {
-                    tracing::warn!(route = ?self.route, store = %self.store, %failure, "a snapshot was not delivered");
+                    tracing::warn!(route = ?self.route, store = %self.store, %failure, "failed to \
+                        send snapshot");
                 }
-                failure.into_streaming()
+                failure.into_streaming_error()
             }),
         }
     }
@@ -279,25 +307,30 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let how = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
-        let sent = self.group.shared.sent.transfer.clone();
+        let method = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
+        let sent_counter = self.group.shared.metrics.transfer.clone();
         let message = convert::transfer(self.route, &request);
-        let answer: TransferAnswer = self.ask(how, sent, message, option.soft_ttl()).await?;
-        Ok(convert::from_transfer_answer(&request, answer))
+        let response: TransferResponse = self
+            .call(method, sent_counter, message, option.soft_ttl())
+            .await?;
+        Ok(convert::from_transfer_response(&request, response))
     }
 }
 
 impl Future for AppendCall {
-    type Output = Result<Appended, Failure>;
+    type Output = Result<AppendResponse, SendFailure>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match &mut *self {
             Self::Sent(call) => {
                 let body = ready!(call.poll_unpin(context))?;
-                proto::decode::<Result<Appended, Refusal>>(&body)?.map_err(Failure::from)
+                proto::decode::<Result<AppendResponse, RaftRejection>>(&body)?
+                    .map_err(SendFailure::from)
             }
-            Self::Batched(response) => ready!(response.poll_unpin(context)).unwrap_or(Err(Failure::Stopped)),
-            Self::Failed(failure) => Err(failure.take().unwrap_or(Failure::Stopped)),
+            Self::Batched(response) => {
+                ready!(response.poll_unpin(context)).unwrap_or(Err(SendFailure::Stopped))
+            }
+            Self::Failed(failure) => Err(failure.take().unwrap_or(SendFailure::Stopped)),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! What the groups of a process share on their way to the same peer.
+//! Per-store state shared by all Raft groups that send to the same store.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -7,22 +7,22 @@ use parking_lot::Mutex;
 
 use crate::types::ids::StoreId;
 
-/// One `T` for each store, for as long as anybody holds it.
-pub(super) struct ByStore<T>(Mutex<HashMap<StoreId, Weak<T>>>);
+/// A map with one `T` per store. An entry lives as long as any caller holds a reference to it.
+pub(super) struct PerStore<T>(Mutex<HashMap<StoreId, Weak<T>>>);
 
-impl<T> ByStore<T> {
+impl<T> PerStore<T> {
     pub(super) fn new() -> Self {
         Self(Mutex::default())
     }
 
-    /// The one that is held for `store`, or else one that is made now.
-    pub(super) fn share(&self, store: StoreId, make: impl FnOnce() -> T) -> Arc<T> {
-        let mut all = self.0.lock();
-        all.get(&store).and_then(Weak::upgrade).unwrap_or_else(|| {
-            all.retain(|_, one| one.strong_count() > 0);
-            let one = Arc::new(make());
-            all.insert(store, Arc::downgrade(&one));
-            one
+    /// Returns the live value for `store`, or creates one.
+    pub(super) fn get_or_create(&self, store: StoreId, create: impl FnOnce() -> T) -> Arc<T> {
+        let mut map = self.0.lock();
+        map.get(&store).and_then(Weak::upgrade).unwrap_or_else(|| {
+            map.retain(|_, value| value.strong_count() > 0);
+            let value = Arc::new(create());
+            map.insert(store, Arc::downgrade(&value));
+            value
         })
     }
 }
@@ -32,13 +32,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_is_shared_and_the_rest_forgotten() {
-        let all = ByStore::new();
-        let held = all.share(StoreId(1), || "first");
-        assert_eq!(*all.share(StoreId(1), || "second"), "first");
-        assert_eq!(*all.share(StoreId(2), || "another's"), "another's");
-        drop(held);
-        assert_eq!(*all.share(StoreId(1), || "third"), "third");
-        assert_eq!(all.0.lock().len(), 1);
+    fn live_values_are_shared_and_dropped_ones_removed() {
+        let map = PerStore::new();
+        let first = map.get_or_create(StoreId(1), || "first");
+        assert_eq!(*map.get_or_create(StoreId(1), || "second"), "first");
+        assert_eq!(*map.get_or_create(StoreId(2), || "another's"), "another's");
+        drop(first);
+        assert_eq!(*map.get_or_create(StoreId(1), || "third"), "third");
+        assert_eq!(map.0.lock().len(), 1);
     }
 }

@@ -1,25 +1,31 @@
-//! Up to where a leader's log is kept for nobody any more.
+//! Purge watermark: the leader may purge entries up to this index even if a lagging follower still
+//! needs them. That follower then gets a snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::raft::types::LogId;
 
-/// The entry up to which a leader's log goes, whoever still reads it. Clones are the same.
+/// The index up to which a leader purges its log regardless of replication streams. Clones share
+/// the value.
 ///
-/// openraft purges nothing that a stream of entries may yet read, and a stream lasts for as long as its follower answers. So one that
-/// takes entries all the time, but fewer than are written, would have the whole log kept. A stream that has yet to send entries from
-/// before the horizon therefore ends as if its follower could not be reached: openraft purges them, and sends a snapshot next.
+/// openraft does not purge entries that a replication stream may still read, and a stream lasts as
+/// long as its follower responds. A follower that keeps responding but is slower than the write
+/// rate would therefore pin the whole log. To prevent that, a stream that has yet to send entries
+/// up to the watermark ends as if its follower were unreachable. openraft then purges the entries
+/// and sends a snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct Horizon(Arc<AtomicU64>);
+pub struct PurgeWatermark(Arc<AtomicU64>);
 
-impl Horizon {
-    /// Says where it is. openraft has to have been told to purge up to `last`, or it would begin the same stream again.
-    pub fn set(&self, last: u64) {
-        self.0.store(last, Ordering::Relaxed);
+impl PurgeWatermark {
+    /// Sets the watermark. openraft must already have been asked to purge up to `index`, or it
+    /// would restart the same stream.
+    pub fn set(&self, index: u64) {
+        self.0.store(index, Ordering::Relaxed);
     }
 
-    /// Whether a follower whose log ends with `matched` lacks entries from before it.
+    /// Returns true if a follower whose log ends at `matched` lacks entries at or below the
+    /// watermark.
     pub(super) fn is_past(&self, matched: Option<LogId>) -> bool {
         matched.map_or(0, |matched| matched.index) < self.0.load(Ordering::Relaxed)
     }

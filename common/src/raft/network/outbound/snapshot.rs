@@ -1,11 +1,13 @@
-//! Sending a snapshot: spooled into a file, then streamed in chunks that are each acknowledged.
+//! Sends a snapshot: spools it to a file, then streams the file in acknowledged chunks.
 //!
-//! Spooling writes all of the range to disk once more, so the receiver is asked for a place first, by the offer of a transfer without content. A store that
-//! is slow to take snapshots would otherwise have its healthy fellows spool one after the other in vain. (TiKV asks too: its "snapshot precheck".)
+//! Spooling rewrites the whole range to disk, so the sender first reserves a slot on the receiver
+//! with an empty offer. Otherwise a store that is slow to accept snapshots would make its healthy
+//! peers spool one after another for nothing. TiKV's snapshot precheck does the same.
 //!
-//! A transfer has a name. When its connection breaks, it is offered again under that name, and the receiver says from
-//! where to go on. It is given up when attempts in a row make no progress, or when the receiver refuses it at the
-//! offer: then openraft takes a fresh snapshot and comes back after a pause.
+//! Each transfer has an ID. If the connection breaks, the sender repeats the offer with that ID and
+//! the receiver returns the offset to resume from. The transfer fails after several consecutive
+//! attempts without progress, or if the receiver rejects the offer. openraft then retries later
+//! with a fresh snapshot.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,241 +19,271 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::errors::StreamingError;
 
-use super::Shared;
-use super::failure::Failure;
+use super::OutboundShared;
+use super::failure::SendFailure;
 use crate::env::{blocking, clock};
-use crate::proto::raft::{Refusal, Route, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMessage};
+use crate::proto::raft::{
+    RaftRejection, Route, SnapshotAck, SnapshotChunk, SnapshotHeader, SnapshotMessage,
+};
 use crate::proto::{self, method};
 use crate::raft::network::convert;
-use crate::raft::network::staging::{self, Staging, TempFile};
+use crate::raft::network::staging::{self, SnapshotStaging, TempFile};
 use crate::raft::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
 use crate::rpc::{Call, Lane, Peer};
 use crate::telemetry::disk;
 use crate::types::ids::StoreId;
 
-/// Length of a chunk, bytes.
+/// Chunk size in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Chunks sent and not yet acknowledged.
-const WINDOW: usize = 4;
+/// Maximum number of unacknowledged chunks.
+const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 
-/// Attempts in a row without progress after which a transfer is given up.
-const MAX_IDLE_ATTEMPTS: u32 = 8;
+/// Number of consecutive attempts without progress after which a transfer fails.
+const MAX_STALLED_ATTEMPTS: u32 = 8;
 
-/// Pause before another attempt, and up to as much again.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before the next attempt. Jitter adds up to the same amount again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long a snapshot waits for others to finish. Short: a snapshot that waits pins old state on the sender, so it is
-/// better given back and taken anew.
-const QUEUE_TIME: Duration = Duration::from_secs(2);
+/// Maximum time to wait for an outgoing transfer slot. It is short because a waiting snapshot pins
+/// old state on the sender, so it is better to release it and take a new one.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a snapshot for a follower that is left alone is put off. openraft takes another then, which costs a commit of the data.
-pub(super) const PUT_OFF: Duration = Duration::from_secs(5);
+/// Delay before failing a snapshot for a paused follower. openraft then takes a new snapshot, which
+/// costs a commit of the data engine.
+pub(super) const PAUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Why a snapshot was not delivered.
+/// An error from sending a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
-    #[error("too many snapshots are being sent")]
+pub(super) enum SnapshotSendError {
+    #[error("too many outgoing snapshots")]
     Busy,
-    #[error("it could not be written to a file: {0}")]
+    #[error("cannot write the snapshot file: {0}")]
     Spool(io::Error),
-    #[error("its file could not be read: {0}")]
+    #[error("cannot read the snapshot file: {0}")]
     Read(io::Error),
-    #[error("it is one that was received")]
+    #[error("cannot send a snapshot that was received from another replica")]
     NotLocal,
-    #[error("the receiver has {have} bytes where {expected} were sent")]
-    OutOfStep { have: u64, expected: u64 },
+    #[error("offset mismatch: the receiver has {received} bytes, expected {expected}")]
+    OffsetMismatch { received: u64, expected: u64 },
     #[error(transparent)]
-    Failed(#[from] Failure),
-    #[error("the receiver refused it: {0}")]
-    Refused(Refusal),
+    Failed(#[from] SendFailure),
+    #[error("rejected by the receiver: {0}")]
+    Rejected(RaftRejection),
 }
 
-impl SendError {
-    /// Whether it only has to wait for others to finish, here or there.
-    pub(super) fn is_waiting(&self) -> bool {
-        matches!(self, Self::Busy | Self::Refused(Refusal::Busy))
+impl SnapshotSendError {
+    /// Returns true if the only cause is the concurrent transfer limit, on either side.
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self, Self::Busy | Self::Rejected(RaftRejection::Busy))
     }
 
-    /// openraft backs off from all of them: each attempt costs a pass over the data.
-    pub(super) fn into_streaming(self) -> StreamingError<TypeConfig> {
+    /// Maps every error to `Unreachable` so that openraft backs off, because each attempt costs a
+    /// full scan of the range.
+    pub(super) fn into_streaming_error(self) -> StreamingError<TypeConfig> {
         openraft::errors::Unreachable::new(&self).into()
     }
 }
 
-/// Delivers a snapshot and has it installed. Answers with the receiver's vote.
+/// Sends a snapshot and waits until it is installed. Returns the receiver's vote.
 pub(super) async fn send(
-    shared: &Arc<Shared>,
+    shared: &Arc<OutboundShared>,
     route: Route,
     store: StoreId,
     vote: Vote,
     snapshot: Snapshot,
-) -> Result<Vote, SendError> {
-    let term = convert::leader_term(route, &vote).map_err(Failure::from)?;
+) -> Result<Vote, SnapshotSendError> {
+    let term = convert::leader_term(route, &vote).map_err(SendFailure::from)?;
     let SnapshotData::Local(spool) = snapshot.snapshot else {
-        return Err(SendError::NotLocal);
+        return Err(SnapshotSendError::NotLocal);
     };
-    let waiting = shared.staging.outgoing.clone().acquire_owned();
-    let Ok(Ok(_permit)) = clock::timeout(QUEUE_TIME, waiting).await else {
-        return Err(SendError::Busy);
+    let acquire = shared.staging.outgoing.clone().acquire_owned();
+    let Ok(Ok(_permit)) = clock::timeout(QUEUE_TIMEOUT, acquire).await else {
+        return Err(SnapshotSendError::Busy);
     };
-    let offer = |content| convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content);
-    let receiver = Receiver { shared, store };
-    receiver.offer(&receiver.peer()?, offer((0, 0))).await?;
+    let make_header = |content| {
+        convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content)
+    };
+    let target = SnapshotTarget { shared, store };
+    target.offer(&target.peer()?, make_header((0, 0))).await?;
 
     let started = clock::now();
-    let content = Content::spool(&shared.staging, spool)
+    let content = SpooledFile::spool(&shared.staging, spool)
         .await
-        .map_err(SendError::Spool)?;
-    shared.sent.snapshots.staged(started.elapsed());
-    // Written, and read back for its checksum.
-    disk::written(disk::Kind::Snapshot, content.len);
-    disk::read(disk::Kind::Snapshot, content.len);
+        .map_err(SnapshotSendError::Spool)?;
+    shared.metrics.snapshots.record_staged(started.elapsed());
+    // The file was written once and read back for its checksum.
+    disk::record_write(disk::DiskIoKind::Snapshot, content.len);
+    disk::record_read(disk::DiskIoKind::Snapshot, content.len);
     let started = clock::now();
-    let mut sending = Transfer {
-        receiver,
-        header: offer((content.len, content.checksum)),
+    let mut transfer = OutgoingTransfer {
+        target,
+        header: make_header((content.len, content.checksum)),
         content,
         acknowledged: 0,
     };
-    let vote = sending.run().await?;
-    shared.sent.snapshots.landed(started.elapsed());
-    tracing::info!(?route, %store, bytes = sending.content.len, elapsed = ?started.elapsed(), "a snapshot was delivered");
+    let vote = transfer.run().await?;
+    shared.metrics.snapshots.record_completed(started.elapsed());
+    tracing::info!(?route, %store, bytes = transfer.content.len, elapsed = ?started.elapsed(), "sent snapshot");
     Ok(convert::from_vote(vote))
 }
 
-/// A snapshot in a file.
-struct Content {
+/// A snapshot spooled to a file.
+struct SpooledFile {
     file: Arc<File>,
-    /// Removes the file in the end.
-    _name: TempFile,
+    /// Removes the file on drop.
+    _temp_file: TempFile,
     len: u64,
     checksum: u64,
 }
 
-impl Content {
-    async fn spool(staging: &Arc<Staging>, spool: Arc<dyn Spool>) -> io::Result<Self> {
-        let name = staging.file("spool");
-        let spooling = blocking::run(move || {
-            let len = spool.spool(name.path())?;
-            let mut file = File::open(name.path())?;
+impl SpooledFile {
+    async fn spool(staging: &Arc<SnapshotStaging>, spool: Arc<dyn Spool>) -> io::Result<Self> {
+        let temp_file = staging.temp_file("spool");
+        let task = blocking::run(move || {
+            let len = spool.spool(temp_file.path())?;
+            let mut file = File::open(temp_file.path())?;
             let actual = file.metadata()?.len();
             if len != actual {
                 return Err(io::Error::other(format!(
-                    "a file of {actual} bytes, {len} were written"
+                    "snapshot file has {actual} bytes, but {len} were written"
                 )));
             }
             let checksum = staging::checksum(&mut file)?;
             Ok(Self {
                 file: Arc::new(file),
-                _name: name,
+                _temp_file: temp_file,
                 len,
                 checksum,
             })
         });
-        spooling.await?
+        task.await?
     }
 
-    /// The chunk at `offset`.
-    async fn read(&self, offset: u64) -> io::Result<Bytes> {
-        let left = self.len.saturating_sub(offset);
-        let len = usize::try_from(left).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+    /// Reads the chunk at `offset`.
+    async fn read_chunk(&self, offset: u64) -> io::Result<Bytes> {
+        let remaining = self.len.saturating_sub(offset);
+        let len = usize::try_from(remaining)
+            .unwrap_or(CHUNK_BYTES)
+            .min(CHUNK_BYTES);
         let file = self.file.clone();
-        let reading = blocking::run(move || {
+        let task = blocking::run(move || {
             let mut chunk = vec![0; len];
             file.read_exact_at(&mut chunk, offset)?;
             Ok(Bytes::from(chunk))
         });
-        reading.await?
+        task.await?
     }
 }
 
-/// A snapshot on its way.
-struct Transfer<'s> {
-    receiver: Receiver<'s>,
+/// An outgoing snapshot transfer.
+struct OutgoingTransfer<'s> {
+    target: SnapshotTarget<'s>,
     header: SnapshotHeader,
-    content: Content,
-    /// Bytes that the receiver is known to have.
+    content: SpooledFile,
+    /// Number of bytes that the receiver has acknowledged.
     acknowledged: u64,
 }
 
-impl Transfer<'_> {
-    async fn run(&mut self) -> Result<crate::proto::raft::Vote, SendError> {
-        let mut idle_attempts = 0;
+impl OutgoingTransfer<'_> {
+    async fn run(&mut self) -> Result<crate::proto::raft::Vote, SnapshotSendError> {
+        let mut stalled_attempts = 0;
         loop {
-            let before = self.acknowledged;
+            let acknowledged_before = self.acknowledged;
             let error = match self.attempt().await {
                 Ok(vote) => return Ok(vote),
                 Err(error) => error,
             };
-            idle_attempts = if self.acknowledged > before {
+            stalled_attempts = if self.acknowledged > acknowledged_before {
                 0
             } else {
-                idle_attempts + 1
+                stalled_attempts + 1
             };
-            let hopeless = matches!(error, SendError::Refused(_) | SendError::Read(_));
-            if hopeless || idle_attempts == MAX_IDLE_ATTEMPTS {
+            let is_permanent = matches!(
+                error,
+                SnapshotSendError::Rejected(_) | SnapshotSendError::Read(_)
+            );
+            if is_permanent || stalled_attempts == MAX_STALLED_ATTEMPTS {
                 return Err(error);
             }
-            tracing::debug!(route = ?self.header.route, %error, have = self.acknowledged, "a snapshot is interrupted");
-            clock::sleep(clock::jittered(RETRY_PAUSE)).await;
+            tracing::debug!(route = ?self.header.route, %error, received = self.acknowledged, "snapshot \
+                transfer interrupted, retrying");
+            clock::sleep(clock::jittered(RETRY_DELAY)).await;
         }
     }
 
-    /// Offers the snapshot, sends what the receiver lacks, and has it installed.
-    async fn attempt(&mut self) -> Result<crate::proto::raft::Vote, SendError> {
-        let peer = self.receiver.peer()?;
-        match self.receiver.offer(&peer, self.header.clone()).await? {
-            SnapshotAnswer::Installed(vote) => return Ok(vote),
-            SnapshotAnswer::Have(have) => self.acknowledged = have,
+    /// Offers the snapshot, sends the missing chunks and requests installation.
+    async fn attempt(&mut self) -> Result<crate::proto::raft::Vote, SnapshotSendError> {
+        let peer = self.target.peer()?;
+        match self.target.offer(&peer, self.header.clone()).await? {
+            SnapshotAck::Installed(vote) => return Ok(vote),
+            SnapshotAck::Received(received) => self.acknowledged = received,
         }
         self.send_chunks(&peer).await?;
-        let SnapshotHeader { route, transfer, .. } = self.header;
-        let install = proto::encode(&SnapshotMessage::Install { route, transfer });
-        let deadline = clock::now() + self.receiver.shared.timings.install_timeout;
+        let SnapshotHeader {
+            route, transfer_id, ..
+        } = self.header;
+        let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
+        let deadline = clock::now() + self.target.shared.timings.install_timeout;
         match self
-            .receiver
-            .answer(peer.call(method::RAFT_SNAPSHOT, install, deadline))
+            .target
+            .await_response(peer.call(method::RAFT_SNAPSHOT, install, deadline))
             .await?
         {
-            SnapshotAnswer::Installed(vote) => Ok(vote),
-            SnapshotAnswer::Have(have) => Err(SendError::OutOfStep {
-                have,
+            SnapshotAck::Installed(vote) => Ok(vote),
+            SnapshotAck::Received(received) => Err(SnapshotSendError::OffsetMismatch {
+                received,
                 expected: self.content.len,
             }),
         }
     }
 
-    /// Sends everything from what is acknowledged on, a window ahead of the acknowledgements.
-    async fn send_chunks(&mut self, peer: &Peer) -> Result<(), SendError> {
-        let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(WINDOW);
+    /// Sends the content from the acknowledged offset on, with up to [`MAX_CHUNKS_IN_FLIGHT`]
+    /// chunks in flight.
+    async fn send_chunks(&mut self, peer: &Peer) -> Result<(), SnapshotSendError> {
+        let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(MAX_CHUNKS_IN_FLIGHT);
         let mut offset = self.acknowledged;
         while self.acknowledged < self.content.len {
-            if window.len() < WINDOW && offset < self.content.len {
-                let data = self.content.read(offset).await.map_err(SendError::Read)?;
-                disk::read(disk::Kind::Snapshot, data.len() as u64);
-                self.receiver.shared.staging.throttle.pass(data.len()).await;
-                self.receiver
+            if window.len() < MAX_CHUNKS_IN_FLIGHT && offset < self.content.len {
+                let data = self
+                    .content
+                    .read_chunk(offset)
+                    .await
+                    .map_err(SnapshotSendError::Read)?;
+                disk::record_read(disk::DiskIoKind::Snapshot, data.len() as u64);
+                self.target
                     .shared
-                    .sent
+                    .staging
+                    .rate_limiter
+                    .acquire(data.len())
+                    .await;
+                self.target
+                    .shared
+                    .metrics
                     .snapshots
                     .bytes
                     .increment(data.len() as u64);
-                let SnapshotHeader { route, transfer, .. } = self.header;
+                let SnapshotHeader {
+                    route, transfer_id, ..
+                } = self.header;
                 let end = offset + data.len() as u64;
                 let chunk = SnapshotMessage::Chunk(SnapshotChunk {
                     route,
-                    transfer,
+                    transfer_id,
                     offset,
                     data,
                 });
-                window.push_back((end, self.receiver.call(peer, &chunk)));
+                window.push_back((end, self.target.call(peer, &chunk)));
                 offset = end;
             } else if let Some((expected, call)) = window.pop_front() {
-                match self.receiver.answer(call).await? {
-                    SnapshotAnswer::Have(have) if have == expected => self.acknowledged = have,
-                    SnapshotAnswer::Have(have) => return Err(SendError::OutOfStep { have, expected }),
-                    SnapshotAnswer::Installed(_) => return Ok(()),
+                match self.target.await_response(call).await? {
+                    SnapshotAck::Received(received) if received == expected => {
+                        self.acknowledged = received
+                    }
+                    SnapshotAck::Received(received) => {
+                        return Err(SnapshotSendError::OffsetMismatch { received, expected });
+                    }
+                    SnapshotAck::Installed(_) => return Ok(()),
                 }
             }
         }
@@ -259,34 +291,40 @@ impl Transfer<'_> {
     }
 }
 
-/// The store that a snapshot goes to.
-struct Receiver<'s> {
-    shared: &'s Arc<Shared>,
+/// The store that receives a snapshot.
+struct SnapshotTarget<'s> {
+    shared: &'s Arc<OutboundShared>,
     store: StoreId,
 }
 
-impl Receiver<'_> {
-    /// On the bulk lane, at its present address.
-    fn peer(&self) -> Result<Peer, Failure> {
-        let address = self.shared.resolve.address(self.store);
-        let address = address.ok_or(Failure::NoAddress(self.store))?;
+impl SnapshotTarget<'_> {
+    /// Returns the bulk-lane connection to the store's current address.
+    fn peer(&self) -> Result<Peer, SendFailure> {
+        let address = self.shared.resolver.address(self.store);
+        let address = address.ok_or(SendFailure::NoAddress(self.store))?;
         Ok(self.shared.client.peer(&address, Lane::Bulk))
     }
 
-    /// Begins a transfer, in the place of the one that was offered to the same replica before, or asks how far it has come.
-    async fn offer(&self, peer: &Peer, header: SnapshotHeader) -> Result<SnapshotAnswer, SendError> {
+    /// Starts a transfer, replacing any earlier one to the same replica, or queries its progress.
+    async fn offer(
+        &self,
+        peer: &Peer,
+        header: SnapshotHeader,
+    ) -> Result<SnapshotAck, SnapshotSendError> {
         match self
-            .answer(self.call(peer, &SnapshotMessage::Offer(header)))
+            .await_response(self.call(peer, &SnapshotMessage::Offer(header)))
             .await
         {
-            // It was not even begun: nothing that another attempt would change.
-            Err(SendError::Failed(Failure::Refused(refusal))) => Err(SendError::Refused(refusal)),
+            // The receiver did not start the transfer, so another attempt would not help.
+            Err(SnapshotSendError::Failed(SendFailure::Rejected(rejection))) => {
+                Err(SnapshotSendError::Rejected(rejection))
+            }
             other => other,
         }
     }
 
     fn call(&self, peer: &Peer, message: &SnapshotMessage) -> Call {
-        self.shared.sent.snapshot.increment(1);
+        self.shared.metrics.snapshot.increment(1);
         peer.call(
             method::RAFT_SNAPSHOT,
             proto::encode(message),
@@ -294,14 +332,14 @@ impl Receiver<'_> {
         )
     }
 
-    async fn answer(&self, call: Call) -> Result<SnapshotAnswer, SendError> {
-        let answered = async {
+    async fn await_response(&self, call: Call) -> Result<SnapshotAck, SnapshotSendError> {
+        let result = async {
             let body = call.await?;
-            proto::decode::<Result<SnapshotAnswer, Refusal>>(&body)?.map_err(Failure::from)
+            proto::decode::<Result<SnapshotAck, RaftRejection>>(&body)?.map_err(SendFailure::from)
         };
-        answered.await.map_err(|failure: Failure| {
-            failure.count(&self.shared.sent);
-            SendError::Failed(failure)
+        result.await.map_err(|failure: SendFailure| {
+            failure.record(&self.shared.metrics);
+            SnapshotSendError::Failed(failure)
         })
     }
 }

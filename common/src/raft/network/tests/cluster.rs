@@ -1,4 +1,5 @@
-//! A few processes in one: each with its own server, client and groups.
+//! An in-process test cluster. Each simulated process has its own RPC server, client and Raft
+//! groups.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -18,51 +19,52 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use super::memory::{MemoryLog, MemoryMachine};
+use super::memory::{MemoryLog, MemoryStateMachine};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::raft::{Append, Heartbeats, SnapshotHeader, SnapshotMessage};
+use crate::proto::raft::{AppendRequest, HeartbeatBatch, SnapshotHeader, SnapshotMessage};
 use crate::proto::{self, method};
 use crate::raft::network::{
-    Groups, Horizon, Inbound, Leader, Outbound, PeerReplica, RaftTimings, Resolve, SnapshotLimits, Staging,
-    is_raft,
+    AddressResolver, Inbound, MessageLeader, Outbound, PeerReplica, PurgeWatermark, RaftGroups,
+    RaftTimings, SnapshotLimits, SnapshotStaging, is_raft,
 };
 use crate::raft::types::{Command, Node, Raft, TypeConfig};
 use crate::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig, Service,
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig,
+    Service,
 };
 use crate::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
 
-/// Long enough for anything that is going to happen at all.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for anything that is expected to happen.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where everybody is, and who can't reach whom.
+/// Store addresses and network partitions.
 #[derive(Default)]
-pub(super) struct World {
+pub(super) struct TestNetwork {
     addresses: RwLock<HashMap<StoreId, String>>,
     isolated: Mutex<HashSet<StoreId>>,
-    /// How often each store has looked for another.
+    /// Number of address lookups made by each store.
     lookups: DashMap<StoreId, u64>,
 }
 
-struct Directory {
-    world: Arc<World>,
-    me: StoreId,
+struct TestResolver {
+    network: Arc<TestNetwork>,
+    local_store: StoreId,
 }
 
-impl Resolve for Directory {
+impl AddressResolver for TestResolver {
     fn address(&self, store: StoreId) -> Option<Arc<str>> {
-        *self.world.lookups.entry(self.me).or_default() += 1;
-        let isolated = self.world.isolated.lock();
-        if isolated.contains(&self.me) || isolated.contains(&store) {
+        *self.network.lookups.entry(self.local_store).or_default() += 1;
+        let isolated = self.network.isolated.lock();
+        if isolated.contains(&self.local_store) || isolated.contains(&store) {
             return None;
         }
-        let addresses = self.world.addresses.read();
+        let addresses = self.network.addresses.read();
         addresses.get(&store).map(|address| Arc::from(&**address))
     }
 }
 
-impl World {
+impl TestNetwork {
     pub(super) fn isolate(&self, store: u64) {
         self.isolated.lock().insert(StoreId(store));
     }
@@ -80,79 +82,81 @@ impl World {
             .read()
             .get(&StoreId(store))
             .cloned()
-            .expect("a known store")
+            .expect("store has an address")
     }
 }
 
-/// The groups of a process.
+/// The Raft groups of one process.
 #[derive(Default)]
 pub(super) struct Host {
-    rafts: DashMap<(RangeId, ReplicaId), Arc<Raft<MemoryMachine>>>,
-    pub(super) abstains: AtomicBool,
-    pub(super) refuses_snapshots: AtomicBool,
+    rafts: DashMap<(RangeId, ReplicaId), Arc<Raft<MemoryStateMachine>>>,
+    pub(super) votes_disabled: AtomicBool,
+    pub(super) rejects_snapshots: AtomicBool,
 }
 
-impl Groups<MemoryMachine> for Host {
+impl RaftGroups<MemoryStateMachine> for Host {
     fn raft(
         &self,
         range: RangeId,
         replica: ReplicaId,
-        _: Option<Leader>,
-    ) -> Option<Arc<Raft<MemoryMachine>>> {
+        _: Option<MessageLeader>,
+    ) -> Option<Arc<Raft<MemoryStateMachine>>> {
         self.rafts.get(&(range, replica)).map(|raft| raft.clone())
     }
 
-    fn may_vote(&self, _range: RangeId, _replica: ReplicaId, _given_up: Option<u64>) -> bool {
-        !self.abstains.load(Ordering::SeqCst)
+    fn may_vote(&self, _range: RangeId, _replica: ReplicaId, _transfer_term: Option<u64>) -> bool {
+        !self.votes_disabled.load(Ordering::SeqCst)
     }
 
     fn accept_snapshot(&self, _: RangeId, _: ReplicaId, _: &SnapshotHeader) -> Result<(), String> {
-        if self.refuses_snapshots.load(Ordering::SeqCst) {
-            Err("not now".to_owned())
+        if self.rejects_snapshots.load(Ordering::SeqCst) {
+            Err("snapshots are disabled".to_owned())
         } else {
             Ok(())
         }
     }
 }
 
-/// A request that waits, and when it arrived.
-pub(super) type Late = (Instant, Request, Reply);
+/// An intercepted append request and its arrival time.
+pub(super) type InterceptedAppend = (Instant, Request, Reply);
 
-/// Serves a process and keeps count of what comes in.
-pub(super) struct Gate {
-    inbound: Inbound<MemoryMachine>,
+/// The RPC service of a process. Records incoming messages before it handles them.
+pub(super) struct RecordingService {
+    inbound: Inbound<MemoryStateMachine>,
     messages: DashMap<u16, u64>,
-    pub(super) beats: AtomicU64,
+    pub(super) heartbeats: AtomicU64,
     pub(super) offers: AtomicU64,
-    /// Entries in each append that had any.
+    /// Entry count of each non-empty append.
     pub(super) entries: Mutex<Vec<usize>>,
     pub(super) chunk_offsets: Mutex<Vec<u64>>,
-    /// Runs when the third chunk of a snapshot has come in and is not answered yet.
-    pub(super) at_third_chunk: Mutex<Option<Box<dyn FnOnce() + Send>>>,
-    /// Where appends wait before they are looked at.
-    late: Mutex<Option<mpsc::UnboundedSender<Late>>>,
+    /// Runs after the third snapshot chunk arrives and before it is acknowledged.
+    pub(super) on_third_chunk: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    /// If set, appends are diverted to this channel instead of being handled.
+    interceptor: Mutex<Option<mpsc::UnboundedSender<InterceptedAppend>>>,
 }
 
-impl Gate {
+impl RecordingService {
     pub(super) fn messages(&self, method: u16) -> u64 {
         self.messages.get(&method).map_or(0, |count| *count)
     }
 
-    fn note(&self, request: &Request) {
+    fn record(&self, request: &Request) {
         *self.messages.entry(request.method).or_default() += 1;
         match request.method {
             method::RAFT_APPEND => {
-                let entries = Append::decode(request.body.clone()).map_or(0, |append| append.entries.len());
+                let entries = AppendRequest::decode(request.body.clone())
+                    .map_or(0, |append| append.entries.len());
                 self.entries.lock().extend((entries > 0).then_some(entries));
             }
             method::RAFT_HEARTBEATS => {
-                let beats =
-                    proto::decode::<Heartbeats>(&request.body).map_or(0, |message| message.beats.len());
-                self.beats.fetch_add(beats as u64, Ordering::SeqCst);
+                let heartbeats = proto::decode::<HeartbeatBatch>(&request.body)
+                    .map_or(0, |message| message.heartbeats.len());
+                self.heartbeats
+                    .fetch_add(heartbeats as u64, Ordering::SeqCst);
             }
             method::RAFT_SNAPSHOT => match proto::decode(&request.body) {
                 Ok(SnapshotMessage::Offer(_)) => drop(self.offers.fetch_add(1, Ordering::SeqCst)),
-                Ok(SnapshotMessage::Chunk(chunk)) => self.note_chunk(chunk.offset),
+                Ok(SnapshotMessage::Chunk(chunk)) => self.record_chunk(chunk.offset),
                 Ok(SnapshotMessage::Install { .. }) | Err(_) => {}
             },
             _ => {}
@@ -160,69 +164,72 @@ impl Gate {
     }
 }
 
-impl Gate {
-    fn note_chunk(&self, offset: u64) {
+impl RecordingService {
+    fn record_chunk(&self, offset: u64) {
         let mut offsets = self.chunk_offsets.lock();
         offsets.push(offset);
-        let act = if offsets.len() == 3 {
-            self.at_third_chunk.lock().take()
+        let hook = if offsets.len() == 3 {
+            self.on_third_chunk.lock().take()
         } else {
             None
         };
-        if let Some(act) = act {
-            act();
+        if let Some(hook) = hook {
+            hook();
         }
     }
 }
 
-impl Service for Gate {
+impl Service for RecordingService {
     fn call(&self, request: Request, reply: Reply) {
         assert!(is_raft(request.method));
-        self.note(&request);
-        let late = self.late.lock().clone();
-        match late.filter(|late| !late.is_closed() && request.method == method::RAFT_APPEND) {
-            Some(late) => drop(late.send((clock::now(), request, reply))),
+        self.record(&request);
+        let interceptor = self.interceptor.lock().clone();
+        match interceptor
+            .filter(|interceptor| !interceptor.is_closed() && request.method == method::RAFT_APPEND)
+        {
+            Some(interceptor) => drop(interceptor.send((clock::now(), request, reply))),
             None => self.inbound.handle(request, reply),
         }
     }
 }
 
-/// A process.
+/// A simulated store process.
 pub(super) struct Process {
     pub(super) store: StoreId,
     pub(super) host: Arc<Host>,
-    pub(super) gate: Arc<Gate>,
+    pub(super) service: Arc<RecordingService>,
     pub(super) outbound: Outbound,
     pub(super) client: Client,
-    machines: DashMap<RangeId, MemoryMachine>,
-    horizons: DashMap<RangeId, Horizon>,
+    machines: DashMap<RangeId, MemoryStateMachine>,
+    purge_watermarks: DashMap<RangeId, PurgeWatermark>,
     dir: TempDir,
     _running: DropGuard,
 }
 
 impl Process {
-    async fn start(world: &Arc<World>, store: StoreId) -> Self {
+    async fn start(network: &Arc<TestNetwork>, store: StoreId) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
-        let staging = Staging::open(dir.path(), SnapshotLimits::default()).expect("staging");
+        let staging =
+            SnapshotStaging::open(dir.path(), SnapshotLimits::default()).expect("staging");
         let cluster = ClusterIdCell::known(ClusterId(1));
         let identity = PeerInfo::new(Role::Store, store.0, format!("store-{store}"));
 
         let host = Arc::new(Host::default());
-        let gate = Arc::new(Gate {
+        let service = Arc::new(RecordingService {
             inbound: Inbound::new(host.clone(), staging.clone()),
             messages: DashMap::new(),
-            beats: AtomicU64::new(0),
+            heartbeats: AtomicU64::new(0),
             offers: AtomicU64::new(0),
             entries: Mutex::default(),
             chunk_offsets: Mutex::default(),
-            at_third_chunk: Mutex::default(),
-            late: Mutex::default(),
+            on_third_chunk: Mutex::default(),
+            interceptor: Mutex::default(),
         });
         let config = ServerConfig::new(identity.clone(), cluster.clone());
-        let server = Server::bind("127.0.0.1:0", config, gate.clone())
+        let server = Server::bind("127.0.0.1:0", config, service.clone())
             .await
             .expect("bind");
-        world
+        network
             .addresses
             .write()
             .insert(store, server.local_addr().expect("address").to_string());
@@ -230,95 +237,111 @@ impl Process {
         tokio::spawn(server.serve(running.clone()));
 
         let client = Client::new(ClientConfig::default(), cluster, identity);
-        let directory = Arc::new(Directory {
-            world: world.clone(),
-            me: store,
+        let resolver = Arc::new(TestResolver {
+            network: network.clone(),
+            local_store: store,
         });
-        let outbound = Outbound::new(client.clone(), directory, staging, RaftTimings::default());
+        let outbound = Outbound::new(client.clone(), resolver, staging, RaftTimings::default());
         let _running = running.drop_guard();
-        let (machines, horizons) = (DashMap::new(), DashMap::new());
+        let (machines, purge_watermarks) = (DashMap::new(), DashMap::new());
         Self {
             store,
             host,
-            gate,
+            service,
             outbound,
             client,
             machines,
-            horizons,
+            purge_watermarks,
             dir,
             _running,
         }
     }
 
-    /// Creates this store's replica of a range, empty. It is patient: on a busy machine a test must not lose its leader.
-    pub(super) async fn create(&self, range: u64) -> Arc<Raft<MemoryMachine>> {
-        self.create_with(range, &patient()).await
+    /// Creates this store's empty replica of a range. It has long election timeouts, so that a test
+    /// does not lose its leader on a busy machine.
+    pub(super) async fn create(&self, range: u64) -> Arc<Raft<MemoryStateMachine>> {
+        self.create_with(range, &no_election_timings()).await
     }
 
-    /// Creates this store's replica of a range, empty.
-    pub(super) async fn create_with(&self, range: u64, timings: &RaftTimings) -> Arc<Raft<MemoryMachine>> {
+    /// Creates this store's empty replica of a range with the given timings.
+    pub(super) async fn create_with(
+        &self,
+        range: u64,
+        timings: &RaftTimings,
+    ) -> Arc<Raft<MemoryStateMachine>> {
         let (range, replica) = (RangeId(range), replica(range, self.store.0));
-        let machine = MemoryMachine::default();
+        let machine = MemoryStateMachine::default();
         self.machines.insert(range, machine.clone());
-        let network = self.outbound.group(range, replica, |_| true, TaskTracker::new());
-        self.horizons.insert(range, network.horizon());
+        let network = self
+            .outbound
+            .group(range, replica, |_| true, TaskTracker::new());
+        self.purge_watermarks
+            .insert(range, network.purge_watermark());
         let log = MemoryLog::default();
         let raft = Raft::new(replica, config(timings), network, log, machine)
             .await
-            .expect("starts");
+            .expect("start Raft");
         let raft = Arc::new(raft);
         self.host.rafts.insert((range, replica), raft.clone());
         raft
     }
 
-    pub(super) fn raft(&self, range: u64) -> Arc<Raft<MemoryMachine>> {
+    pub(super) fn raft(&self, range: u64) -> Arc<Raft<MemoryStateMachine>> {
         self.host
             .raft(RangeId(range), replica(range, self.store.0), None)
-            .expect("a replica here")
+            .expect("replica exists")
     }
 
-    pub(super) fn machine(&self, range: u64) -> MemoryMachine {
+    pub(super) fn machine(&self, range: u64) -> MemoryStateMachine {
         self.machines
             .get(&RangeId(range))
-            .expect("a replica here")
+            .expect("replica exists")
             .clone()
     }
 
-    /// Up to where this store's replica of a range keeps its log for nobody.
-    pub(super) fn horizon(&self, range: u64) -> Horizon {
-        self.horizons
+    /// Returns the purge watermark of this store's replica of a range.
+    pub(super) fn purge_watermark(&self, range: u64) -> PurgeWatermark {
+        self.purge_watermarks
             .get(&RangeId(range))
-            .expect("a replica here")
+            .expect("replica exists")
             .clone()
     }
 
     /// Diverts incoming appends to the returned channel until it is dropped.
-    pub(super) fn intercept_appends(&self) -> mpsc::UnboundedReceiver<Late> {
-        let (late, waiting) = mpsc::unbounded_channel();
-        *self.gate.late.lock() = Some(late);
-        waiting
+    pub(super) fn intercept_appends(&self) -> mpsc::UnboundedReceiver<InterceptedAppend> {
+        let (interceptor, intercepted) = mpsc::unbounded_channel();
+        *self.service.interceptor.lock() = Some(interceptor);
+        intercepted
     }
 
     /// Delivers an intercepted append.
-    pub(super) fn deliver(&self, (_, request, reply): Late) {
-        self.gate.inbound.handle(request, reply);
+    pub(super) fn deliver(&self, (_, request, reply): InterceptedAppend) {
+        self.service.inbound.handle(request, reply);
     }
 
-    /// Has appends wait for so long from now on, each, before they are looked at in their order.
-    pub(super) fn slow_down(&self, by: Duration) {
-        let mut waiting = self.intercept_appends();
-        let gate = Arc::downgrade(&self.gate);
+    /// Delays every later append by `delay`, preserving their order.
+    pub(super) fn delay_appends(&self, delay: Duration) {
+        let mut intercepted = self.intercept_appends();
+        let service = Arc::downgrade(&self.service);
         tokio::spawn(async move {
-            while let Some((arrived, request, reply)) = waiting.recv().await {
-                clock::sleep_until(arrived + by).await;
-                let Some(gate) = gate.upgrade() else { return };
-                gate.inbound.handle(request, reply);
+            while let Some((arrived, request, reply)) = intercepted.recv().await {
+                clock::sleep_until(arrived + delay).await;
+                let Some(service) = service.upgrade() else {
+                    return;
+                };
+                service.inbound.handle(request, reply);
             }
         });
     }
 
-    /// A line from any replica, real or not, to any other.
-    pub(super) async fn line(&self, range: u64, from: ReplicaId, to: ReplicaId, store: u64) -> PeerReplica {
+    /// Creates a network client between any two replica IDs, which need not exist.
+    pub(super) async fn peer_client(
+        &self,
+        range: u64,
+        from: ReplicaId,
+        to: ReplicaId,
+        store: u64,
+    ) -> PeerReplica {
         let node = Node {
             store: StoreId(store),
         };
@@ -328,7 +351,7 @@ impl Process {
             .await
     }
 
-    /// Files in the staging directory.
+    /// Returns the number of files in the staging directory.
     pub(super) fn staged_files(&self) -> usize {
         std::fs::read_dir(self.dir.path())
             .expect("staging directory")
@@ -336,34 +359,43 @@ impl Process {
     }
 }
 
-/// Several processes, stores 1, 2, ….
+/// A set of processes with store IDs 1, 2, and so on.
 pub(super) struct Cluster {
-    pub(super) world: Arc<World>,
+    pub(super) network: Arc<TestNetwork>,
     processes: Vec<Process>,
 }
 
 impl Cluster {
     pub(super) async fn start(processes: u64) -> Self {
-        let world = Arc::new(World::default());
-        let starting = (1..=processes).map(|store| Process::start(&world, StoreId(store)));
+        let network = Arc::new(TestNetwork::default());
+        let starting = (1..=processes).map(|store| Process::start(&network, StoreId(store)));
         let processes = join_all(starting).await;
-        Self { world, processes }
+        Self { network, processes }
     }
 
     pub(super) fn process(&self, store: u64) -> &Process {
         &self.processes[store as usize - 1]
     }
 
-    /// Creates a range with replicas on these stores and waits for its leader, which the first store is.
-    pub(super) async fn range(&self, range: u64, stores: &[u64]) -> Arc<Raft<MemoryMachine>> {
+    /// Creates a range with replicas on `stores`, and waits until the first store is the leader.
+    pub(super) async fn create_range(
+        &self,
+        range: u64,
+        stores: &[u64],
+    ) -> Arc<Raft<MemoryStateMachine>> {
         for &store in stores {
             self.process(store).create(range).await;
         }
-        self.begin(range, stores).await
+        self.initialize(range, stores).await
     }
 
-    /// Makes the replicas on these stores a group and waits for its leader, which the first store is.
-    pub(super) async fn begin(&self, range: u64, stores: &[u64]) -> Arc<Raft<MemoryMachine>> {
+    /// Initializes a Raft group from the existing replicas on `stores`, and waits until the first
+    /// store is the leader.
+    pub(super) async fn initialize(
+        &self,
+        range: u64,
+        stores: &[u64],
+    ) -> Arc<Raft<MemoryStateMachine>> {
         let first = self.process(stores[0]).raft(range);
         let members: BTreeMap<_, _> = stores
             .iter()
@@ -376,12 +408,15 @@ impl Cluster {
                 )
             })
             .collect();
-        first.initialize(members).await.expect("initializes");
         first
-            .wait(Some(PATIENCE))
+            .initialize(members)
+            .await
+            .expect("initialize the group");
+        first
+            .wait(Some(TIMEOUT))
             .metrics(
                 |metrics| metrics.current_leader == Some(metrics.id),
-                "the first store leads",
+                "the first store is the leader",
             )
             .await
             .expect("elected");
@@ -393,33 +428,42 @@ impl Cluster {
         for process in &self.processes {
             let rafts: Vec<_> = process.host.rafts.iter().map(|raft| raft.clone()).collect();
             for raft in rafts {
-                raft.shutdown().await.expect("stops");
+                raft.shutdown().await.expect("shut down");
             }
             process.client.close();
         }
     }
 }
 
-/// Proposes `count` commands of `len` bytes, numbered from `from`, and waits until they are applied.
-pub(super) async fn write(raft: &Raft<MemoryMachine>, from: u64, count: u64, len: usize) -> Vec<Bytes> {
-    let commands: Vec<_> = (from..from + count).map(|number| command(number, len)).collect();
+/// Proposes `count` commands of `len` bytes, numbered from `from`, and waits until they are
+/// applied.
+pub(super) async fn write(
+    raft: &Raft<MemoryStateMachine>,
+    from: u64,
+    count: u64,
+    len: usize,
+) -> Vec<Bytes> {
+    let commands: Vec<_> = (from..from + count)
+        .map(|number| command(number, len))
+        .collect();
     for batch in commands.chunks(1000) {
         join_all(batch.iter().map(|command| propose(raft, command))).await;
     }
     commands
 }
 
-/// Has one command applied. A leader without a lease refuses, and has one as soon as a majority answers it.
-async fn propose(raft: &Raft<MemoryMachine>, command: &Bytes) {
+/// Proposes one command and waits until it is applied. A leader without a lease rejects proposals
+/// until a quorum has responded to it.
+async fn propose(raft: &Raft<MemoryStateMachine>, command: &Bytes) {
     while let Err(error) = raft.client_write(Command(command.clone())).await {
-        let forward = error.forward_to_leader().expect("the only error that is met");
+        let forward = error.forward_to_leader().expect("error is ForwardToLeader");
         assert_eq!(forward.reason, ForwardReason::LeaseExpired);
         let _ = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
     }
 }
 
-/// Whether these are the commands, in any order.
-pub(super) fn same(applied: &[Bytes], commands: &[Bytes]) -> bool {
+/// Returns true if `applied` contains exactly `commands`, in any order. `commands` must be sorted.
+pub(super) fn same_commands(applied: &[Bytes], commands: &[Bytes]) -> bool {
     let mut sorted = applied.to_vec();
     sorted.sort();
     sorted == commands
@@ -432,26 +476,29 @@ fn command(number: u64, len: usize) -> Bytes {
 }
 
 /// Waits until `condition` holds.
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition() {
-        assert!(started.elapsed() < PATIENCE, "never: {what}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// What a replica says of itself.
-pub(super) fn metrics(raft: &Raft<MemoryMachine>) -> RaftMetrics<TypeConfig> {
+/// Returns a replica's current openraft metrics.
+pub(super) fn metrics(raft: &Raft<MemoryStateMachine>) -> RaftMetrics<TypeConfig> {
     raft.metrics().borrow_watched().clone()
 }
 
-/// The replica of a range on a store.
+/// Returns the ID of a range's replica on a store.
 pub(super) fn replica(range: u64, store: u64) -> ReplicaId {
     ReplicaId(range * 100 + store)
 }
 
-/// Timings by which nobody campaigns within a test.
-pub(super) fn patient() -> RaftTimings {
+/// Returns timings under which no election timeout fires during a test.
+pub(super) fn no_election_timings() -> RaftTimings {
     RaftTimings {
         election_min: Duration::from_secs(20),
         election_max: Duration::from_secs(30),
@@ -461,7 +508,7 @@ pub(super) fn patient() -> RaftTimings {
 
 fn config(timings: &RaftTimings) -> Arc<Config> {
     let config = timings.config().expect("valid");
-    // Logs are purged when a test says so.
+    // Purge the log as soon as a test triggers a snapshot.
     Arc::new(Config {
         max_in_snapshot_log_to_keep: 0,
         purge_batch_size: 1,

@@ -1,4 +1,4 @@
-//! A log and a state machine in memory, as small as openraft allows.
+//! Minimal in-memory log and state machine for openraft.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -16,11 +16,11 @@ use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
 use crate::raft::types::{
-    Answer, Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, Spool, StoredMembership, TypeConfig,
-    Vote,
+    Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, Spool, StoredMembership,
+    TimedApplyResult, TypeConfig, Vote,
 };
 
-/// A log. Clones share it.
+/// An in-memory Raft log. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct MemoryLog(Arc<Mutex<LogInner>>);
 
@@ -71,7 +71,11 @@ impl RaftLogStorage<TypeConfig> for MemoryLog {
         Ok(())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -98,40 +102,40 @@ impl RaftLogStorage<TypeConfig> for MemoryLog {
     }
 }
 
-/// A state machine that remembers every command. Clones share it.
+/// A state machine that records every command. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct MemoryMachine(Arc<Mutex<State>>);
+pub(super) struct MemoryStateMachine(Arc<Mutex<StateMachineInner>>);
 
 #[derive(Clone, Default)]
-struct State {
+struct StateMachineInner {
     applied: Option<LogId>,
     membership: StoredMembership,
     commands: Vec<Bytes>,
-    /// Snapshots installed.
+    /// Number of snapshots installed.
     installed: u64,
-    /// Snapshots written into files.
+    /// Number of snapshots written to files.
     spooled: Arc<AtomicU64>,
-    /// Whether it waits before each entry.
+    /// While true, `apply` waits before each entry.
     is_stalled: bool,
 }
 
-impl MemoryMachine {
-    /// Has it wait before the next entry, or go on.
-    pub(super) fn stall(&self, is_stalled: bool) {
+impl MemoryStateMachine {
+    /// Stalls the state machine before its next entry, or resumes it.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
         self.0.lock().is_stalled = is_stalled;
     }
 
-    /// All commands applied, in order.
+    /// Returns all applied commands, in order.
     pub(super) fn commands(&self) -> Vec<Bytes> {
         self.0.lock().commands.clone()
     }
 
-    /// Snapshots installed so far.
+    /// Returns the number of snapshots installed.
     pub(super) fn installed(&self) -> u64 {
         self.0.lock().installed
     }
 
-    /// Snapshots written into files so far.
+    /// Returns the number of snapshots written to files.
     pub(super) fn spooled(&self) -> u64 {
         self.0.lock().spooled.load(Ordering::SeqCst)
     }
@@ -150,7 +154,7 @@ impl MemoryMachine {
     }
 }
 
-/// Commands as a file: each with its length before it. Counts how often one is written.
+/// Snapshot content as a file of length-prefixed commands. Counts how often it is spooled.
 struct CommandFile(Vec<Bytes>, Arc<AtomicU64>);
 
 impl Spool for CommandFile {
@@ -177,7 +181,7 @@ fn read_commands(mut content: Bytes) -> Vec<Bytes> {
     commands
 }
 
-impl RaftStateMachine<TypeConfig> for MemoryMachine {
+impl RaftStateMachine<TypeConfig> for MemoryStateMachine {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Self;
 
@@ -206,7 +210,7 @@ impl RaftStateMachine<TypeConfig> for MemoryMachine {
                 }
             }
             if let Some(responder) = responder {
-                responder.send(Answer::default());
+                responder.send(TimedApplyResult::default());
             }
         }
         Ok(())
@@ -239,10 +243,11 @@ impl RaftStateMachine<TypeConfig> for MemoryMachine {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for MemoryMachine {
+impl RaftSnapshotBuilder<TypeConfig> for MemoryStateMachine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        self.snapshot().ok_or_else(|| io::Error::other("nothing applied"))
+        self.snapshot()
+            .ok_or_else(|| io::Error::other("nothing applied"))
     }
 }

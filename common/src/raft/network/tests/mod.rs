@@ -1,4 +1,5 @@
-//! The network under openraft itself: processes on loopback sockets, with logs and state machines in memory.
+//! Tests of the Raft transport with real openraft groups, loopback sockets, and in-memory logs and
+//! state machines.
 
 mod cluster;
 mod memory;

@@ -5,47 +5,51 @@ use openraft::errors::RPCError;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::AppendEntriesRequest;
 
-use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
+use super::cluster::{Cluster, TIMEOUT, metrics, replica, same_commands, wait_until, write};
 use crate::env::clock;
 use crate::proto::method;
-use crate::proto::raft::{Append, Entry, LogId, Membership, Payload, Route};
+use crate::proto::raft::{AppendRequest, Entry, LogId, Membership, Payload, Route};
 use crate::raft::types::Vote;
 use crate::rpc::{Error, ErrorCode, Lane};
 use crate::types::ids::{RangeId, ReplicaId};
 
 #[tokio::test]
-async fn ten_thousand_entries_arrive_everywhere_in_order() {
+async fn entries_replicate_to_all_followers_in_order() {
     let cluster = Cluster::start(3).await;
-    let leader = cluster.range(1, &[1, 2, 3]).await;
+    let leader = cluster.create_range(1, &[1, 2, 3]).await;
     let commands = write(&leader, 0, 10_000, 32).await;
     let order = cluster.process(1).machine(1).commands();
-    assert!(same(&order, &commands));
+    assert!(same_commands(&order, &commands));
     for store in 2..=3 {
         let machine = cluster.process(store).machine(1);
-        until("every replica applies everything", || {
+        wait_until("every replica applies everything", || {
             machine.commands().len() == commands.len()
         })
         .await;
         assert!(
             machine.commands() == order,
-            "store {store} has the leader's order"
+            "store {store} should apply commands in the leader's order"
         );
-        assert_eq!(machine.installed(), 0, "store {store} needed no snapshot");
+        assert_eq!(
+            machine.installed(),
+            0,
+            "store {store} should not need a snapshot"
+        );
     }
     cluster.stop().await;
 }
 
-/// One command larger than what a pipeline keeps in flight passes, and so do those behind it.
+/// A command larger than the pipeline's in-flight limit is replicated, and so are those after it.
 #[tokio::test]
-async fn large_commands_pass() {
+async fn large_commands_are_replicated() {
     let cluster = Cluster::start(3).await;
-    let leader = cluster.range(1, &[1, 2, 3]).await;
+    let leader = cluster.create_range(1, &[1, 2, 3]).await;
     let mut commands = write(&leader, 0, 1, 8 << 20).await;
     commands.extend(write(&leader, 1, 4, 3 << 20).await);
     for store in 1..=3 {
         let machine = cluster.process(store).machine(1);
-        until("every replica applies everything", || {
-            same(&machine.commands(), &commands)
+        wait_until("every replica applies everything", || {
+            same_commands(&machine.commands(), &commands)
         })
         .await;
     }
@@ -53,77 +57,91 @@ async fn large_commands_pass() {
 }
 
 #[tokio::test]
-async fn a_follower_that_was_cut_off_catches_up() {
+async fn partitioned_follower_catches_up() {
     let cluster = Cluster::start(3).await;
-    let leader = cluster.range(1, &[1, 2, 3]).await;
+    let leader = cluster.create_range(1, &[1, 2, 3]).await;
     let mut commands = write(&leader, 0, 10, 32).await;
-    cluster.world.isolate(3);
+    cluster.network.isolate(3);
     commands.extend(write(&leader, 10, 1_000, 32).await);
-    cluster.world.heal();
-    // Connections that break under a pipeline cost nothing but a retry.
+    cluster.network.heal();
+    // Breaking the connections under a pipeline only causes a retry.
     for store in [2, 3] {
-        cluster.process(1).client.forget(&cluster.world.address(store));
+        cluster
+            .process(1)
+            .client
+            .disconnect(&cluster.network.address(store));
     }
     commands.extend(write(&leader, 1_010, 1_000, 32).await);
     let machine = cluster.process(3).machine(1);
-    until("the follower has everything", || {
+    wait_until("the follower has caught up", || {
         machine.commands().len() == commands.len()
     })
     .await;
-    assert!(same(&machine.commands(), &commands));
+    assert!(same_commands(&machine.commands(), &commands));
     cluster.stop().await;
 }
 
-/// openraft purges nothing that a stream may yet read, and the stream to this follower never breaks.
+/// openraft does not purge entries that a stream may still read, and the stream to this follower
+/// never breaks.
 #[tokio::test]
-async fn a_follower_that_answers_slowly_does_not_keep_its_leaders_log() {
+async fn slow_follower_does_not_pin_the_leaders_log() {
     let cluster = Cluster::start(3).await;
-    let leader = cluster.range(1, &[1, 2, 3]).await;
-    let (slow, horizon) = (cluster.process(3), cluster.process(1).horizon(1));
-    slow.slow_down(Duration::from_millis(300));
+    let leader = cluster.create_range(1, &[1, 2, 3]).await;
+    let (slow, watermark) = (cluster.process(3), cluster.process(1).purge_watermark(1));
+    slow.delay_appends(Duration::from_millis(300));
     let (mut commands, started) = (Vec::new(), clock::now());
-    while slow.gate.offers.load(Ordering::SeqCst) == 0 {
-        assert!(started.elapsed() < PATIENCE, "it never gets a snapshot");
+    while slow.service.offers.load(Ordering::SeqCst) == 0 {
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "the slow follower was never offered a snapshot"
+        );
         let from = commands.len() as u64;
         commands.extend(write(&leader, from, 100, 32).await);
-        leader.trigger().snapshot().await.expect("triggered");
-        // In these tests all that a snapshot has is to be purged at once.
-        horizon.set(metrics(&leader).snapshot.map_or(0, |last| last.index));
+        leader
+            .trigger()
+            .snapshot()
+            .await
+            .expect("trigger a snapshot");
+        // In these tests, all entries covered by a snapshot are purged immediately.
+        watermark.set(metrics(&leader).snapshot.map_or(0, |last| last.index));
     }
-    until("the log is purged", || metrics(&leader).purged.is_some()).await;
+    wait_until("the log is purged", || metrics(&leader).purged.is_some()).await;
     let machine = slow.machine(1);
-    until("the slow one has everything", || {
-        same(&machine.commands(), &commands)
+    wait_until("the slow follower has caught up", || {
+        same_commands(&machine.commands(), &commands)
     })
     .await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn heartbeats_of_many_groups_travel_together() {
+async fn heartbeats_of_many_groups_are_batched() {
     let cluster = Cluster::start(3).await;
     for range in 1..=50 {
-        cluster.range(range, &[1, 2, 3]).await;
+        cluster.create_range(range, &[1, 2, 3]).await;
     }
-    let gate = &cluster.process(2).gate;
-    let (beats_before, messages_before) = (
-        gate.beats.load(Ordering::SeqCst),
-        gate.messages(method::RAFT_HEARTBEATS),
+    let service = &cluster.process(2).service;
+    let (heartbeats_before, messages_before) = (
+        service.heartbeats.load(Ordering::SeqCst),
+        service.messages(method::RAFT_HEARTBEATS),
     );
-    let beats = || gate.beats.load(Ordering::SeqCst) - beats_before;
-    until("every group has sent some heartbeats", || beats() >= 500).await;
-    let messages = gate.messages(method::RAFT_HEARTBEATS) - messages_before;
+    let heartbeats = || service.heartbeats.load(Ordering::SeqCst) - heartbeats_before;
+    wait_until("every group has sent some heartbeats", || {
+        heartbeats() >= 500
+    })
+    .await;
+    let messages = service.messages(method::RAFT_HEARTBEATS) - messages_before;
     assert!(
-        2 * messages <= beats(),
+        2 * messages <= heartbeats(),
         "{messages} messages for {} heartbeats",
-        beats()
+        heartbeats()
     );
     for range in 1..=50 {
         let metrics = metrics(&cluster.process(1).raft(range));
         assert_eq!(
             metrics.current_leader,
             Some(replica(range, 1)),
-            "a leader that is heard keeps leading"
+            "batched heartbeats should keep the leader in place"
         );
         assert!(metrics.last_quorum_acked.is_some());
     }
@@ -131,43 +149,61 @@ async fn heartbeats_of_many_groups_travel_together() {
 }
 
 #[tokio::test]
-async fn a_message_for_an_unknown_replica_is_unreachable() {
+async fn unknown_replica_is_unreachable() {
     let cluster = Cluster::start(2).await;
-    cluster.range(1, &[1]).await;
+    cluster.create_range(1, &[1]).await;
     let rpc = || AppendEntriesRequest {
         vote: Vote::new_committed(9, replica(1, 2)),
         prev_log_id: None,
         leader_commit: None,
         entries: Vec::new(),
     };
-    let option = RPCOption::new(PATIENCE);
-    // Right range, wrong replica; then a range that is not here.
+    let option = RPCOption::new(TIMEOUT);
+    // First the right range with the wrong replica, then a range that does not exist.
     for (range, to) in [(1, ReplicaId(999)), (7, replica(7, 1))] {
-        let mut line = cluster.process(2).line(range, replica(1, 2), to, 1).await;
-        let answer = line.append_entries(rpc(), option.clone()).await;
-        assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
+        let mut peer = cluster
+            .process(2)
+            .peer_client(range, replica(1, 2), to, 1)
+            .await;
+        let response = peer.append_entries(rpc(), option.clone()).await;
+        assert!(
+            matches!(response, Err(RPCError::Unreachable(_))),
+            "{response:?}"
+        );
     }
-    let mut nowhere = cluster.process(2).line(1, replica(1, 2), replica(1, 1), 9).await;
-    let answer = nowhere.append_entries(rpc(), option.clone()).await;
-    assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
-    let here = cluster.process(1).raft(1);
+    let mut unknown_store = cluster
+        .process(2)
+        .peer_client(1, replica(1, 2), replica(1, 1), 9)
+        .await;
+    let response = unknown_store.append_entries(rpc(), option.clone()).await;
     assert!(
-        metrics(&here).current_term < 9,
-        "nobody took the stranger for a leader"
+        matches!(response, Err(RPCError::Unreachable(_))),
+        "{response:?}"
+    );
+    let raft = cluster.process(1).raft(1);
+    assert!(
+        metrics(&raft).current_term < 9,
+        "the misaddressed appends must not advance the term"
     );
 
-    // Still known, but stopped.
-    here.shutdown().await.expect("stops");
-    let mut line = cluster.process(2).line(1, replica(1, 2), replica(1, 1), 1).await;
-    let answer = line.append_entries(rpc(), option).await;
-    assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
+    // The replica is still registered, but has stopped.
+    raft.shutdown().await.expect("shut down");
+    let mut peer = cluster
+        .process(2)
+        .peer_client(1, replica(1, 2), replica(1, 1), 1)
+        .await;
+    let response = peer.append_entries(rpc(), option).await;
+    assert!(
+        matches!(response, Err(RPCError::Unreachable(_))),
+        "{response:?}"
+    );
     cluster.process(2).client.close();
 }
 
 #[tokio::test]
-async fn what_is_no_message_is_refused() {
+async fn malformed_messages_are_rejected() {
     let cluster = Cluster::start(2).await;
-    cluster.range(1, &[1]).await;
+    cluster.create_range(1, &[1]).await;
     let route = Route {
         range: RangeId(1),
         from: replica(1, 2),
@@ -177,7 +213,7 @@ async fn what_is_no_message_is_refused() {
         configs: vec![vec![]],
         members: Vec::new(),
     };
-    let implausible = Append {
+    let invalid_append = AppendRequest {
         route,
         term: 9,
         prev: Some(LogId { term: 1, index: 1 }),
@@ -188,7 +224,7 @@ async fn what_is_no_message_is_refused() {
         }],
     };
     let client = &cluster.process(2).client;
-    let address = cluster.world.address(1);
+    let address = cluster.network.address(1);
     let methods = [
         method::RAFT_APPEND,
         method::RAFT_VOTE,
@@ -198,19 +234,19 @@ async fn what_is_no_message_is_refused() {
     let garbage = methods.map(|method| (method, vec![1, 0xff, 0xff].into()));
     for (method, body) in garbage
         .into_iter()
-        .chain([(method::RAFT_APPEND, implausible.encode())])
+        .chain([(method::RAFT_APPEND, invalid_append.encode())])
     {
-        let answer = client
-            .call(&address, Lane::Fast, method, body, clock::now() + PATIENCE)
+        let response = client
+            .call(&address, Lane::Fast, method, body, clock::now() + TIMEOUT)
             .await;
-        let refused = matches!(
-            answer,
+        let rejected = matches!(
+            response,
             Err(Error::Remote {
                 code: ErrorCode::BadRequest,
                 ..
             })
         );
-        assert!(refused, "{method:#x}: {answer:?}");
+        assert!(rejected, "{method:#x}: {response:?}");
     }
     write(&cluster.process(1).raft(1), 0, 1, 8).await;
     cluster.stop().await;

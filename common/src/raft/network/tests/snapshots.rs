@@ -3,32 +3,38 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, PATIENCE, metrics, replica, same, until, write};
-use super::memory::MemoryMachine;
+use super::cluster::{Cluster, TIMEOUT, metrics, replica, same_commands, wait_until, write};
+use super::memory::MemoryStateMachine;
 use crate::env::clock;
 use crate::proto::raft::{
-    LogId, Membership, Refusal, Route, SnapshotAnswer, SnapshotChunk, SnapshotHeader, SnapshotMessage,
+    LogId, Membership, RaftRejection, Route, SnapshotAck, SnapshotChunk, SnapshotHeader,
+    SnapshotMessage,
 };
 use crate::proto::{self, method};
 use crate::raft::types::{Node, Raft};
 use crate::rpc::Lane;
 use crate::types::ids::{RangeId, StoreId};
 
-/// A range on store 1 whose log is gone, so that a new replica needs a snapshot, of about 2 MiB.
-async fn compacted(cluster: &Cluster) -> (Arc<Raft<MemoryMachine>>, Vec<Bytes>) {
-    let leader = cluster.range(1, &[1]).await;
+/// Creates a range on store 1 and purges its log, so that a new replica needs a snapshot of about 2
+/// MiB.
+async fn range_with_purged_log(cluster: &Cluster) -> (Arc<Raft<MemoryStateMachine>>, Vec<Bytes>) {
+    let leader = cluster.create_range(1, &[1]).await;
     let commands = write(&leader, 0, 2_000, 1_024).await;
-    leader.trigger().snapshot().await.expect("triggered");
-    let last = metrics(&leader).last_applied.expect("something is applied");
     leader
-        .wait(Some(PATIENCE))
+        .trigger()
+        .snapshot()
+        .await
+        .expect("trigger a snapshot");
+    let last = metrics(&leader).last_applied.expect("an entry is applied");
+    leader
+        .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged >= Some(last), "the log is purged")
         .await
         .expect("purged");
     (leader, commands)
 }
 
-async fn add_learner(leader: &Raft<MemoryMachine>, store: u64) {
+async fn add_learner(leader: &Raft<MemoryStateMachine>, store: u64) {
     leader
         .add_learner(
             replica(1, store),
@@ -38,95 +44,102 @@ async fn add_learner(leader: &Raft<MemoryMachine>, store: u64) {
             false,
         )
         .await
-        .expect("added");
+        .expect("add learner");
 }
 
 #[tokio::test]
-async fn a_replica_without_a_log_gets_a_snapshot_and_then_follows() {
+async fn new_replica_gets_a_snapshot_and_then_entries() {
     let cluster = Cluster::start(2).await;
-    let (leader, mut commands) = compacted(&cluster).await;
-    let newcomer = cluster.process(2);
-    newcomer.create(1).await;
+    let (leader, mut commands) = range_with_purged_log(&cluster).await;
+    let learner = cluster.process(2);
+    learner.create(1).await;
     add_learner(&leader, 2).await;
-    let machine = newcomer.machine(1);
-    until("the snapshot is installed", || machine.installed() == 1).await;
+    let machine = learner.machine(1);
+    wait_until("the snapshot is installed", || machine.installed() == 1).await;
     commands.extend(write(&leader, 2_000, 100, 8).await);
-    until("the learner follows", || {
+    wait_until("the learner has caught up", || {
         machine.commands().len() == commands.len()
     })
     .await;
-    assert!(same(&machine.commands(), &commands));
+    assert!(same_commands(&machine.commands(), &commands));
     assert!(
-        newcomer.gate.chunk_offsets.lock().len() > 4,
-        "it took several chunks"
+        learner.service.chunk_offsets.lock().len() > 4,
+        "the snapshot should take several chunks"
     );
-    until("no file is left", || {
-        cluster.process(1).staged_files() + newcomer.staged_files() == 0
+    wait_until("no file is left", || {
+        cluster.process(1).staged_files() + learner.staged_files() == 0
     })
     .await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_goes_on_where_its_connection_broke() {
+async fn snapshot_resumes_after_a_broken_connection() {
     let cluster = Cluster::start(2).await;
-    let (leader, commands) = compacted(&cluster).await;
-    let (sender, newcomer) = (cluster.process(1), cluster.process(2));
-    newcomer.create(1).await;
-    let (client, address) = (sender.client.clone(), cluster.world.address(2));
-    *newcomer.gate.at_third_chunk.lock() = Some(Box::new(move || client.forget(&address)));
+    let (leader, commands) = range_with_purged_log(&cluster).await;
+    let (sender, learner) = (cluster.process(1), cluster.process(2));
+    learner.create(1).await;
+    let (client, address) = (sender.client.clone(), cluster.network.address(2));
+    *learner.service.on_third_chunk.lock() = Some(Box::new(move || client.disconnect(&address)));
     add_learner(&leader, 2).await;
-    let machine = newcomer.machine(1);
-    until("the snapshot is installed", || machine.installed() == 1).await;
-    assert!(same(&machine.commands(), &commands));
+    let machine = learner.machine(1);
+    wait_until("the snapshot is installed", || machine.installed() == 1).await;
+    assert!(same_commands(&machine.commands(), &commands));
     assert!(
-        newcomer.gate.offers.load(Ordering::SeqCst) >= 3,
-        "it was offered again, and the first offer only kept its place"
+        learner.service.offers.load(Ordering::SeqCst) >= 3,
+        "expected the slot reservation, the offer and a repeated offer"
     );
-    let offsets = newcomer.gate.chunk_offsets.lock().clone();
+    let offsets = learner.service.chunk_offsets.lock().clone();
     assert_eq!(
         offsets.iter().filter(|&&offset| offset == 0).count(),
         1,
-        "it did not start over: {offsets:?}"
+        "the transfer should not restart from offset 0: {offsets:?}"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_refused_comes_again() {
+async fn rejected_snapshot_is_retried() {
     let cluster = Cluster::start(2).await;
-    let (leader, commands) = compacted(&cluster).await;
-    let newcomer = cluster.process(2);
-    newcomer.create(1).await;
-    newcomer.host.refuses_snapshots.store(true, Ordering::SeqCst);
+    let (leader, commands) = range_with_purged_log(&cluster).await;
+    let learner = cluster.process(2);
+    learner.create(1).await;
+    learner.host.rejects_snapshots.store(true, Ordering::SeqCst);
     add_learner(&leader, 2).await;
-    let gate = &newcomer.gate;
-    until("it is offered and refused", || {
-        gate.offers.load(Ordering::SeqCst) >= 2
+    let service = &learner.service;
+    wait_until("the snapshot is offered and rejected", || {
+        service.offers.load(Ordering::SeqCst) >= 2
     })
     .await;
     assert!(
-        gate.chunk_offsets.lock().is_empty(),
-        "nothing is sent that nobody wants"
+        service.chunk_offsets.lock().is_empty(),
+        "a rejected snapshot must not be sent"
     );
-    assert_eq!(cluster.process(1).machine(1).spooled(), 0, "nor written");
-    newcomer.host.refuses_snapshots.store(false, Ordering::SeqCst);
-    let machine = newcomer.machine(1);
-    until("the snapshot is installed", || {
-        same(&machine.commands(), &commands)
+    assert_eq!(
+        cluster.process(1).machine(1).spooled(),
+        0,
+        "a rejected snapshot must not be spooled"
+    );
+    learner
+        .host
+        .rejects_snapshots
+        .store(false, Ordering::SeqCst);
+    let machine = learner.machine(1);
+    wait_until("the snapshot is installed", || {
+        same_commands(&machine.commands(), &commands)
     })
     .await;
     cluster.stop().await;
 }
 
-/// What a test sends in a leader's place: one chunk of `content`, offered as `len` bytes.
-struct Stranger<'c> {
+/// Sends handcrafted snapshot messages in place of a leader.
+struct FakeLeader<'c> {
     cluster: &'c Cluster,
     header: SnapshotHeader,
 }
 
-impl<'c> Stranger<'c> {
-    fn new(cluster: &'c Cluster, transfer: u64, len: u64, checksum: u64) -> Self {
+impl<'c> FakeLeader<'c> {
+    fn new(cluster: &'c Cluster, transfer_id: u64, len: u64, checksum: u64) -> Self {
         let route = Route {
             range: RangeId(1),
             from: replica(1, 2),
@@ -142,7 +155,7 @@ impl<'c> Stranger<'c> {
         let header = SnapshotHeader {
             route,
             term: 90,
-            transfer,
+            transfer_id,
             last,
             membership_log_id: None,
             membership,
@@ -152,8 +165,8 @@ impl<'c> Stranger<'c> {
         Self { cluster, header }
     }
 
-    /// The same for another range.
-    fn of(mut self, range: u64) -> Self {
+    /// Retargets the sender at another range.
+    fn for_range(mut self, range: u64) -> Self {
         self.header.route = Route {
             range: RangeId(range),
             from: replica(range, 2),
@@ -162,135 +175,166 @@ impl<'c> Stranger<'c> {
         self
     }
 
-    async fn send(&self, message: SnapshotMessage) -> Result<SnapshotAnswer, Refusal> {
+    async fn send(&self, message: SnapshotMessage) -> Result<SnapshotAck, RaftRejection> {
         let client = &self.cluster.process(2).client;
-        let (address, body) = (self.cluster.world.address(1), proto::encode(&message));
-        let deadline = clock::now() + PATIENCE;
-        let answer = client
+        let (address, body) = (self.cluster.network.address(1), proto::encode(&message));
+        let deadline = clock::now() + TIMEOUT;
+        let response = client
             .call(&address, Lane::Bulk, method::RAFT_SNAPSHOT, body, deadline)
             .await;
-        proto::decode(&answer.expect("an answer")).expect("a snapshot answer")
+        proto::decode(&response.expect("get a response")).expect("decode the response")
     }
 
-    async fn offer(&self) -> Result<SnapshotAnswer, Refusal> {
+    async fn offer(&self) -> Result<SnapshotAck, RaftRejection> {
         self.send(SnapshotMessage::Offer(self.header.clone())).await
     }
 
-    async fn chunk(&self, offset: u64, data: &'static [u8]) -> Result<SnapshotAnswer, Refusal> {
-        let SnapshotHeader { route, transfer, .. } = self.header;
+    async fn chunk(&self, offset: u64, data: &'static [u8]) -> Result<SnapshotAck, RaftRejection> {
+        let SnapshotHeader {
+            route, transfer_id, ..
+        } = self.header;
         let data = Bytes::from_static(data);
         self.send(SnapshotMessage::Chunk(SnapshotChunk {
             route,
-            transfer,
+            transfer_id,
             offset,
             data,
         }))
         .await
     }
 
-    async fn install(&self) -> Result<SnapshotAnswer, Refusal> {
-        let SnapshotHeader { route, transfer, .. } = self.header;
-        self.send(SnapshotMessage::Install { route, transfer }).await
+    async fn install(&self) -> Result<SnapshotAck, RaftRejection> {
+        let SnapshotHeader {
+            route, transfer_id, ..
+        } = self.header;
+        self.send(SnapshotMessage::Install { route, transfer_id })
+            .await
     }
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_not_installed() {
+async fn corrupt_snapshot_is_not_installed() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
-    let stranger = Stranger::new(&cluster, 7, 6, 12345);
-    assert_eq!(stranger.offer().await, Ok(SnapshotAnswer::Have(0)));
-    assert_eq!(stranger.chunk(0, b"abc").await, Ok(SnapshotAnswer::Have(3)));
+    let sender = FakeLeader::new(&cluster, 7, 6, 12345);
+    assert_eq!(sender.offer().await, Ok(SnapshotAck::Received(0)));
+    assert_eq!(sender.chunk(0, b"abc").await, Ok(SnapshotAck::Received(3)));
     assert_eq!(
-        stranger.install().await,
-        Ok(SnapshotAnswer::Have(3)),
-        "half of it is not installed"
+        sender.install().await,
+        Ok(SnapshotAck::Received(3)),
+        "an incomplete snapshot must not be installed"
     );
     assert_eq!(
-        stranger.chunk(5, b"f").await,
-        Ok(SnapshotAnswer::Have(3)),
-        "a gap is not filled"
+        sender.chunk(5, b"f").await,
+        Ok(SnapshotAck::Received(3)),
+        "a chunk after a gap must be ignored"
     );
     assert_eq!(
-        stranger.chunk(0, b"xyz").await,
-        Ok(SnapshotAnswer::Have(3)),
-        "nothing is written twice"
+        sender.chunk(0, b"xyz").await,
+        Ok(SnapshotAck::Received(3)),
+        "a duplicate chunk must be ignored"
     );
-    assert_eq!(stranger.chunk(3, b"def").await, Ok(SnapshotAnswer::Have(6)));
-    assert!(matches!(stranger.install().await, Err(Refusal::Snapshot(_))));
+    assert_eq!(sender.chunk(3, b"def").await, Ok(SnapshotAck::Received(6)));
+    assert!(matches!(
+        sender.install().await,
+        Err(RaftRejection::Snapshot(_))
+    ));
     assert_eq!(cluster.process(1).machine(1).installed(), 0);
-    until("its file is gone", || cluster.process(1).staged_files() == 0).await;
+    wait_until("the staged file is removed", || {
+        cluster.process(1).staged_files() == 0
+    })
+    .await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_takes_no_more_than_it_announced() {
+async fn chunk_beyond_the_announced_length_is_rejected() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
-    let stranger = Stranger::new(&cluster, 7, 2, 0);
-    assert_eq!(stranger.offer().await, Ok(SnapshotAnswer::Have(0)));
+    let sender = FakeLeader::new(&cluster, 7, 2, 0);
+    assert_eq!(sender.offer().await, Ok(SnapshotAck::Received(0)));
     assert!(matches!(
-        stranger.chunk(0, b"abc").await,
-        Err(Refusal::Snapshot(_))
+        sender.chunk(0, b"abc").await,
+        Err(RaftRejection::Snapshot(_))
     ));
     assert!(
-        matches!(stranger.chunk(0, b"ab").await, Err(Refusal::Snapshot(_))),
+        matches!(
+            sender.chunk(0, b"ab").await,
+            Err(RaftRejection::Snapshot(_))
+        ),
         "the transfer has ended"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_later_offer_takes_the_place_of_an_earlier_one_but_not_an_older_leaders() {
+async fn new_offer_replaces_the_transfer_unless_its_term_is_older() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
-    let (first, second) = (Stranger::new(&cluster, 1, 3, 0), Stranger::new(&cluster, 2, 3, 0));
-    let mut older = Stranger::new(&cluster, 3, 3, 0);
+    let (first, second) = (
+        FakeLeader::new(&cluster, 1, 3, 0),
+        FakeLeader::new(&cluster, 2, 3, 0),
+    );
+    let mut older = FakeLeader::new(&cluster, 3, 3, 0);
     older.header.term -= 1;
-    assert_eq!(first.offer().await, Ok(SnapshotAnswer::Have(0)));
-    assert_eq!(first.chunk(0, b"ab").await, Ok(SnapshotAnswer::Have(2)));
-    assert_eq!(second.offer().await, Ok(SnapshotAnswer::Have(0)));
-    assert!(matches!(first.chunk(2, b"c").await, Err(Refusal::Snapshot(_))));
-    assert!(matches!(older.offer().await, Err(Refusal::Snapshot(_))));
-    assert_eq!(second.chunk(0, b"a").await, Ok(SnapshotAnswer::Have(1)));
+    assert_eq!(first.offer().await, Ok(SnapshotAck::Received(0)));
+    assert_eq!(first.chunk(0, b"ab").await, Ok(SnapshotAck::Received(2)));
+    assert_eq!(second.offer().await, Ok(SnapshotAck::Received(0)));
+    assert!(matches!(
+        first.chunk(2, b"c").await,
+        Err(RaftRejection::Snapshot(_))
+    ));
+    assert!(matches!(
+        older.offer().await,
+        Err(RaftRejection::Snapshot(_))
+    ));
+    assert_eq!(second.chunk(0, b"a").await, Ok(SnapshotAck::Received(1)));
     assert_eq!(
         second.offer().await,
-        Ok(SnapshotAnswer::Have(1)),
-        "the same offer goes on"
+        Ok(SnapshotAck::Received(1)),
+        "repeating an offer should resume its transfer"
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_later_leaders_offer_needs_no_place_beside_the_one_that_it_replaces() {
+async fn replacement_offer_inherits_the_receive_slot() {
     let cluster = Cluster::start(2).await;
     for range in 1..=3 {
         cluster.process(1).create(range).await;
     }
-    let [first, second, third] = [1, 2, 3].map(|range| Stranger::new(&cluster, range, 3, 0).of(range));
-    assert_eq!(first.offer().await, Ok(SnapshotAnswer::Have(0)));
-    assert_eq!(first.chunk(0, b"ab").await, Ok(SnapshotAnswer::Have(2)));
-    assert_eq!(second.offer().await, Ok(SnapshotAnswer::Have(0)));
+    let [first, second, third] =
+        [1, 2, 3].map(|range| FakeLeader::new(&cluster, range, 3, 0).for_range(range));
+    assert_eq!(first.offer().await, Ok(SnapshotAck::Received(0)));
+    assert_eq!(first.chunk(0, b"ab").await, Ok(SnapshotAck::Received(2)));
+    assert_eq!(second.offer().await, Ok(SnapshotAck::Received(0)));
     assert_eq!(
         third.offer().await,
-        Err(Refusal::Busy),
-        "two are received at a time"
+        Err(RaftRejection::Busy),
+        "only two snapshots may be received concurrently"
     );
 
-    let mut later = Stranger::new(&cluster, 4, 3, 0);
+    let mut later = FakeLeader::new(&cluster, 4, 3, 0);
     later.header.term += 1;
-    assert_eq!(later.offer().await, Ok(SnapshotAnswer::Have(0)));
-    assert_eq!(third.offer().await, Err(Refusal::Busy), "there is no place more");
+    assert_eq!(later.offer().await, Ok(SnapshotAck::Received(0)));
+    assert_eq!(
+        third.offer().await,
+        Err(RaftRejection::Busy),
+        "the replacement must not free a slot"
+    );
 
-    // Whoever is refused takes nothing from the one that is there.
+    // A rejected offer does not disturb the current transfer.
     cluster
         .process(1)
         .host
-        .refuses_snapshots
+        .rejects_snapshots
         .store(true, Ordering::SeqCst);
-    let mut refused = Stranger::new(&cluster, 5, 3, 0);
-    refused.header.term += 2;
-    assert!(matches!(refused.offer().await, Err(Refusal::Snapshot(_))));
-    assert_eq!(later.chunk(0, b"abc").await, Ok(SnapshotAnswer::Have(3)));
+    let mut rejected = FakeLeader::new(&cluster, 5, 3, 0);
+    rejected.header.term += 2;
+    assert!(matches!(
+        rejected.offer().await,
+        Err(RaftRejection::Snapshot(_))
+    ));
+    assert_eq!(later.chunk(0, b"abc").await, Ok(SnapshotAck::Received(3)));
     cluster.stop().await;
 }

@@ -5,41 +5,41 @@ use tempfile::TempDir;
 
 use crate::storage::wal::*;
 
-/// A database as fjall leaves it after `batches` batches of three rows, synced and closed.
-/// Seals use the secret 0.
-fn database(batches: u64, sealed: bool, value: &[u8]) -> TempDir {
-    let dir = tempfile::tempdir().expect("a directory");
-    let fjall = Database::builder(dir.path()).open().expect("opened");
+/// Creates a synced, closed database with `batches` batches of up to three rows. Markers use the
+/// secret 0.
+fn create_database(batches: u64, with_markers: bool, value: &[u8]) -> TempDir {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let fjall = Database::builder(dir.path()).open().expect("open");
     let rows = fjall
         .keyspace("rows", KeyspaceCreateOptions::default)
-        .expect("created");
-    for commit in 1..=batches {
+        .expect("create");
+    for batch_number in 1..=batches {
         let mut batch = fjall.batch();
-        if sealed {
-            let seal = Seal {
-                commit,
-                durable: commit - 1,
-                floor: fjall.seqno(),
+        if with_markers {
+            let marker = SequenceMarker {
+                batch_number,
+                masked_durable: batch_number - 1,
+                min_seqno: fjall.seqno(),
             };
-            batch.insert(&rows, SEAL_KEY, seal.encode());
+            batch.insert(&rows, MARKER_KEY, marker.encode());
         }
-        batch.insert(&rows, commit.to_be_bytes(), value);
+        batch.insert(&rows, batch_number.to_be_bytes(), value);
         batch.remove(&rows, [1, 2, 3]);
-        batch.commit().expect("committed");
-        fjall.persist(PersistMode::SyncData).expect("synced");
+        batch.commit().expect("commit");
+        fjall.persist(PersistMode::SyncData).expect("sync");
     }
     dir
 }
 
-fn journal(dir: &Path) -> File {
+fn open_wal(dir: &Path) -> File {
     OpenOptions::new()
         .read(true)
         .write(true)
         .open(dir.join("0.jnl"))
-        .expect("opened")
+        .expect("open")
 }
 
-fn content(dir: &Path) -> Vec<u8> {
+fn read_wal(dir: &Path) -> Vec<u8> {
     let mut content = std::fs::read(dir.join("0.jnl")).expect("read");
     content.truncate(
         content
@@ -50,211 +50,237 @@ fn content(dir: &Path) -> Vec<u8> {
     content
 }
 
-/// Where the last batch ends, and the one before it.
-fn ends(dir: &Path) -> (u64, u64) {
-    let content = content(dir);
+/// Returns the end offsets of the last batch and of the one before it.
+fn last_batch_ends(dir: &Path) -> (u64, u64) {
+    let content = read_wal(dir);
     let mut ends = content
         .windows(4)
         .enumerate()
         .filter(|(_, window)| window == b"FJL\x03")
-        .map(|(at, _)| at as u64 + 4);
-    let last = ends.next_back().expect("a batch");
-    (last, ends.next_back().expect("a batch before it"))
+        .map(|(offset, _)| offset as u64 + 4);
+    let last_end = ends.next_back().expect("find a batch");
+    (last_end, ends.next_back().expect("find the previous batch"))
 }
 
 #[test]
-fn a_directory_without_a_database_is_clean() {
-    let dir = tempfile::tempdir().expect("a directory");
-    assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+fn directory_without_database_is_clean() {
+    let dir = tempfile::tempdir().expect("create a temp directory");
     assert_eq!(
-        check(&dir.path().join("none"), 1).expect("checked"),
-        Outcome::Clean
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Clean
+    );
+    assert_eq!(
+        check(&dir.path().join("none"), 1).expect("check the WAL"),
+        WalCheckResult::Clean
     );
 }
 
 #[test]
-fn what_fjall_writes_is_clean() {
-    for sealed in [true, false] {
-        // Small and plain, large and compressed, empty; larger than the read buffer.
+fn wal_written_by_fjall_is_clean() {
+    for with_markers in [true, false] {
+        // Values: small and uncompressed, large and compressed, empty, larger than the read buffer.
         for value in [&b"v"[..], &[b'z'; 9000], b"", &[b'q'; 300_000]] {
-            let dir = database(5, sealed, value);
-            assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+            let dir = create_database(5, with_markers, value);
+            assert_eq!(
+                check(dir.path(), 1).expect("check the WAL"),
+                WalCheckResult::Clean
+            );
         }
     }
 }
 
 #[test]
-fn a_reopened_database_is_clean() {
-    let dir = database(3, true, b"v");
-    let fjall = Database::builder(dir.path()).open().expect("opened");
+fn reopened_database_is_clean() {
+    let dir = create_database(3, true, b"v");
+    let fjall = Database::builder(dir.path()).open().expect("open");
     let rows = fjall
         .keyspace("rows", KeyspaceCreateOptions::default)
-        .expect("opened");
+        .expect("open");
     let mut batch = fjall.batch();
     batch.insert(
         &rows,
-        SEAL_KEY,
-        Seal {
-            commit: 4,
-            durable: 3,
-            floor: fjall.seqno(),
+        MARKER_KEY,
+        SequenceMarker {
+            batch_number: 4,
+            masked_durable: 3,
+            min_seqno: fjall.seqno(),
         }
         .encode(),
     );
-    batch.commit().expect("committed");
+    batch.commit().expect("commit");
     drop((rows, fjall));
-    assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+    assert_eq!(
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Clean
+    );
 }
 
 #[test]
-fn an_open_database_is_left_alone() {
-    let dir = database(2, true, b"v");
-    let fjall = Database::builder(dir.path()).open().expect("opened");
-    assert!(matches!(check(dir.path(), 1), Err(OpenError::Locked { .. })));
+fn open_database_is_not_checked() {
+    let dir = create_database(2, true, b"v");
+    let fjall = Database::builder(dir.path()).open().expect("open");
+    assert!(matches!(
+        check(dir.path(), 1),
+        Err(OpenError::Locked { .. })
+    ));
     drop(fjall);
 }
 
 #[test]
-fn a_torn_tail_is_cut_to_the_last_whole_batch() {
-    let whole = database(4, true, b"value");
-    let (last, before) = ends(whole.path());
-    for cut in before + 1..last {
-        let dir = database(4, true, b"value");
-        journal(dir.path()).set_len(cut).expect("cut");
+fn torn_tail_is_truncated_to_last_complete_batch() {
+    let intact = create_database(4, true, b"value");
+    let (last_end, previous_end) = last_batch_ends(intact.path());
+    for len in previous_end + 1..last_end {
+        let dir = create_database(4, true, b"value");
+        open_wal(dir.path()).set_len(len).expect("truncate");
         let file = dir.path().join("0.jnl");
         assert_eq!(
-            check(dir.path(), 1).expect("checked"),
-            Outcome::TornTail {
+            check(dir.path(), 1).expect("check the WAL"),
+            WalCheckResult::TornTail {
                 file: file.clone(),
-                offset: before
+                offset: previous_end
             }
         );
-        assert_eq!(file.metadata().expect("metadata").len(), before);
-        assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+        assert_eq!(file.metadata().expect("read metadata").len(), previous_end);
+        assert_eq!(
+            check(dir.path(), 1).expect("check the WAL"),
+            WalCheckResult::Clean
+        );
     }
 }
 
 #[test]
-fn every_flipped_bit_before_the_last_batch_is_damage() {
-    let dir = database(4, true, b"value");
-    let (_, before) = ends(dir.path());
-    let original = content(dir.path());
-    for (at, &byte) in original
+fn bit_flip_before_last_batch_is_corruption() {
+    let dir = create_database(4, true, b"value");
+    let (_, previous_end) = last_batch_ends(dir.path());
+    let original = read_wal(dir.path());
+    for (offset, &byte) in original
         .iter()
         .enumerate()
-        .take(usize::try_from(before).expect("small"))
+        .take(usize::try_from(previous_end).expect("offset fits in usize"))
     {
-        let file = journal(dir.path());
-        file.write_all_at(&[byte ^ (1 << (at % 8))], at as u64)
-            .expect("written");
-        let outcome = check(dir.path(), 1).expect("checked");
+        let file = open_wal(dir.path());
+        file.write_all_at(&[byte ^ (1 << (offset % 8))], offset as u64)
+            .expect("write");
+        let result = check(dir.path(), 1).expect("check the WAL");
         assert!(
-            is_damage_or_harmless(&outcome, at, &original),
-            "byte {at}: {outcome:?}"
+            is_corrupt_or_harmless(&result, offset, &original),
+            "byte {offset}: {result:?}"
         );
-        file.write_all_at(&[byte], at as u64).expect("written");
+        file.write_all_at(&[byte], offset as u64).expect("write");
     }
-    assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+    assert_eq!(
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Clean
+    );
 }
 
-/// A sequence number that still lies between its neighbours changes nothing: fjall only compares them.
-fn is_damage_or_harmless(outcome: &Outcome, at: usize, original: &[u8]) -> bool {
-    let in_seqno = (0..=at).rev().take(13).any(|start| {
+/// A flipped sequence number that still lies between its neighbours is harmless, because fjall only
+/// compares sequence numbers.
+fn is_corrupt_or_harmless(result: &WalCheckResult, offset: usize, original: &[u8]) -> bool {
+    let in_seqno = (0..=offset).rev().take(13).any(|start| {
         original[start] == 1
-            && (5..13).contains(&(at - start))
+            && (5..13).contains(&(offset - start))
             && (start == 0 || original[..start].ends_with(b"FJL\x03"))
     });
-    matches!(outcome, Outcome::Damaged { .. }) || (in_seqno && *outcome == Outcome::Clean)
+    matches!(result, WalCheckResult::Corrupt { .. })
+        || (in_seqno && *result == WalCheckResult::Clean)
 }
 
 #[test]
-fn a_large_batch_is_not_read_into_memory_and_its_damage_is_found() {
-    let dir = database(2, true, &vec![b'x'; 20 << 20]);
-    // Compressed to almost nothing by default, so damage its header instead of its body.
-    let mut batch = content(dir.path());
+fn corruption_in_large_batch_is_detected() {
+    let dir = create_database(2, true, &vec![b'x'; 20 << 20]);
+    // By default the value compresses to almost nothing, so corrupt the header rather than the
+    // body.
+    let mut batch = read_wal(dir.path());
     batch[40] ^= 0xff;
-    journal(dir.path()).write_all_at(&batch, 0).expect("written");
+    open_wal(dir.path()).write_all_at(&batch, 0).expect("write");
     assert!(matches!(
-        check(dir.path(), 1).expect("checked"),
-        Outcome::Damaged { offset: 0, .. }
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Corrupt { offset: 0, .. }
     ));
 }
 
 #[test]
-fn a_batch_that_is_cut_out_is_damage() {
-    let dir = database(4, true, b"value");
-    let content = content(dir.path());
-    let (_, before) = ends(dir.path());
+fn missing_batch_is_corruption() {
+    let dir = create_database(4, true, b"value");
+    let content = read_wal(dir.path());
+    let (_, previous_end) = last_batch_ends(dir.path());
     let first_end = content
         .windows(4)
         .position(|window| window == b"FJL\x03")
-        .expect("a batch")
+        .expect("find a batch")
         + 4;
-    let mut without = content[..first_end].to_vec();
-    without.extend_from_slice(&content[usize::try_from(before).expect("small")..]);
-    let file = journal(dir.path());
-    file.set_len(0).expect("emptied");
-    file.write_all_at(&without, 0).expect("written");
-    let outcome = check(dir.path(), 1).expect("checked");
+    let mut spliced = content[..first_end].to_vec();
+    spliced.extend_from_slice(
+        &content[usize::try_from(previous_end).expect("offset fits in usize")..],
+    );
+    let file = open_wal(dir.path());
+    file.set_len(0).expect("truncate");
+    file.write_all_at(&spliced, 0).expect("write");
+    let result = check(dir.path(), 1).expect("check the WAL");
     assert!(
-        matches!(&outcome, Outcome::Damaged { why, .. } if why.contains("missing")),
-        "{outcome:?}"
+        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("missing")),
+        "{result:?}"
     );
 }
 
 #[test]
-fn missing_files_are_damage() {
-    let dir = database(2, true, b"v");
-    std::fs::copy(dir.path().join("0.jnl"), dir.path().join("2.jnl")).expect("copied");
-    let outcome = check(dir.path(), 1).expect("checked");
+fn missing_wal_file_is_corruption() {
+    let dir = create_database(2, true, b"v");
+    std::fs::copy(dir.path().join("0.jnl"), dir.path().join("2.jnl")).expect("copy");
+    let result = check(dir.path(), 1).expect("check the WAL");
     assert!(
-        matches!(&outcome, Outcome::Damaged { why, .. } if why.contains("1.jnl")),
-        "{outcome:?}"
+        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("1.jnl")),
+        "{result:?}"
     );
-    std::fs::remove_file(dir.path().join("0.jnl")).expect("removed");
-    std::fs::remove_file(dir.path().join("2.jnl")).expect("removed");
+    std::fs::remove_file(dir.path().join("0.jnl")).expect("remove");
+    std::fs::remove_file(dir.path().join("2.jnl")).expect("remove");
     assert!(matches!(
-        check(dir.path(), 1).expect("checked"),
-        Outcome::Damaged { .. }
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Corrupt { .. }
     ));
 }
 
 #[test]
-fn damage_in_a_journal_that_was_synced_is_never_a_torn_tail() {
-    let dir = database(2, true, b"v");
-    let (last, _) = ends(dir.path());
-    journal(dir.path())
-        .write_all_at(b"\x01torn", last)
-        .expect("written");
-    std::fs::write(dir.path().join("1.jnl"), [0; 100]).expect("written");
+fn invalid_tail_of_synced_wal_file_is_corruption() {
+    let dir = create_database(2, true, b"v");
+    let (last_end, _) = last_batch_ends(dir.path());
+    open_wal(dir.path())
+        .write_all_at(b"\x01torn", last_end)
+        .expect("write");
+    std::fs::write(dir.path().join("1.jnl"), [0; 100]).expect("write");
     assert!(
-        matches!(check(dir.path(), 1).expect("checked"), Outcome::Damaged { offset, .. } if offset == last)
+        matches!(check(dir.path(), 1).expect("check the WAL"), WalCheckResult::Corrupt { offset, .. } if offset == last_end)
     );
 }
 
 #[test]
-fn a_creation_that_was_cut_short_is_forgotten() {
+fn interrupted_creation_is_cleaned_up() {
     for marker in [None, Some(&b""[..]), Some(b"FJ")] {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::fs::write(dir.path().join("0.jnl"), [0; 4096]).expect("written");
+        let dir = tempfile::tempdir().expect("create a temp directory");
+        std::fs::write(dir.path().join("0.jnl"), [0; 4096]).expect("write");
         if let Some(marker) = marker {
-            std::fs::write(dir.path().join("version"), marker).expect("written");
+            std::fs::write(dir.path().join("version"), marker).expect("write");
         }
-        assert_eq!(check(dir.path(), 1).expect("checked"), Outcome::Clean);
+        assert_eq!(
+            check(dir.path(), 1).expect("check the WAL"),
+            WalCheckResult::Clean
+        );
         drop(
             Database::builder(dir.path())
                 .open()
-                .expect("fjall can create it now"),
+                .expect("create the database after cleanup"),
         );
     }
 }
 
 #[test]
-fn a_lost_version_marker_is_damage() {
-    let dir = database(2, true, b"v");
-    std::fs::remove_file(dir.path().join("version")).expect("removed");
+fn missing_version_marker_is_corruption() {
+    let dir = create_database(2, true, b"v");
+    std::fs::remove_file(dir.path().join("version")).expect("remove");
     assert!(matches!(
-        check(dir.path(), 1).expect("checked"),
-        Outcome::Damaged { .. }
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Corrupt { .. }
     ));
 }

@@ -1,4 +1,5 @@
-//! Batches that a client made up: a journal holds values as they are.
+//! Tests with forged batches, which a client can embed in a value because the WAL stores values
+//! verbatim.
 
 use std::fs;
 
@@ -7,13 +8,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::wal::*;
 
-/// Further than any database gets.
-const FAR: u64 = 1 << 61;
+/// A sequence number that no real database reaches.
+const HUGE_SEQNO: u64 = 1 << 61;
 
-/// A batch of one row, as fjall writes it.
-fn batch(seqno: u64, key: &[u8], value: &[u8]) -> Vec<u8> {
-    let key_bytes = u16::try_from(key.len()).expect("short").to_le_bytes();
-    let value_bytes = u32::try_from(value.len()).expect("short").to_le_bytes();
+/// Encodes a single-row batch in fjall's format.
+fn encode_batch(seqno: u64, key: &[u8], value: &[u8]) -> Vec<u8> {
+    let key_bytes = u16::try_from(key.len()).expect("length fits").to_le_bytes();
+    let value_bytes = u32::try_from(value.len())
+        .expect("length fits")
+        .to_le_bytes();
     let mut row = vec![2_u8, 0, 0];
     row.extend(1_u64.to_le_bytes());
     row.extend(key_bytes);
@@ -28,70 +31,94 @@ fn batch(seqno: u64, key: &[u8], value: &[u8]) -> Vec<u8> {
     batch
 }
 
-fn sealed(commit: u64, durable: u64) -> Vec<u8> {
-    let seal = Seal {
-        commit,
-        durable,
-        floor: commit,
+fn batch_with_marker(batch_number: u64, durable: u64) -> Vec<u8> {
+    let marker = SequenceMarker {
+        batch_number,
+        masked_durable: durable,
+        min_seqno: batch_number,
     };
-    batch(commit, SEAL_KEY, &seal.encode())
+    encode_batch(batch_number, MARKER_KEY, &marker.encode())
 }
 
-/// A directory with its secret, and the two batches that its journal begins with.
-fn begun() -> (TempDir, Acknowledged, Vec<u8>) {
-    let dir = tempfile::tempdir().expect("a directory");
-    let acknowledged = Acknowledged::open(dir.path(), 0).expect("opened");
-    let begun = [1, 2].map(|commit| sealed(commit, acknowledged.attest(commit - 1)));
-    (dir, acknowledged, begun.concat())
+/// Returns a directory, its `acknowledged` file, and the first two batches of its WAL.
+fn setup() -> (TempDir, AckFile, Vec<u8>) {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let ack_file = AckFile::open(dir.path(), 0).expect("open");
+    let prefix =
+        [1, 2].map(|batch_number| batch_with_marker(batch_number, ack_file.mask(batch_number - 1)));
+    (dir, ack_file, prefix.concat())
 }
 
-/// What is found when these bytes follow.
-fn found(dir: &TempDir, begun: &[u8], behind: &[u8]) -> Outcome {
-    fs::write(dir.path().join("0.jnl"), [begun, behind].concat()).expect("written");
-    check_journals(dir.path()).expect("checked")
+/// Writes a WAL that consists of `prefix` and `tail`, and checks it.
+fn check_with_tail(dir: &TempDir, prefix: &[u8], tail: &[u8]) -> WalCheckResult {
+    fs::write(dir.path().join("0.jnl"), [prefix, tail].concat()).expect("write");
+    check_wal_files(dir.path()).expect("check the WAL")
 }
 
-/// The journal ends where its own batches do.
-fn ends(dir: &TempDir, begun: &[u8]) -> Outcome {
-    Outcome::TornTail {
+/// Returns the result for a WAL that is truncated to `prefix`.
+fn torn_after(dir: &TempDir, prefix: &[u8]) -> WalCheckResult {
+    WalCheckResult::TornTail {
         file: dir.path().join("0.jnl"),
-        offset: begun.len() as u64,
+        offset: prefix.len() as u64,
     }
 }
 
 #[test]
-fn a_batch_in_a_value_proves_nothing() {
-    let (dir, _, begun) = begun();
-    for forged in [batch(FAR, b"key", b"value"), sealed(FAR, FAR - 1)] {
-        let behind = [b"the rest of a torn value", &forged[..]].concat();
-        assert_eq!(found(&dir, &begun, &behind), ends(&dir, &begun), "{behind:?}");
+fn forged_batch_in_value_is_not_trusted() {
+    let (dir, _, prefix) = setup();
+    for forged in [
+        encode_batch(HUGE_SEQNO, b"key", b"value"),
+        batch_with_marker(HUGE_SEQNO, HUGE_SEQNO - 1),
+    ] {
+        let tail = [b"the rest of a torn value", &forged[..]].concat();
+        assert_eq!(
+            check_with_tail(&dir, &prefix, &tail),
+            torn_after(&dir, &prefix),
+            "{tail:?}"
+        );
     }
 }
 
 #[test]
-fn a_batch_of_the_databases_own_proves_what_was_on_disk_before_it() {
-    let (dir, acknowledged, begun) = begun();
-    let broken = vec![b'?'; 100];
-    let later = |durable| [broken.clone(), sealed(4, acknowledged.attest(durable))].concat();
-    assert_eq!(found(&dir, &begun, &later(2)), ends(&dir, &begun));
-    let lost = found(&dir, &begun, &later(3));
-    assert!(matches!(lost, Outcome::Damaged { offset, .. } if offset == begun.len() as u64));
+fn authentic_marker_proves_earlier_batch_was_durable() {
+    let (dir, ack_file, prefix) = setup();
+    let garbage = vec![b'?'; 100];
+    let tail_with_durable = |durable| {
+        [
+            garbage.clone(),
+            batch_with_marker(4, ack_file.mask(durable)),
+        ]
+        .concat()
+    };
+    assert_eq!(
+        check_with_tail(&dir, &prefix, &tail_with_durable(2)),
+        torn_after(&dir, &prefix)
+    );
+    let result = check_with_tail(&dir, &prefix, &tail_with_durable(3));
+    assert!(
+        matches!(result, WalCheckResult::Corrupt { offset, .. } if offset == prefix.len() as u64)
+    );
 }
 
 #[test]
-fn many_batch_lookalikes_are_damage_only_if_acknowledged_batches_are_missing() {
-    let (dir, acknowledged, begun) = begun();
-    let mut behind = b"torn".to_vec();
+fn search_limit_is_corruption_only_if_acked_batch_missing() {
+    let (dir, ack_file, prefix) = setup();
+    let mut tail = b"torn".to_vec();
     for _ in 0..20 {
         // The start of a batch whose only item spans almost all of the remaining file.
-        behind.extend([1, 1, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0]);
-        behind.extend([0; 10]);
-        behind.extend([100_000_u32.to_le_bytes(); 2].concat());
+        tail.extend([1, 1, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0]);
+        tail.extend([0; 10]);
+        tail.extend([100_000_u32.to_le_bytes(); 2].concat());
     }
-    behind.resize(behind.len() + 101_000, b'.');
-    acknowledged.record(3).expect("recorded");
-    let outcome = found(&dir, &begun, &behind);
-    assert!(matches!(&outcome, Outcome::Damaged { why, .. } if why.contains("too much")));
-    acknowledged.record(2).expect("recorded");
-    assert_eq!(found(&dir, &begun, &behind), ends(&dir, &begun));
+    tail.resize(tail.len() + 101_000, b'.');
+    ack_file.record(3).expect("record the batch number");
+    let result = check_with_tail(&dir, &prefix, &tail);
+    assert!(
+        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("search limit"))
+    );
+    ack_file.record(2).expect("record the batch number");
+    assert_eq!(
+        check_with_tail(&dir, &prefix, &tail),
+        torn_after(&dir, &prefix)
+    );
 }

@@ -1,12 +1,15 @@
-//! `/v1/session`: a browser logs in with a token and is given a cookie for it, so that no script ever holds the token.
+//! Browser sessions (`/v1/session`): the console exchanges a token for a cookie, so that no script
+//! has to keep the token.
 //!
-//! The cookie names a session of this member ([`registry`]). At the door ([`recognise`]) it is exchanged for the token, and from
-//! there on the request is like any other with a token: this member checks it, hands it to the leading one or to a router, and
-//! they check it again. So nobody but this member knows of sessions.
+//! The cookie identifies a session on this member ([`registry`]). The [`resolve_session`]
+//! middleware replaces it with the token, after which the request is handled like any other: this
+//! member checks it and forwards it to the leader or a router, which checks it again. No other
+//! process knows about sessions.
 //!
-//! A browser sends cookies by itself, also when another page has it do so. Hence a request that changes something counts by its
-//! cookie only with the header [`CONSOLE`], which no form can set and no script of another origin without this member's leave;
-//! and what a page of another origin asks for is asked without the cookie.
+//! Browsers send cookies automatically, even for requests triggered by other pages. To prevent
+//! CSRF, a mutating request with a session cookie must also have the [`CONSOLE_HEADER`] header,
+//! which forms cannot set and cross-origin scripts cannot send without this member's consent. The
+//! cookie is ignored on cross-origin requests.
 
 pub(crate) mod cookie;
 mod registry;
@@ -20,98 +23,113 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::Right;
-use holdfast_common::security::acl::{Action, Denied, Principal, Target};
+use holdfast_common::proto::access::Permission;
+use holdfast_common::security::acl::{AccessAction, AccessDenied, AccessTarget, Principal};
 use holdfast_common::types::key::Span;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub(crate) use self::cookie::host;
-pub(crate) use self::registry::{Held, Register};
+pub(crate) use self::registry::{SessionKey, SessionRegistry};
 use super::middleware::{audit, remote};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Admin, MAX_BODY_BYTES, query};
+use crate::api::{AdminState, MAX_BODY_BYTES, query};
 use crate::coordinator::member::Member;
 
-/// What the console sends with every request.
-const CONSOLE: HeaderName = HeaderName::from_static("x-holdfast-console");
+/// Header that the console sends with every request.
+const CONSOLE_HEADER: HeaderName = HeaderName::from_static("x-holdfast-console");
 
-/// How long a member that does not lead waits to hear of a token that it does not know: it may have been made a moment ago.
-const HEARSAY: Duration = Duration::from_secs(2);
+/// Time that a follower waits for an unknown token to be replicated, in case it was just created.
+const UNKNOWN_TOKEN_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Login {
+pub(crate) struct LoginRequest {
     token: String,
 }
 
-/// Puts the token in the place of the cookie.
-pub(crate) async fn recognise(State(admin): State<Admin>, mut request: Request, next: Next) -> Response {
+/// Middleware that replaces the session cookie with the session's token.
+pub(crate) async fn resolve_session(
+    State(admin): State<AdminState>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let name = cookie::name(host(&request), is_secure(&admin, request.headers()));
     let session = cookie::read(request.headers(), &name)
         .filter(|_| !request.headers().contains_key(header::AUTHORIZATION))
-        .filter(|_| is_own(request.headers()))
+        .filter(|_| is_same_origin(request.headers()))
         .and_then(|id| admin.sessions.find(id, clock::now()));
-    // Nobody else is to see it.
+    // The cookie must not reach handlers or other processes.
     request.headers_mut().remove(header::COOKIE);
-    if let Some((held, token)) = session {
-        if !request.method().is_safe() && !request.headers().contains_key(CONSOLE) {
+    if let Some((session_key, token)) = session {
+        if !request.method().is_safe() && !request.headers().contains_key(CONSOLE_HEADER) {
             return Problem::forbidden(format!(
-                "a request by a session that changes something needs the header {CONSOLE}"
+                "a mutating request with a session cookie requires the {CONSOLE_HEADER} header"
             ))
             .into_response();
         }
         if let Ok(mut value) = HeaderValue::from_str(&format!("Bearer {token}")) {
             value.set_sensitive(true);
             request.headers_mut().insert(header::AUTHORIZATION, value);
-            request.extensions_mut().insert(held);
+            request.extensions_mut().insert(session_key);
         }
     }
     next.run(request).await
 }
 
-/// Whether a page of this member asks, or somebody who typed an address, as far as the browser says.
-fn is_own(headers: &HeaderMap) -> bool {
+/// Returns true unless the browser reports that another origin made the request. Direct navigation
+/// counts as same-origin.
+fn is_same_origin(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
     site.is_none_or(|site| site == "same-origin" || site == "none")
 }
 
-/// Whether the browser's connection is encrypted, be it by somebody in front of this member.
-fn is_secure(admin: &Admin, headers: &HeaderMap) -> bool {
+/// Returns true if the browser's connection uses TLS, possibly terminated by a proxy in front of
+/// this member.
+fn is_secure(admin: &AdminState, headers: &HeaderMap) -> bool {
     let proto = headers.get("x-forwarded-proto");
     admin.upstreams.tls.is_some() || proto.is_some_and(|proto| proto == "https")
 }
 
-/// `GET /v1/session`: who asks, and what that one may do. Answered to everybody.
-pub(crate) async fn show(State(admin): State<Admin>, request: Request) -> Result<Response, Problem> {
+/// `GET /v1/session`: returns the caller's identity and permissions. Requires no credential.
+pub(crate) async fn show(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
     admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
     Query::parse(request.uri().query(), &[])?;
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
     let remote = remote(&request);
-    let table = admin.table();
-    let who = table.admit(header, remote.identity.as_ref(), clock::wall_ms());
-    Ok(told(describe(&admin, who.as_ref().ok())))
+    let table = admin.access_table();
+    let principal = table.authenticate(header, remote.identity.as_ref(), clock::wall_ms());
+    Ok(no_store_json(principal_json(
+        &admin,
+        principal.as_ref().ok(),
+    )))
 }
 
-/// `POST /v1/session`: a session for a token.
-pub(crate) async fn open(State(admin): State<Admin>, request: Request) -> Result<Response, Problem> {
+/// `POST /v1/session`: starts a session for a token.
+pub(crate) async fn log_in(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
     let member = admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
     Query::parse(request.uri().query(), &[])?;
-    if !request.headers().contains_key(CONSOLE) {
+    if !request.headers().contains_key(CONSOLE_HEADER) {
         return Err(Problem::forbidden(format!(
-            "logging in needs the header {CONSOLE}"
+            "login requires the {CONSOLE_HEADER} header"
         )));
     }
     let (head, body) = request.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES).await;
     let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
-    let Login { token } = query::body(&body)?;
+    let LoginRequest { token } = query::parse_body(&body)?;
     let request = Request::from_parts(head, Body::empty());
     let remote = remote(&request);
     let token = token.trim();
-    let principal = match admit(&admin, member, &format!("Bearer {token}")).await {
+    let principal = match authenticate(&admin, member, &format!("Bearer {token}")).await {
         Ok(principal) => principal,
         Err(denied) => {
             audit(&request, &remote, "unknown", Err(denied));
@@ -120,16 +138,19 @@ pub(crate) async fn open(State(admin): State<Admin>, request: Request) -> Result
     };
     audit(&request, &remote, &principal.to_string(), Ok(()));
     let id = admin.sessions.open(token, clock::now());
-    let answer = told(describe(&admin, Some(&principal)));
-    Ok(with_cookie(&admin, &request, answer, Some(&id)))
+    let response = no_store_json(principal_json(&admin, Some(&principal)));
+    Ok(with_cookie(&admin, &request, response, Some(&id)))
 }
 
-/// `DELETE /v1/session`: the session ends, if there is one.
-pub(crate) async fn close(State(admin): State<Admin>, request: Request) -> Result<Response, Problem> {
+/// `DELETE /v1/session`: ends the session, if there is one.
+pub(crate) async fn log_out(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
     admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
     Query::parse(request.uri().query(), &[])?;
-    if let Some(held) = request.extensions().get::<Held>() {
-        admin.sessions.close(*held);
+    if let Some(session_key) = request.extensions().get::<SessionKey>() {
+        admin.sessions.close(*session_key);
     }
     Ok(with_cookie(
         &admin,
@@ -139,48 +160,66 @@ pub(crate) async fn close(State(admin): State<Admin>, request: Request) -> Resul
     ))
 }
 
-/// Who a token belongs to.
-async fn admit(admin: &Admin, member: &Member, header: &str) -> Result<Principal, Denied> {
-    let end = clock::now() + HEARSAY;
-    let mut changed = member.group.shared().hub().access();
+/// Returns the principal that owns a token.
+async fn authenticate(
+    admin: &AdminState,
+    member: &Member,
+    header: &str,
+) -> Result<Principal, AccessDenied> {
+    let deadline = clock::now() + UNKNOWN_TOKEN_WAIT;
+    let mut changed = member.group.shared().hub().subscribe_access();
     loop {
         changed.mark_unchanged();
-        match admin.table().admit(Some(header), None, clock::wall_ms()) {
-            Err(Denied::Unknown) if !admin.leads() => {
-                if !matches!(clock::timeout_at(end, changed.changed()).await, Ok(Ok(()))) {
-                    return Err(Denied::Unknown);
+        match admin
+            .access_table()
+            .authenticate(Some(header), None, clock::wall_ms())
+        {
+            Err(AccessDenied::Unknown) if !admin.is_leader() => {
+                if !matches!(
+                    clock::timeout_at(deadline, changed.changed()).await,
+                    Ok(Ok(()))
+                ) {
+                    return Err(AccessDenied::Unknown);
                 }
             }
-            verdict => return verdict,
+            result => return result,
         }
     }
 }
 
-fn told(what: Value) -> Response {
-    ([(header::CACHE_CONTROL, "no-store")], Json(what)).into_response()
+fn no_store_json(body: Value) -> Response {
+    ([(header::CACHE_CONTROL, "no-store")], Json(body)).into_response()
 }
 
-fn with_cookie(admin: &Admin, request: &Request, mut answer: Response, session: Option<&str>) -> Response {
+fn with_cookie(
+    admin: &AdminState,
+    request: &Request,
+    mut response: Response,
+    session: Option<&str>,
+) -> Response {
     let secure = is_secure(admin, request.headers());
-    let cookie = cookie::write(&cookie::name(host(request), secure), session, secure);
+    let cookie = cookie::set_cookie(&cookie::name(host(request), secure), session, secure);
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
-        answer.headers_mut().insert(header::SET_COOKIE, cookie);
+        response.headers_mut().insert(header::SET_COOKIE, cookie);
     }
-    answer
+    response
 }
 
-/// Who somebody is, and whether they may read all keys, write any, and administer.
-fn describe(admin: &Admin, who: Option<&Principal>) -> Value {
+/// Renders a principal and whether it may read all keys, write any keys, and administer the
+/// cluster.
+fn principal_json(admin: &AdminState, principal: Option<&Principal>) -> Value {
     let everything = Span::everything();
-    let may = |action, target: Target<'_>| who.is_some_and(|who| who.permits(action, target).is_ok());
-    let credential = who.and_then(Principal::credential);
-    let name = match who {
-        Some(Principal::Operator(name)) => Some(name.to_string()),
+    let may = |action, target: AccessTarget<'_>| {
+        principal.is_some_and(|principal| principal.authorize(action, target).is_ok())
+    };
+    let credential = principal.and_then(Principal::credential);
+    let name = match principal {
+        Some(Principal::Admin(name)) => Some(name.to_string()),
         _ => credential.map(|credential| credential.name.clone()),
     };
-    let role = match who {
-        Some(Principal::Operator(_)) => Some(Right::Admin),
-        _ => credential.map(|credential| credential.right),
+    let role = match principal {
+        Some(Principal::Admin(_)) => Some(Permission::Admin),
+        _ => credential.map(|credential| credential.permission),
     };
     let prefixes = credential.map(|credential| credential.prefixes.iter());
     let prefixes = prefixes.map(|all| {
@@ -188,16 +227,16 @@ fn describe(admin: &Admin, who: Option<&Principal>) -> Value {
             .collect::<Vec<_>>()
     });
     json!({
-        "required": admin.table().is_required(),
+        "required": admin.access_table().is_required(),
         "insecure": admin.insecure,
         "name": name,
         "role": role,
         "prefixes": prefixes.unwrap_or_default(),
         "expires_ms": credential.and_then(|credential| credential.expires_ms),
         "may": {
-            "read": may(Action::Read, Target::Span(&everything)),
-            "write": credential.map_or(who.is_some(), |credential| credential.right >= Right::ReadWrite),
-            "administer": may(Action::Administer, Target::Cluster),
+            "read": may(AccessAction::Read, AccessTarget::Span(&everything)),
+            "write": credential.map_or(principal.is_some(), |credential| credential.permission >= Permission::ReadWrite),
+            "administer": may(AccessAction::Administer, AccessTarget::Cluster),
         },
     })
 }

@@ -1,7 +1,7 @@
-//! The sessions of this member: which token each stands for, in memory alone. Pure but for the lock.
+//! In-memory map from this member's sessions to their tokens. Performs no I/O.
 //!
-//! A session is known by the SHA-256 of what its cookie says. It is nothing by itself: with each request the token behind it
-//! is checked as if it had been sent, so a session ends with its token.
+//! Sessions are keyed by the SHA-256 of the cookie value. A session grants nothing by itself: its
+//! token is checked on every request, so the session ends when the token does.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,65 +13,71 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::security::acl::hash_token;
 use parking_lot::Mutex;
 
-/// How long a session lasts.
-pub(super) const LIFE: Duration = Duration::from_secs(12 * 60 * 60);
+/// Lifetime of a session.
+pub(super) const SESSION_TTL: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// Most sessions; one more takes the place of the one that would end first.
+/// Maximum number of sessions. At the limit, a new session evicts the one that expires first.
 const MAX_SESSIONS: usize = 1_000;
 
-/// Random bytes of what a cookie says.
+/// Number of random bytes in a cookie value.
 const ID_BYTES: usize = 32;
 
-/// A session, as requests carry it along.
+/// Hash of a cookie value. Identifies the session in request extensions.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Held([u8; 32]);
+pub(crate) struct SessionKey([u8; 32]);
 
 struct Session {
     token: String,
-    ends: Instant,
+    expires_at: Instant,
 }
 
-/// See the module.
+/// The sessions of this member.
 #[derive(Default)]
-pub(crate) struct Register(Mutex<HashMap<Held, Session>>);
+pub(crate) struct SessionRegistry(Mutex<HashMap<SessionKey, Session>>);
 
-impl Register {
-    /// Begins a session for a token; returns what its cookie says.
+impl SessionRegistry {
+    /// Starts a session for a token and returns the cookie value.
     pub(crate) fn open(&self, token: &str, now: Instant) -> String {
         let id = URL_SAFE_NO_PAD.encode(clock::random_secret::<ID_BYTES>());
         let mut sessions = self.0.lock();
-        sessions.retain(|_, session| session.ends > now);
+        sessions.retain(|_, session| session.expires_at > now);
         if sessions.len() >= MAX_SESSIONS {
-            let first = sessions.iter().min_by_key(|(_, session)| session.ends);
-            if let Some(first) = first.map(|(held, _)| *held) {
-                sessions.remove(&first);
+            let oldest = sessions
+                .iter()
+                .min_by_key(|(_, session)| session.expires_at);
+            if let Some(oldest) = oldest.map(|(key, _)| *key) {
+                sessions.remove(&oldest);
             }
         }
         let session = Session {
             token: token.to_owned(),
-            ends: now + LIFE,
+            expires_at: now + SESSION_TTL,
         };
-        sessions.insert(Held(hash_token(&id)), session);
+        sessions.insert(SessionKey(hash_token(&id)), session);
         id
     }
 
-    /// The session of a cookie, and its token.
-    pub(crate) fn find(&self, id: &str, now: Instant) -> Option<(Held, String)> {
-        let held = Held(hash_token(id));
+    /// Returns the key and token of an unexpired session, given its cookie value.
+    pub(crate) fn find(&self, id: &str, now: Instant) -> Option<(SessionKey, String)> {
+        let key = SessionKey(hash_token(id));
         let sessions = self.0.lock();
-        let session = sessions.get(&held).filter(|session| session.ends > now)?;
-        Some((held, session.token.clone()))
+        let session = sessions
+            .get(&key)
+            .filter(|session| session.expires_at > now)?;
+        Some((key, session.token.clone()))
     }
 
-    /// Whether it has not ended.
-    pub(crate) fn is_open(&self, held: Held, now: Instant) -> bool {
+    /// Returns true if the session exists and has not expired.
+    pub(crate) fn is_open(&self, key: SessionKey, now: Instant) -> bool {
         let sessions = self.0.lock();
-        sessions.get(&held).is_some_and(|session| session.ends > now)
+        sessions
+            .get(&key)
+            .is_some_and(|session| session.expires_at > now)
     }
 
-    /// Ends it.
-    pub(crate) fn close(&self, held: Held) {
-        self.0.lock().remove(&held);
+    /// Ends a session.
+    pub(crate) fn close(&self, key: SessionKey) {
+        self.0.lock().remove(&key);
     }
 }
 
@@ -80,37 +86,40 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_session_ends_by_time_and_by_word() {
-        let register = Register::default();
+    async fn session_ends_on_expiry_or_logout() {
+        let registry = SessionRegistry::default();
         let start = clock::now();
-        let (first, second) = (register.open("hf_a", start), register.open("hf_b", start));
+        let (first, second) = (registry.open("hf_a", start), registry.open("hf_b", start));
         assert_ne!(first, second);
-        let (held, token) = register.find(&first, start).expect("a session");
+        let (key, token) = registry.find(&first, start).expect("session exists");
         assert_eq!(token, "hf_a");
-        assert!(register.find("made up", start).is_none());
-        let end = start + LIFE;
-        assert!(register.is_open(held, end - Duration::from_secs(1)));
-        assert!(!register.is_open(held, end) && register.find(&first, end).is_none());
-        register.close(held);
-        assert!(register.find(&first, start).is_none());
-        assert!(register.find(&second, start).is_some(), "another's");
+        assert!(registry.find("made up", start).is_none());
+        let end = start + SESSION_TTL;
+        assert!(registry.is_open(key, end - Duration::from_secs(1)));
+        assert!(!registry.is_open(key, end) && registry.find(&first, end).is_none());
+        registry.close(key);
+        assert!(registry.find(&first, start).is_none());
+        assert!(
+            registry.find(&second, start).is_some(),
+            "other sessions are unaffected"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn there_are_never_more_than_may_be() {
-        let register = Register::default();
+    async fn number_of_sessions_is_bounded() {
+        let registry = SessionRegistry::default();
         let start = clock::now();
-        let first = register.open("hf_first", start);
+        let first = registry.open("hf_first", start);
         let later = start + Duration::from_secs(1);
         for _ in 0..MAX_SESSIONS {
-            register.open("hf_more", later);
+            registry.open("hf_more", later);
         }
-        assert_eq!(register.0.lock().len(), MAX_SESSIONS);
+        assert_eq!(registry.0.lock().len(), MAX_SESSIONS);
         assert!(
-            register.find(&first, later).is_none(),
-            "it would have ended first"
+            registry.find(&first, later).is_none(),
+            "the session that expires first is evicted"
         );
-        register.open("hf_last", later + LIFE);
-        assert_eq!(register.0.lock().len(), 1, "those that have ended are forgotten");
+        registry.open("hf_last", later + SESSION_TTL);
+        assert_eq!(registry.0.lock().len(), 1, "expired sessions are removed");
     }
 }

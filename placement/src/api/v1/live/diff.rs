@@ -1,114 +1,132 @@
-//! What a watcher has not been told yet. Pure.
+//! Computes the changes that a live watcher has not received yet. Performs no I/O.
 //!
-//! A watcher's differ keeps a print of each thing as it was last told, not the thing: eight bytes a range. What is told is
-//! taken from the picture as it is then, so many changes become one, and a slow watcher holds no more than the picture that it is being told.
+//! Each watcher keeps only a fingerprint of every entity as it was last sent: eight bytes per
+//! range. The data comes from the current snapshot, so repeated changes coalesce, and a slow
+//! watcher holds at most the snapshot that it is being sent.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
 
-use super::state_cache::{Picture, Things};
+use super::state_cache::{Entities, LiveSnapshot};
 
-/// Most ranges told at once: the rest follows in the next event.
-pub(super) const MAX_RANGES: usize = 1_000;
+/// Maximum number of ranges per event. The rest follow in the next event.
+pub(super) const MAX_RANGES_PER_EVENT: usize = 1_000;
 
-/// What a watcher was told.
+/// Fingerprints of the entities last sent to one watcher.
 #[derive(Default)]
-pub(super) struct Differ {
-    single: HashMap<&'static str, u64>,
+pub(super) struct SnapshotDiffer {
+    singletons: HashMap<&'static str, u64>,
     stores: HashMap<StoreId, u64>,
     ranges: HashMap<RangeId, u64>,
     operators: HashMap<OperatorId, u64>,
     decisions: HashMap<u64, u64>,
-    has_begun: bool,
+    has_started: bool,
 }
 
-/// What to tell a watcher.
+/// IDs of the entities to send to a watcher.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct News {
-    /// The watcher knows nothing yet.
+pub(super) struct SnapshotDiff {
+    /// True for the watcher's first diff.
     pub(super) is_first: bool,
-    /// There is more to tell at once.
+    /// True if more changes are ready to be sent immediately.
     pub(super) has_more: bool,
-    pub(super) single: Vec<&'static str>,
+    pub(super) singletons: Vec<&'static str>,
     pub(super) stores: Vec<StoreId>,
-    pub(super) stores_gone: Vec<StoreId>,
+    pub(super) removed_stores: Vec<StoreId>,
     pub(super) ranges: Vec<RangeId>,
-    pub(super) ranges_gone: Vec<RangeId>,
+    pub(super) removed_ranges: Vec<RangeId>,
     pub(super) operators: Vec<OperatorId>,
-    pub(super) operators_gone: Vec<OperatorId>,
+    pub(super) removed_operators: Vec<OperatorId>,
     pub(super) decisions: Vec<u64>,
-    pub(super) decisions_gone: Vec<u64>,
+    pub(super) removed_decisions: Vec<u64>,
 }
 
-impl Differ {
-    /// Whether it was asked before.
-    pub(super) fn has_begun(&self) -> bool {
-        self.has_begun
+impl SnapshotDiffer {
+    /// Returns true once the first diff has been computed.
+    pub(super) fn has_started(&self) -> bool {
+        self.has_started
     }
 
-    /// What changed since it was asked last.
-    pub(super) fn news(&mut self, picture: &Picture) -> News {
-        let (single, ..) = changed(&mut self.single, prints(&picture.single), usize::MAX);
-        let (stores, stores_gone, _) = changed(&mut self.stores, prints(&picture.stores), usize::MAX);
-        let (ranges, ranges_gone, has_more) = changed(&mut self.ranges, prints(&picture.ranges), MAX_RANGES);
-        let (operators, operators_gone, _) =
-            changed(&mut self.operators, prints(&picture.operators), usize::MAX);
-        let (decisions, decisions_gone, _) =
-            changed(&mut self.decisions, prints(&picture.decisions), usize::MAX);
-        News {
-            is_first: !std::mem::replace(&mut self.has_begun, true),
+    /// Returns the changes since the previous call.
+    pub(super) fn diff(&mut self, snapshot: &LiveSnapshot) -> SnapshotDiff {
+        let (singletons, ..) = diff_entities(
+            &mut self.singletons,
+            fingerprints(&snapshot.singletons),
+            usize::MAX,
+        );
+        let (stores, removed_stores, _) =
+            diff_entities(&mut self.stores, fingerprints(&snapshot.stores), usize::MAX);
+        let (ranges, removed_ranges, has_more) = diff_entities(
+            &mut self.ranges,
+            fingerprints(&snapshot.ranges),
+            MAX_RANGES_PER_EVENT,
+        );
+        let (operators, removed_operators, _) = diff_entities(
+            &mut self.operators,
+            fingerprints(&snapshot.operators),
+            usize::MAX,
+        );
+        let (decisions, removed_decisions, _) = diff_entities(
+            &mut self.decisions,
+            fingerprints(&snapshot.decisions),
+            usize::MAX,
+        );
+        SnapshotDiff {
+            is_first: !std::mem::replace(&mut self.has_started, true),
             has_more,
-            single,
+            singletons,
             stores,
-            stores_gone,
+            removed_stores,
             ranges,
-            ranges_gone,
+            removed_ranges,
             operators,
-            operators_gone,
+            removed_operators,
             decisions,
-            decisions_gone,
+            removed_decisions,
         }
     }
 }
 
-fn prints<K: Copy>(things: &Things<K>) -> impl Iterator<Item = (K, u64)> {
-    things.iter().map(|(id, thing)| (*id, thing.print))
+fn fingerprints<K: Copy>(entities: &Entities<K>) -> impl Iterator<Item = (K, u64)> {
+    entities
+        .iter()
+        .map(|(id, entity)| (*id, entity.fingerprint))
 }
 
-/// The first `most` things that are new or look other than they did, those that are gone, and whether there are more.
-fn changed<K: Copy + Eq + Hash + Ord>(
-    told: &mut HashMap<K, u64>,
-    now: impl Iterator<Item = (K, u64)>,
-    most: usize,
+/// Returns up to `limit` new or changed IDs, the removed IDs, and whether more changes remain.
+fn diff_entities<K: Copy + Eq + Hash + Ord>(
+    sent: &mut HashMap<K, u64>,
+    current: impl Iterator<Item = (K, u64)>,
+    limit: usize,
 ) -> (Vec<K>, Vec<K>, bool) {
-    let (mut news, mut present, mut has_more) = (Vec::new(), Vec::new(), false);
-    for (id, print) in now {
+    let (mut updated, mut present, mut has_more) = (Vec::new(), Vec::new(), false);
+    for (id, fingerprint) in current {
         present.push(id);
-        if told.get(&id) == Some(&print) {
+        if sent.get(&id) == Some(&fingerprint) {
             continue;
         }
-        if news.len() < most {
-            told.insert(id, print);
-            news.push(id);
+        if updated.len() < limit {
+            sent.insert(id, fingerprint);
+            updated.push(id);
         } else {
             has_more = true;
         }
     }
-    let mut gone = Vec::new();
-    // Whatever was told and is not there any more makes the two differ in number, unless something new has yet to be told.
-    if told.len() != present.len() || has_more {
+    let mut removed = Vec::new();
+    // A removed entity makes the two counts differ, unless new entities are still unsent.
+    if sent.len() != present.len() || has_more {
         present.sort_unstable();
-        told.retain(|id, _| {
-            let stays = present.binary_search(id).is_ok();
-            if !stays {
-                gone.push(*id);
+        sent.retain(|id, _| {
+            let is_present = present.binary_search(id).is_ok();
+            if !is_present {
+                removed.push(*id);
             }
-            stays
+            is_present
         });
     }
-    (news, gone, has_more)
+    (updated, removed, has_more)
 }
 
 #[cfg(test)]
@@ -116,39 +134,60 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::coordinator::leader_state::Plans;
-    use crate::tests::mock_cluster::World;
+    use crate::coordinator::leader_state::SchedulingState;
+    use crate::tests::mock_cluster::MockCluster;
 
-    fn news(differ: &mut Differ, world: &World) -> News {
-        let (plans, before) = (Plans::default(), Picture::default());
-        differ.news(&Picture::of(&world.view(), &plans, Value::Null, &before))
+    fn diff(differ: &mut SnapshotDiffer, cluster: &MockCluster) -> SnapshotDiff {
+        let (scheduling, previous) = (SchedulingState::default(), LiveSnapshot::default());
+        differ.diff(&LiveSnapshot::build(
+            &cluster.view(),
+            &scheduling,
+            Value::Null,
+            &previous,
+        ))
     }
 
     #[test]
-    fn everything_is_told_once_and_then_only_what_changed() {
-        let mut world = World::new(&["a", "b", "c"]);
-        let mut differ = Differ::default();
-        let first = news(&mut differ, &world);
+    fn first_diff_is_complete_and_later_ones_are_incremental() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        let mut differ = SnapshotDiffer::default();
+        let first = diff(&mut differ, &cluster);
         assert!(first.is_first && !first.has_more);
         assert_eq!((first.stores.len(), first.ranges.len()), (3, 1));
-        assert_eq!(news(&mut differ, &world), News::default());
-        world.now += 5_000;
-        let silent = news(&mut differ, &world);
-        assert_eq!((silent.stores.len(), silent.ranges.len()), (3, 0), "{silent:?}");
-        world.heartbeats();
-        assert_eq!(news(&mut differ, &world).stores.len(), 3);
+        assert_eq!(diff(&mut differ, &cluster), SnapshotDiff::default());
+        cluster.now += 5_000;
+        let silent = diff(&mut differ, &cluster);
+        assert_eq!(
+            (silent.stores.len(), silent.ranges.len()),
+            (3, 0),
+            "{silent:?}"
+        );
+        cluster.heartbeats();
+        assert_eq!(diff(&mut differ, &cluster).stores.len(), 3);
     }
 
     #[test]
-    fn many_changes_come_in_parts_and_none_is_lost() {
-        let mut told = HashMap::from([(7_u64, 1)]);
-        let now = || (0..5_u64).map(|id| (id, id));
-        assert_eq!(changed(&mut told, now(), 2), (vec![0, 1], vec![7], true));
-        assert_eq!(changed(&mut told, now(), 2), (vec![2, 3], vec![], true));
-        assert_eq!(changed(&mut told, now(), 2), (vec![4], vec![], false));
-        assert_eq!(changed(&mut told, now(), 2), (vec![], vec![], false));
+    fn large_diff_is_split_without_losing_changes() {
+        let mut sent = HashMap::from([(7_u64, 1)]);
+        let current = || (0..5_u64).map(|id| (id, id));
         assert_eq!(
-            changed(&mut told, (1..6_u64).map(|id| (id, id)), 2),
+            diff_entities(&mut sent, current(), 2),
+            (vec![0, 1], vec![7], true)
+        );
+        assert_eq!(
+            diff_entities(&mut sent, current(), 2),
+            (vec![2, 3], vec![], true)
+        );
+        assert_eq!(
+            diff_entities(&mut sent, current(), 2),
+            (vec![4], vec![], false)
+        );
+        assert_eq!(
+            diff_entities(&mut sent, current(), 2),
+            (vec![], vec![], false)
+        );
+        assert_eq!(
+            diff_entities(&mut sent, (1..6_u64).map(|id| (id, id)), 2),
             (vec![5], vec![0], false)
         );
     }

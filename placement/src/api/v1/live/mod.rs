@@ -1,9 +1,13 @@
-//! `GET /v1/live`: the cluster as it changes, as server-sent events.
+//! `GET /v1/live`: streams cluster changes to the console as server-sent events.
 //!
-//! A connection is first told everything and then what is new; one that broke begins anew, so that there is nothing to
-//! resume. `state` events carry what [`diff`] finds, in parts where it is much; `figures` events are samples of the
-//! cluster's metrics, the kept ones first; a `beat` says that nothing has changed, so that silence means a broken line.
-//! All watchers look at the same [`Pictures`].
+//! A connection receives the full state first and then only changes. There is no resumption: a
+//! client that reconnects starts over.
+//!
+//! - `state` events carry the changes found by [`diff`], split into parts if there are many.
+//! - `stats` events are samples of the cluster's metrics, starting with the retained history.
+//! - `beat` events are keepalives, so that silence indicates a broken connection.
+//!
+//! All watchers share one [`LiveStateCache`].
 
 mod diff;
 mod state_cache;
@@ -28,216 +32,238 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use self::diff::{Differ, News};
-pub(crate) use self::state_cache::Pictures;
-use self::state_cache::{Picture, Things, written};
+use self::diff::{SnapshotDiff, SnapshotDiffer};
+pub(crate) use self::state_cache::LiveStateCache;
+use self::state_cache::{Entities, LiveSnapshot, to_raw_json};
 use super::cluster;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{Admin, Leading};
+use crate::api::{AdminState, LeaderContext};
 
-/// Most connections at a time.
+/// Maximum number of concurrent connections.
 const MAX_WATCHERS: usize = 64;
 
-/// How often it is looked when no change calls for it: silence and figures change by themselves.
-const AT_LEAST_EVERY: Duration = Duration::from_secs(1);
+/// Maximum time between refreshes. Heartbeat ages and statistics change without a notification.
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a watcher hears nothing when there is nothing to say.
-const BEAT_EVERY: Duration = Duration::from_secs(4);
+/// Idle time after which a keepalive is sent.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
-/// A connection that is counted for as long as it lasts.
-struct Seat(Leading);
+/// Counts a connection against [`MAX_WATCHERS`] until dropped.
+struct WatcherSlot(LeaderContext);
 
-impl Seat {
-    fn take(leading: &Leading) -> Result<Self, Problem> {
-        let watchers = &leading.lead.watchers;
-        let free = |taken: usize| (taken < MAX_WATCHERS).then_some(taken + 1);
-        let taken = watchers.fetch_update(Ordering::AcqRel, Ordering::Acquire, free);
-        taken
-            .map(|_| Self(leading.clone()))
-            .map_err(|_| Problem::unavailable(format!("{MAX_WATCHERS} watch already")))
+impl WatcherSlot {
+    fn acquire(ctx: &LeaderContext) -> Result<Self, Problem> {
+        let watchers = &ctx.leader_state.watchers;
+        let increment = |count: usize| (count < MAX_WATCHERS).then_some(count + 1);
+        let count = watchers.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment);
+        count.map(|_| Self(ctx.clone())).map_err(|_| {
+            Problem::unavailable(format!(
+                "too many live streams: the limit is {MAX_WATCHERS}"
+            ))
+        })
     }
 }
 
-impl Drop for Seat {
+impl Drop for WatcherSlot {
     fn drop(&mut self) {
-        let watchers: &AtomicUsize = &self.0.lead.watchers;
+        let watchers: &AtomicUsize = &self.0.leader_state.watchers;
         watchers.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// `GET /v1/live`
-pub(crate) async fn follow(
-    Extension(leading): Extension<Leading>,
-    Extension(admin): Extension<Admin>,
-    RawQuery(raw): RawQuery,
+pub(crate) async fn stream(
+    Extension(ctx): Extension<LeaderContext>,
+    Extension(admin): Extension<AdminState>,
+    RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw.as_deref(), &[])?;
-    let watcher = Watcher::new(Seat::take(&leading)?, &admin);
-    let lead = leading.lead.clone();
-    let until = async move { lead.ended().await };
-    let mut response = Sse::new(watcher.events().take_until(Box::pin(until))).into_response();
+    Query::parse(raw_query.as_deref(), &[])?;
+    let watcher = Watcher::new(WatcherSlot::acquire(&ctx)?, &admin);
+    let leader = ctx.leader_state.clone();
+    let leadership_ended = async move { leader.ended().await };
+    let mut response =
+        Sse::new(watcher.events().take_until(Box::pin(leadership_ended))).into_response();
     response
         .headers_mut()
         .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
 }
 
-/// One connection.
+/// State of one connection.
 struct Watcher {
-    seat: Seat,
+    slot: WatcherSlot,
     about: Value,
-    differ: Differ,
-    /// Of which there is more to tell.
-    unfinished: Option<Arc<Picture>>,
-    /// The number of the next sample.
-    figures: u64,
+    differ: SnapshotDiffer,
+    /// A snapshot whose changes have been only partly sent.
+    unfinished: Option<Arc<LiveSnapshot>>,
+    /// Sequence number of the next statistics sample to send.
+    next_sample: u64,
     map: watch::Receiver<MapVersion>,
-    plans: watch::Receiver<u64>,
+    scheduling: watch::Receiver<u64>,
     samples: watch::Receiver<u64>,
-    waiting: VecDeque<Event>,
-    told: Instant,
+    queue: VecDeque<Event>,
+    last_sent: Instant,
 }
 
 impl Watcher {
-    fn new(seat: Seat, admin: &Admin) -> Self {
+    fn new(slot: WatcherSlot, admin: &AdminState) -> Self {
         let about = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "has_launcher": admin.upstreams.control.is_some(),
             "routers": admin.upstreams.routers,
         });
-        let hub = seat.0.member.group.shared().hub();
-        let (map, plans, samples) = (hub.position(), hub.plans(), seat.0.lead.sampled());
+        let hub = slot.0.member.group.shared().hub();
+        let (map, scheduling, samples) = (
+            hub.subscribe_map(),
+            hub.subscribe_scheduling(),
+            slot.0.leader_state.subscribe_stats(),
+        );
         Self {
             map,
-            plans,
+            scheduling,
             samples,
-            seat,
+            slot,
             about,
-            differ: Differ::default(),
+            differ: SnapshotDiffer::default(),
             unfinished: None,
-            figures: 0,
-            waiting: VecDeque::new(),
-            told: clock::now(),
+            next_sample: 0,
+            queue: VecDeque::new(),
+            last_sent: clock::now(),
         }
     }
 
-    /// The events, made when they are asked for.
+    /// Returns the event stream. Events are built on demand.
     fn events(self) -> impl Stream<Item = Result<Event, Infallible>> {
         stream::unfold(self, |mut watcher| async {
             loop {
-                if let Some(event) = watcher.waiting.pop_front() {
-                    watcher.told = clock::now();
+                if let Some(event) = watcher.queue.pop_front() {
+                    watcher.last_sent = clock::now();
                     return Some((Ok(event), watcher));
                 }
-                watcher.news().await;
+                watcher.fill_queue().await;
             }
         })
     }
 
-    /// Waits until it is time for a look, and looks.
-    async fn news(&mut self) {
-        let picture = match self.unfinished.take() {
-            Some(picture) => picture,
-            None => self.next_picture().await,
+    /// Waits for the next snapshot and queues the resulting events.
+    async fn fill_queue(&mut self) {
+        let snapshot = match self.unfinished.take() {
+            Some(snapshot) => snapshot,
+            None => self.next_snapshot().await,
         };
-        let news = self.differ.news(&picture);
-        let told = self.tell(&news, &picture);
-        self.waiting.extend(told);
-        if news.has_more {
-            self.unfinished = Some(picture);
+        let diff = self.differ.diff(&snapshot);
+        let state_event = self.state_event(&diff, &snapshot);
+        self.queue.extend(state_event);
+        if diff.has_more {
+            self.unfinished = Some(snapshot);
             return;
         }
-        let (samples, next) = self.seat.0.lead.figures().since(self.figures);
-        self.figures = next;
-        self.waiting
-            .extend(samples.iter().filter_map(|sample| event("figures", sample)));
-        if self.waiting.is_empty() && clock::now().duration_since(self.told) >= BEAT_EVERY {
-            self.waiting
+        let (samples, next) = self
+            .slot
+            .0
+            .leader_state
+            .stats_history()
+            .since(self.next_sample);
+        self.next_sample = next;
+        self.queue
+            .extend(samples.iter().filter_map(|sample| event("stats", sample)));
+        if self.queue.is_empty()
+            && clock::now().duration_since(self.last_sent) >= KEEPALIVE_INTERVAL
+        {
+            self.queue
                 .extend(event("beat", &json!({"at_ms": clock::wall_ms()})));
         }
     }
 
-    /// The cluster once it may have changed.
-    async fn next_picture(&mut self) -> Arc<Picture> {
-        if self.differ.has_begun() {
+    /// Waits until the cluster may have changed and returns a snapshot of it.
+    async fn next_snapshot(&mut self) -> Arc<LiveSnapshot> {
+        if self.differ.has_started() {
             tokio::select! {
                 _ = self.map.changed() => {}
-                _ = self.plans.changed() => {}
+                _ = self.scheduling.changed() => {}
                 _ = self.samples.changed() => {}
-                () = clock::sleep(AT_LEAST_EVERY) => {}
+                () = clock::sleep(MAX_REFRESH_INTERVAL) => {}
             }
         }
-        // What changes from here on is looked at again.
+        // Any later change triggers another refresh.
         self.map.mark_unchanged();
-        self.plans.mark_unchanged();
+        self.scheduling.mark_unchanged();
         self.samples.mark_unchanged();
-        let leading = &self.seat.0;
-        let pictures = &leading.lead.pictures;
-        pictures.next(|before| look(leading, &before)).await
+        let ctx = &self.slot.0;
+        let cache = &ctx.leader_state.state_cache;
+        cache.next(|previous| take_snapshot(ctx, &previous)).await
     }
 
-    /// An event of the news, if there are any.
-    fn tell(&self, news: &News, picture: &Picture) -> Option<Event> {
-        if *news == News::default() {
+    /// Builds a `state` event, or returns `None` if nothing changed.
+    fn state_event(&self, diff: &SnapshotDiff, snapshot: &LiveSnapshot) -> Option<Event> {
+        if *diff == SnapshotDiff::default() {
             return None;
         }
-        let mut told = Told::from([
-            ("first", written(&news.is_first)),
-            ("more", written(&news.has_more)),
-            ("at_ms", written(&clock::wall_ms())),
+        let mut fields = EventFields::from([
+            ("first", to_raw_json(&diff.is_first)),
+            ("more", to_raw_json(&diff.has_more)),
+            ("at_ms", to_raw_json(&clock::wall_ms())),
         ]);
-        if news.is_first {
-            told.insert("about", written(&self.about));
+        if diff.is_first {
+            fields.insert("about", to_raw_json(&self.about));
         }
-        for name in &news.single {
-            let thing = picture.single.get(name);
-            told.extend(thing.map(|thing| (*name, written(&*thing.json))));
+        for name in &diff.singletons {
+            let entity = snapshot.singletons.get(name);
+            fields.extend(entity.map(|entity| (*name, to_raw_json(&*entity.json))));
         }
-        put(&mut told, "stores", &chosen(&picture.stores, &news.stores));
-        put(&mut told, "ranges", &chosen(&picture.ranges, &news.ranges));
-        put(
-            &mut told,
+        insert_nonempty(
+            &mut fields,
+            "stores",
+            &select(&snapshot.stores, &diff.stores),
+        );
+        insert_nonempty(
+            &mut fields,
+            "ranges",
+            &select(&snapshot.ranges, &diff.ranges),
+        );
+        insert_nonempty(
+            &mut fields,
             "operators",
-            &chosen(&picture.operators, &news.operators),
+            &select(&snapshot.operators, &diff.operators),
         );
-        put(
-            &mut told,
+        insert_nonempty(
+            &mut fields,
             "decisions",
-            &chosen(&picture.decisions, &news.decisions),
+            &select(&snapshot.decisions, &diff.decisions),
         );
-        put(&mut told, "stores_gone", &news.stores_gone);
-        put(&mut told, "ranges_gone", &news.ranges_gone);
-        put(&mut told, "operators_gone", &news.operators_gone);
-        put(&mut told, "decisions_gone", &news.decisions_gone);
-        event("state", &told)
+        insert_nonempty(&mut fields, "removed_stores", &diff.removed_stores);
+        insert_nonempty(&mut fields, "removed_ranges", &diff.removed_ranges);
+        insert_nonempty(&mut fields, "removed_operators", &diff.removed_operators);
+        insert_nonempty(&mut fields, "removed_decisions", &diff.removed_decisions);
+        event("state", &fields)
     }
 }
 
-/// The cluster as it is now.
-fn look(leading: &Leading, before: &Picture) -> Picture {
-    let members = cluster::members(leading);
-    leading.member.look(&leading.lead, |view| {
-        let cluster = cluster::describe(leading, members, view);
-        Picture::of(view, &leading.lead.plans(), cluster, before)
+/// Takes a snapshot of the current cluster state.
+fn take_snapshot(ctx: &LeaderContext, previous: &LiveSnapshot) -> LiveSnapshot {
+    let members = cluster::members_json(ctx);
+    ctx.member.with_view(&ctx.leader_state, |view| {
+        let cluster = cluster::cluster_json(ctx, members, view);
+        LiveSnapshot::build(view, &ctx.leader_state.scheduling(), cluster, previous)
     })
 }
 
-/// What a `state` event says, by name.
-type Told = BTreeMap<&'static str, Box<RawValue>>;
+/// Fields of a `state` event.
+type EventFields = BTreeMap<&'static str, Box<RawValue>>;
 
-fn put<T: Serialize>(told: &mut Told, name: &'static str, items: &[T]) {
+fn insert_nonempty<T: Serialize>(fields: &mut EventFields, name: &'static str, items: &[T]) {
     if !items.is_empty() {
-        told.insert(name, written(items));
+        fields.insert(name, to_raw_json(items));
     }
 }
 
-fn chosen<'a, K: Ord>(things: &'a Things<K>, ids: &[K]) -> Vec<&'a RawValue> {
-    let things = ids.iter().filter_map(|id| things.get(id));
-    things.map(|thing| &*thing.json).collect()
+fn select<'a, K: Ord>(entities: &'a Entities<K>, ids: &[K]) -> Vec<&'a RawValue> {
+    let entities = ids.iter().filter_map(|id| entities.get(id));
+    entities.map(|entity| &*entity.json).collect()
 }
 
 fn event(name: &str, data: &impl Serialize) -> Option<Event> {
-    // What fails is a value that is not JSON, which nothing is that is told.
+    // Serialization cannot fail, because every value sent is valid JSON.
     Event::default().event(name).json_data(data).ok()
 }

@@ -1,8 +1,9 @@
-//! The cluster as it is told, made once for all who watch.
+//! Cache of the serialized cluster state, shared by all live watchers.
 //!
-//! Whoever makes a picture goes through every range, and meanwhile no heartbeat is taken and no entry applied. So however many
-//! watch, or come back at the same moment, they share one; and what looks as it did in the one before is not written anew. Figures
-//! count as changed when a person would see it: their prints are coarse.
+//! Building a snapshot visits every range while blocking heartbeats and apply. All watchers
+//! therefore share one snapshot, however many connect at once, and entities that are unchanged
+//! since the previous one are not serialized again. Statistics are quantized in the fingerprints,
+//! so they count as changed only when the difference is visible to a user.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,168 +18,223 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::api::json as shown;
-use crate::cluster::view::View;
-use crate::coordinator::leader_state::Plans;
-use crate::fsm::state::{Store, StoreIntent};
+use crate::api::json as render;
+use crate::cluster::view::ClusterView;
+use crate::coordinator::leader_state::SchedulingState;
+use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::Operator;
-use crate::schedule::decision::{Decision, Verdict};
+use crate::schedule::decision::{Decision, DecisionOutcome};
 
-/// Least time between two pictures: what changes faster is told as one.
-const AT_MOST_EVERY: Duration = Duration::from_millis(300);
+/// Minimum interval between snapshots. Faster changes coalesce.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(300);
 
-/// One part in how many of the time pictures may take: the more ranges there are, the rarer they are...
-const LOOK_SHARE: u32 = 10;
+/// The interval between snapshots is this many times the last build time, so it grows with the
+/// number of ranges.
+const INTERVAL_TO_BUILD_TIME_RATIO: u32 = 10;
 
-/// ...but no rarer than this.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Upper bound on that interval.
+const MAX_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The last picture, for all who watch.
+/// The latest snapshot, shared by all watchers.
 #[derive(Default)]
-pub(crate) struct Pictures(Mutex<Option<Taken>>);
+pub(crate) struct LiveStateCache(Mutex<Option<CachedSnapshot>>);
 
-struct Taken {
-    picture: Arc<Picture>,
-    began: Instant,
-    took: Duration,
+struct CachedSnapshot {
+    snapshot: Arc<LiveSnapshot>,
+    started_at: Instant,
+    build_time: Duration,
 }
 
-impl Pictures {
-    /// A picture that was begun after the call. `take` makes one from the one before, unless somebody else does.
-    pub(super) async fn next(&self, take: impl FnOnce(Arc<Picture>) -> Picture) -> Arc<Picture> {
-        let asked = clock::now();
+impl LiveStateCache {
+    /// Returns a snapshot that was started after this call. Calls `build` with the previous
+    /// snapshot, unless another caller builds one first.
+    pub(super) async fn next(
+        &self,
+        build: impl FnOnce(Arc<LiveSnapshot>) -> LiveSnapshot,
+    ) -> Arc<LiveSnapshot> {
+        let requested_at = clock::now();
         let mut last = self.0.lock().await;
-        let before = match &*last {
-            Some(taken) if taken.began > asked => return taken.picture.clone(),
-            Some(taken) => {
-                let pause = (taken.took * LOOK_SHARE).clamp(AT_MOST_EVERY, LONGEST_PAUSE);
-                clock::sleep(pause.saturating_sub(taken.began.elapsed())).await;
-                taken.picture.clone()
+        let previous = match &*last {
+            Some(cached) if cached.started_at > requested_at => return cached.snapshot.clone(),
+            Some(cached) => {
+                let interval = (cached.build_time * INTERVAL_TO_BUILD_TIME_RATIO)
+                    .clamp(MIN_SNAPSHOT_INTERVAL, MAX_SNAPSHOT_INTERVAL);
+                clock::sleep(interval.saturating_sub(cached.started_at.elapsed())).await;
+                cached.snapshot.clone()
             }
             None => Arc::default(),
         };
-        let began = clock::now();
-        let picture = Arc::new(take(before));
-        *last = Some(Taken {
-            picture: picture.clone(),
-            began,
-            took: began.elapsed(),
+        let started_at = clock::now();
+        let snapshot = Arc::new(build(previous));
+        *last = Some(CachedSnapshot {
+            snapshot: snapshot.clone(),
+            started_at,
+            build_time: started_at.elapsed(),
         });
-        picture
+        snapshot
     }
 }
 
-/// The cluster at one moment.
+/// The serialized cluster state at one point in time.
 #[derive(Debug, Default)]
-pub(super) struct Picture {
-    /// The things that there is one of, by name.
-    pub(super) single: Things<&'static str>,
-    pub(super) stores: Things<StoreId>,
-    pub(super) ranges: Things<RangeId>,
-    pub(super) operators: Things<OperatorId>,
-    pub(super) decisions: Things<u64>,
+pub(super) struct LiveSnapshot {
+    /// Entities that exist once (`cluster` and `config`), by name.
+    pub(super) singletons: Entities<&'static str>,
+    pub(super) stores: Entities<StoreId>,
+    pub(super) ranges: Entities<RangeId>,
+    pub(super) operators: Entities<OperatorId>,
+    pub(super) decisions: Entities<u64>,
 }
 
-/// Things by id.
-pub(super) type Things<K> = BTreeMap<K, Thing>;
+/// Entities by ID.
+pub(super) type Entities<K> = BTreeMap<K, Entity>;
 
-/// A thing as it is told.
+/// A serialized entity.
 #[derive(Clone, Debug)]
-pub(super) struct Thing {
-    /// Another one when a person would see a difference.
-    pub(super) print: u64,
+pub(super) struct Entity {
+    /// Changes whenever the entity differs visibly.
+    pub(super) fingerprint: u64,
     pub(super) json: Arc<RawValue>,
 }
 
-impl Picture {
-    /// The cluster as it is now. `before` is the last picture.
-    pub(super) fn of(view: &View<'_>, plans: &Plans, cluster: Value, before: &Self) -> Self {
-        let mut picture = Self::default();
+impl LiveSnapshot {
+    /// Builds a snapshot of `view`, reusing unchanged entities from `previous`.
+    pub(super) fn build(
+        view: &ClusterView<'_>,
+        scheduling: &SchedulingState,
+        cluster: Value,
+        previous: &Self,
+    ) -> Self {
+        let mut snapshot = Self::default();
         for (name, value) in [("cluster", cluster), ("config", json!(view.state.settings))] {
-            let json = written(&value);
-            let print = print(json.get());
+            let json = to_raw_json(&value);
+            let hash = fingerprint(json.get());
             let json = json.into();
-            picture.single.insert(name, Thing { print, json });
+            snapshot.singletons.insert(
+                name,
+                Entity {
+                    fingerprint: hash,
+                    json,
+                },
+            );
         }
-        let leaders = view.reports.leaders_by_store();
+        let leaders = view.reports.leader_counts();
         for store in view.state.stores.values() {
-            let led = leaders.get(&store.id).copied().unwrap_or(0);
-            let show = || shown::store(store, led, plans.paces.estimate(store.id), view);
-            let thing = draw(before.stores.get(&store.id), store_print(store, led, view), show);
-            picture.stores.insert(store.id, thing);
+            let leader_count = leaders.get(&store.id).copied().unwrap_or(0);
+            let to_json = || {
+                render::store(
+                    store,
+                    leader_count,
+                    scheduling.drain_progress.estimate(store.id),
+                    view,
+                )
+            };
+            let entity = reuse_or_render(
+                previous.stores.get(&store.id),
+                store_fingerprint(store, leader_count, view),
+                to_json,
+            );
+            snapshot.stores.insert(store.id, entity);
         }
         for range in view.state.map.iter() {
-            let known = before.ranges.get(&range.id);
-            let thing = draw(known, range_print(range.id, view), || shown::range(range, view));
-            picture.ranges.insert(range.id, thing);
+            let cached = previous.ranges.get(&range.id);
+            let entity = reuse_or_render(cached, range_fingerprint(range.id, view), || {
+                render::range(range, view)
+            });
+            snapshot.ranges.insert(range.id, entity);
         }
-        for operator in view.state.operators.running().chain(view.state.operators.ended()) {
-            let known = before.operators.get(&operator.id);
-            let thing = draw(known, operator_print(operator), || shown::operator(operator));
-            picture.operators.insert(operator.id, thing);
+        for operator in view
+            .state
+            .operators
+            .running()
+            .chain(view.state.operators.finished())
+        {
+            let cached = previous.operators.get(&operator.id);
+            let entity = reuse_or_render(cached, operator_fingerprint(operator), || {
+                render::operator(operator)
+            });
+            snapshot.operators.insert(operator.id, entity);
         }
-        for decision in plans.decisions.iter() {
-            let known = before.decisions.get(&decision.id);
-            let thing = draw(known, decision_print(decision), || shown::decision(decision));
-            picture.decisions.insert(decision.id, thing);
+        for decision in scheduling.decisions.iter() {
+            let cached = previous.decisions.get(&decision.id);
+            let entity = reuse_or_render(cached, decision_fingerprint(decision), || {
+                render::decision(decision)
+            });
+            snapshot.decisions.insert(decision.id, entity);
         }
-        picture
+        snapshot
     }
 }
 
-/// A thing as it was told before, if it looks the same.
-fn draw(before: Option<&Thing>, print: u64, show: impl FnOnce() -> Value) -> Thing {
-    let same = before.filter(|before| before.print == print).cloned();
-    same.unwrap_or_else(|| Thing {
-        print,
-        json: written(&show()).into(),
+/// Reuses the previous entity if its fingerprint matches, and otherwise serializes it.
+fn reuse_or_render(
+    previous: Option<&Entity>,
+    fingerprint: u64,
+    to_json: impl FnOnce() -> Value,
+) -> Entity {
+    let same = previous
+        .filter(|previous| previous.fingerprint == fingerprint)
+        .cloned();
+    same.unwrap_or_else(|| Entity {
+        fingerprint,
+        json: to_raw_json(&to_json()).into(),
     })
 }
 
-/// JSON that need not be looked through again to be part of more.
-pub(super) fn written<T: ?Sized + Serialize>(value: &T) -> Box<RawValue> {
-    // What fails is a value that is not JSON, which nothing is that is told.
+/// Serializes a value to raw JSON, which can be embedded without being parsed again.
+pub(super) fn to_raw_json<T: ?Sized + Serialize>(value: &T) -> Box<RawValue> {
+    // Serialization cannot fail, because every value sent is valid JSON.
     to_raw_value(value).unwrap_or_default()
 }
 
-fn print(of: impl Hash) -> u64 {
+fn fingerprint(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    of.hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 
-fn store_print(store: &Store, led: usize, view: &View<'_>) -> u64 {
+fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterView<'_>) -> u64 {
     let report = view.reports.store(store.id);
-    let (silence, interval) = (view.silence(store.id), view.state.settings.heartbeat_interval_ms);
-    let is_unusual = silence >= interval * 5 / 2;
-    let leaves = matches!(store.intent, StoreIntent::Draining | StoreIntent::Decommissioning);
-    print((
+    let (heartbeat_age, interval) = (
+        view.heartbeat_age(store.id),
+        view.state.settings.heartbeat_interval_ms,
+    );
+    let is_overdue = heartbeat_age >= interval * 5 / 2;
+    let is_leaving = matches!(
+        store.intent,
+        StoreIntent::Draining | StoreIntent::Decommissioning
+    );
+    fingerprint((
         (
             &store.name,
             &store.rpc_address,
             &store.http_address,
             &store.labels,
         ),
-        (store.intent as u8, view.health(store.id) as u8, led),
         (
-            view.moving_on(store.id),
+            store.intent as u8,
+            view.store_health(store.id) as u8,
+            leader_count,
+        ),
+        (
+            view.move_count(store.id),
             report.map(|report| report.replicas.len()),
         ),
         report.map(|report| {
             (
                 report.capacity.total,
-                coarse(report.capacity.used),
-                coarse(report.capacity.available),
+                quantize(report.capacity.used),
+                quantize(report.capacity.available),
             )
         }),
-        // How long a silent store has been so is told by the second.
-        is_unusual.then_some(silence / 1_000),
-        // What keeps it from leaving, and for how long, changes while nothing moves, too.
-        leaves.then_some(view.now / 5_000),
+        // Update the heartbeat age of an overdue store every second.
+        is_overdue.then_some(heartbeat_age / 1_000),
+        // Drain obstacles and the time estimate can change even while nothing moves.
+        is_leaving.then_some(view.now / 5_000),
     ))
 }
 
-fn range_print(id: RangeId, view: &View<'_>) -> u64 {
+fn range_fingerprint(id: RangeId, view: &ClusterView<'_>) -> u64 {
     let Some(range) = view.state.map.get(id) else {
         return 0;
     };
@@ -194,58 +250,63 @@ fn range_print(id: RangeId, view: &View<'_>) -> u64 {
     for replica in &range.replicas {
         (replica.id, replica.store, replica.role as u8).hash(&mut hasher);
     }
-    let operator = view.state.operators.on_range(id).map(|operator| operator.id);
+    let operator = view
+        .state
+        .operators
+        .on_range(id)
+        .map(|operator| operator.id);
     (
         view.leader(id).map(|leader| leader.store),
         view.range_health(range) as u8,
         operator,
     )
         .hash(&mut hasher);
-    if let Some(leading) = view.reports.leading(id) {
-        (coarse(leading.size_bytes), coarse(leading.keys)).hash(&mut hasher);
-        let load = leading.load();
-        let rates = [load.reads, load.writes, load.read_bytes, load.written_bytes].map(rate);
+    if let Some(stats) = view.reports.leader_stats(id) {
+        (quantize(stats.size_bytes), quantize(stats.keys)).hash(&mut hasher);
+        let load = stats.load();
+        let rates =
+            [load.reads, load.writes, load.read_bytes, load.written_bytes].map(quantize_rate);
         rates.hash(&mut hasher);
-        let hot = leading.hot.as_deref();
+        let hot = stats.hot.as_deref();
         let hot_key = hot.and_then(|hot| hot.key.as_ref());
-        let cut = hot.and_then(|hot| hot.cut.as_ref());
+        let split = hot.and_then(|hot| hot.split.as_ref());
         (
             hot_key.map(|hot| (&hot.key, hot.percent / 10)),
-            cut.map(|cut| &cut.at),
+            split.map(|split| &split.at),
         )
             .hash(&mut hasher);
-        for peer in &leading.peers {
-            (peer.replica, peer.live, peer.lag_entries.map(coarse)).hash(&mut hasher);
+        for peer in &stats.peers {
+            (peer.replica, peer.live, peer.lag_entries.map(quantize)).hash(&mut hasher);
         }
     }
     hasher.finish()
 }
 
-fn operator_print(operator: &Operator) -> u64 {
-    print((operator.current, operator.status.name(), operator.ended_ms))
+fn operator_fingerprint(operator: &Operator) -> u64 {
+    fingerprint((operator.current, operator.status.name(), operator.ended_ms))
 }
 
-fn decision_print(decision: &Decision) -> u64 {
-    let is_taken = matches!(decision.verdict, Verdict::Taken(_));
-    // What can't be done is found again every moment.
-    print((coarse(decision.times), decision.at_ms / 5_000, is_taken))
+fn decision_fingerprint(decision: &Decision) -> u64 {
+    let is_taken = matches!(decision.outcome, DecisionOutcome::Started(_));
+    // A rejected decision repeats on every scheduler pass.
+    fingerprint((quantize(decision.count), decision.at_ms / 5_000, is_taken))
 }
 
-/// A number without what is below one part in 64 of it.
-fn coarse(number: u64) -> u64 {
-    let kept = 64 - number.leading_zeros().min(64);
-    let dropped = kept.saturating_sub(6);
-    (number >> dropped) << dropped
+/// Keeps only the six most significant bits of a number.
+fn quantize(number: u64) -> u64 {
+    let significant_bits = 64 - number.leading_zeros().min(64);
+    let dropped_bits = significant_bits.saturating_sub(6);
+    (number >> dropped_bits) << dropped_bits
 }
 
-/// A rate in steps of about a tenth.
-fn rate(per_second: f64) -> i64 {
+/// Maps a rate to logarithmic steps of about 10%.
+fn quantize_rate(per_second: f64) -> i64 {
     if per_second < 0.05 {
         return i64::MIN;
     }
     #[allow(
         clippy::cast_possible_truncation,
-        reason = "a logarithm of a finite number is small"
+        reason = "the logarithm of a finite number is small"
     )]
     let step = (per_second.ln() * 10.0).round() as i64;
     step
@@ -259,75 +320,103 @@ mod tests {
 
     use super::*;
     use crate::fsm::command::Command;
-    use crate::tests::mock_cluster::World;
+    use crate::tests::mock_cluster::MockCluster;
 
     #[tokio::test(start_paused = true)]
-    async fn all_who_ask_meanwhile_share_one_picture() {
-        let (pictures, taken) = (Pictures::default(), AtomicUsize::new(0));
-        let ask = || {
-            pictures.next(|_| {
-                taken.fetch_add(1, Ordering::Relaxed);
-                Picture::default()
+    async fn concurrent_requests_share_one_snapshot() {
+        let (cache, builds) = (LiveStateCache::default(), AtomicUsize::new(0));
+        let request = || {
+            cache.next(|_| {
+                builds.fetch_add(1, Ordering::Relaxed);
+                LiveSnapshot::default()
             })
         };
-        let first = ask().await;
-        let given = join_all((0..64).map(|_| ask())).await;
-        assert!(given.iter().all(|picture| Arc::ptr_eq(picture, &given[0])));
-        assert!(!Arc::ptr_eq(&first, &given[0]), "they asked later");
-        assert_eq!(taken.load(Ordering::Relaxed), 2);
+        let first = request().await;
+        let snapshots = join_all((0..64).map(|_| request())).await;
+        assert!(
+            snapshots
+                .iter()
+                .all(|snapshot| Arc::ptr_eq(snapshot, &snapshots[0]))
+        );
+        assert!(
+            !Arc::ptr_eq(&first, &snapshots[0]),
+            "later requests get a newer snapshot"
+        );
+        assert_eq!(builds.load(Ordering::Relaxed), 2);
     }
 
-    fn take(world: &World, before: &Picture) -> Picture {
-        Picture::of(&world.view(), &Plans::default(), Value::Null, before)
+    fn snapshot_of(cluster: &MockCluster, previous: &LiveSnapshot) -> LiveSnapshot {
+        LiveSnapshot::build(
+            &cluster.view(),
+            &SchedulingState::default(),
+            Value::Null,
+            previous,
+        )
     }
 
     #[test]
-    fn only_what_looks_otherwise_is_written_anew() {
-        let mut world = World::new(&["a", "b"]);
-        let first = take(&world, &Picture::default());
-        world.now += 5_000;
-        let second = take(&world, &first);
-        let is_kept = |one: &Thing, other: &Thing| Arc::ptr_eq(&one.json, &other.json);
+    fn only_changed_entities_are_serialized_again() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        let first = snapshot_of(&cluster, &LiveSnapshot::default());
+        cluster.now += 5_000;
+        let second = snapshot_of(&cluster, &first);
+        let is_reused = |one: &Entity, other: &Entity| Arc::ptr_eq(&one.json, &other.json);
         assert!(first.ranges.len() == 1 && first.stores.len() == 2);
         let mut ranges = first.ranges.values().zip(second.ranges.values());
-        assert!(ranges.all(|(one, other)| is_kept(one, other)));
+        assert!(ranges.all(|(one, other)| is_reused(one, other)));
         let mut stores = first.stores.values().zip(second.stores.values());
-        assert!(stores.all(|(one, other)| !is_kept(one, other)), "they are silent");
+        assert!(
+            stores.all(|(one, other)| !is_reused(one, other)),
+            "the stores' heartbeats are overdue"
+        );
     }
 
     #[test]
-    fn larger_values_at_the_same_rate_are_told() {
-        let mut world = World::new(&["a"]);
-        let first = take(&world, &Picture::default());
-        let mut beat = world.stores.heartbeat(StoreId(1), 1, 1_000);
-        let mut reports = beat.replicas.iter_mut();
-        let leading = reports.find_map(|report| report.leading.as_mut());
-        leading.expect("it leads").written_bytes_per_second = 1e6;
-        world.reports.accept(&beat, world.now);
-        let second = take(&world, &first);
-        assert_ne!(first.ranges[&RangeId(1)].print, second.ranges[&RangeId(1)].print);
+    fn byte_rate_change_updates_the_fingerprint() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let first = snapshot_of(&cluster, &LiveSnapshot::default());
+        let mut heartbeat = cluster.stores.heartbeat(StoreId(1), 1, 1_000);
+        let mut reports = heartbeat.replicas.iter_mut();
+        let stats = reports.find_map(|report| report.leader_stats.as_mut());
+        stats
+            .expect("store leads the range")
+            .written_bytes_per_second = 1e6;
+        cluster.reports.apply_heartbeat(&heartbeat, cluster.now);
+        let second = snapshot_of(&cluster, &first);
+        assert_ne!(
+            first.ranges[&RangeId(1)].fingerprint,
+            second.ranges[&RangeId(1)].fingerprint
+        );
     }
 
     #[test]
-    fn what_kept_a_store_from_leaving_is_not_told_for_ever() {
-        let mut world = World::new(&["a", "b", "c"]);
+    fn decommission_obstacles_are_refreshed() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
         let (store, intent) = (StoreId(3), StoreIntent::Decommissioning);
-        world.apply(Command::Retire { store, intent });
-        let first = take(&world, &Picture::default());
-        world.state.settings.replication_factor = 2;
-        (0..5).for_each(|_| world.heartbeats());
-        let second = take(&world, &first);
-        let is_kept = |picture: &Picture| picture.stores[&store].json.get().contains("add a store first");
-        assert!(is_kept(&first) && !is_kept(&second), "two replicas will do now");
+        cluster.apply(Command::SetStoreIntent { store, intent });
+        let first = snapshot_of(&cluster, &LiveSnapshot::default());
+        cluster.state.settings.replication_factor = 2;
+        (0..5).for_each(|_| cluster.heartbeats());
+        let second = snapshot_of(&cluster, &first);
+        let is_blocked = |snapshot: &LiveSnapshot| {
+            snapshot.stores[&store]
+                .json
+                .get()
+                .contains("add a store first")
+        };
+        assert!(
+            is_blocked(&first) && !is_blocked(&second),
+            "two replicas are now enough"
+        );
     }
 
     #[test]
-    fn figures_change_when_a_person_would_see_it() {
-        assert_eq!(coarse(1_000_000), coarse(1_000_100));
-        assert_ne!(coarse(1_000_000), coarse(1_100_000));
-        assert_eq!((coarse(0), coarse(63)), (0, 63));
-        assert_eq!(rate(100.0), rate(101.0));
-        assert_ne!(rate(100.0), rate(150.0));
-        assert_eq!(rate(0.0), rate(0.01));
+    fn quantization_hides_only_small_changes() {
+        assert_eq!(quantize(1_000_000), quantize(1_000_100));
+        assert_ne!(quantize(1_000_000), quantize(1_100_000));
+        assert_eq!((quantize(0), quantize(63)), (0, 63));
+        assert_eq!(quantize_rate(100.0), quantize_rate(101.0));
+        assert_ne!(quantize_rate(100.0), quantize_rate(150.0));
+        assert_eq!(quantize_rate(0.0), quantize_rate(0.01));
     }
 }

@@ -1,7 +1,9 @@
-//! A socket that takes in one write what a task has for it in one turn.
+//! Write coalescing: a socket wrapper that turns all writes of one task poll into a single system
+//! call.
 //!
-//! `h2` writes and flushes for each frame of data from 256 bytes on, to spare itself a copy. A write to a socket costs many times that copy, and
-//! wakes the client for a single answer. Nothing waits here for more to come: what has gathered leaves before the task lets go of its thread.
+//! To avoid a copy, `h2` writes and flushes separately for each data frame of 256 bytes or more. A
+//! socket write costs many times that copy and wakes the client for a single response. The wrapper
+//! never waits for more data: it writes its buffer before the task yields.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -11,48 +13,51 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that gather. A connection with nothing to write has no room for them.
-const MOST_BYTES: usize = 64 * 1024;
+/// Maximum number of buffered bytes. A connection with nothing to write holds no buffer.
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
-/// See the module. References to it are read from and written to, [`during`](Self::during) some work.
-pub(super) struct Gathering<S>(Mutex<State<S>>);
+/// A socket that coalesces writes. I/O goes through shared references, inside
+/// [`drive`](Self::drive).
+pub(super) struct CoalescingSocket<S>(Mutex<WriteBuffer<S>>);
 
-struct State<S> {
+struct WriteBuffer<S> {
     socket: S,
-    gathered: Vec<u8>,
-    /// How many of those the socket has taken.
+    buffered: Vec<u8>,
+    /// Number of buffered bytes already written to the socket.
     written: usize,
 }
 
-impl<S: AsyncWrite + Unpin> Gathering<S> {
-    /// With nothing gathered.
+impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
+    /// Wraps `socket` with an empty buffer.
     pub(super) fn new(socket: S) -> Self {
-        Self(Mutex::new(State {
+        Self(Mutex::new(WriteBuffer {
             socket,
-            gathered: Vec::new(),
+            buffered: Vec::new(),
             written: 0,
         }))
     }
 
-    /// Runs `work`, and writes what has gathered whenever that pauses or ends. Only a shutdown waits until the socket has taken it all.
+    /// Runs `work` and writes the buffer each time it yields or completes. Only a shutdown waits
+    /// until the socket has accepted everything.
     ///
     /// # Errors
     /// The socket failed.
-    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> io::Result<T> {
+    pub(super) async fn drive<T>(&self, work: impl Future<Output = T>) -> io::Result<T> {
         let mut work = pin!(work);
         poll_fn(|context| {
-            let done = work.as_mut().poll(context);
-            self.release(context)?;
-            done.map(Ok)
+            let result = work.as_mut().poll(context);
+            self.flush_buffer(context)?;
+            result.map(Ok)
         })
         .await
     }
 
-    /// Writes what has gathered, as far as the socket takes it. If that is not all, the task is woken when it takes more.
+    /// Writes as much of the buffer as the socket accepts. If data remains, the task is woken when
+    /// the socket is writable again.
     ///
     /// # Errors
     /// The socket failed.
-    pub(super) fn release(&self, context: &mut Context<'_>) -> io::Result<()> {
+    pub(super) fn flush_buffer(&self, context: &mut Context<'_>) -> io::Result<()> {
         match self.0.lock().poll_drain(context) {
             Poll::Ready(drained) => drained,
             Poll::Pending => Ok(()),
@@ -60,25 +65,27 @@ impl<S: AsyncWrite + Unpin> Gathering<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> State<S> {
+impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.gathered.is_empty() {
+        if self.buffered.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        while self.written < self.gathered.len() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.gathered[self.written..]))? {
+        while self.written < self.buffered.len() {
+            match ready!(
+                Pin::new(&mut self.socket).poll_write(context, &self.buffered[self.written..])
+            )? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 more => self.written += more,
             }
         }
-        // What TLS keeps; of plain sockets nothing is kept.
+        // Flushes the TLS buffer. Plain sockets have none.
         ready!(Pin::new(&mut self.socket).poll_flush(context))?;
-        (self.gathered, self.written) = (Vec::new(), 0);
+        (self.buffered, self.written) = (Vec::new(), 0);
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for &Gathering<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for &CoalescingSocket<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -88,8 +95,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for &Gathering<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for &Gathering<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for &CoalescingSocket<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
@@ -99,20 +110,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for &Gathering<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.lock();
-        if state.gathered.len() == MOST_BYTES {
+        if state.buffered.len() == MAX_BUFFER_BYTES {
             ready!(state.poll_drain(context))?;
         }
-        let gathered = &mut state.gathered;
-        let before = gathered.len();
+        let buffered = &mut state.buffered;
+        let before = buffered.len();
         if before > 0 {
-            // More than one write in a turn are mostly many.
-            gathered.reserve_exact(MOST_BYTES - before);
+            // A second write in one poll is usually followed by many more.
+            buffered.reserve_exact(MAX_BUFFER_BYTES - before);
         }
         for slice in slices {
-            let room = MOST_BYTES - gathered.len();
-            gathered.extend_from_slice(&slice[..slice.len().min(room)]);
+            let capacity_left = MAX_BUFFER_BYTES - buffered.len();
+            buffered.extend_from_slice(&slice[..slice.len().min(capacity_left)]);
         }
-        Poll::Ready(Ok(gathered.len() - before))
+        Poll::Ready(Ok(buffered.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -136,11 +147,11 @@ mod tests {
 
     use super::*;
 
-    /// A socket that takes everything, and notes how much each time.
+    /// A socket that accepts everything and records the size of each write.
     #[derive(Default)]
-    struct Writes(Vec<usize>);
+    struct RecordingSocket(Vec<usize>);
 
-    impl AsyncWrite for Writes {
+    impl AsyncWrite for RecordingSocket {
         fn poll_write(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -159,58 +170,63 @@ mod tests {
         }
     }
 
-    /// Writes as `h2` does: flushed, piece by piece.
+    /// Writes like `h2`: in chunks, with a flush after each.
     async fn write(mut socket: impl AsyncWrite + Unpin, bytes: &[u8]) {
-        for piece in bytes.chunks(1_000) {
-            socket.write_all(piece).await.expect("written");
+        for chunk in bytes.chunks(1_000) {
+            socket.write_all(chunk).await.expect("written");
             socket.flush().await.expect("flushed");
         }
     }
 
     #[tokio::test]
-    async fn each_turn_is_one_write_unless_it_has_too_much_and_no_room_is_kept() {
-        let socket = Gathering::new(Writes::default());
-        let turns = async {
+    async fn each_poll_is_one_write_and_the_buffer_is_freed() {
+        let socket = CoalescingSocket::new(RecordingSocket::default());
+        let polls = async {
             write(&socket, &[0; 3_000]).await;
             tokio::task::yield_now().await;
-            write(&socket, &[0; MOST_BYTES + 7]).await;
+            write(&socket, &[0; MAX_BUFFER_BYTES + 7]).await;
         };
-        socket.during(turns).await.expect("written");
+        socket.drive(polls).await.expect("written");
         let state = socket.0.into_inner();
-        assert_eq!(state.socket.0, [3_000, MOST_BYTES, 7]);
-        assert_eq!(state.gathered.capacity(), 0);
+        assert_eq!(state.socket.0, [3_000, MAX_BUFFER_BYTES, 7]);
+        assert_eq!(state.buffered.capacity(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_arrives_in_order_over_a_narrow_line_whether_the_writer_ends_or_falls_silent() {
-        let sent: Vec<u8> = (0..3 * MOST_BYTES + 5).map(|at| (at % 251) as u8).collect();
-        for ends in [true, false] {
-            let (near, mut far) = duplex(777);
+    async fn data_arrives_in_order_over_a_slow_socket() {
+        let sent: Vec<u8> = (0..3 * MAX_BUFFER_BYTES + 5)
+            .map(|at| (at % 251) as u8)
+            .collect();
+        for shuts_down in [true, false] {
+            let (server_io, mut client_io) = duplex(777);
             let bytes = sent.clone();
             tokio::spawn(async move {
-                // It keeps some until it is flushed, as TLS does.
-                let socket = Gathering::new(BufWriter::new(near));
+                // Buffers data until it is flushed, like TLS.
+                let socket = CoalescingSocket::new(BufWriter::new(server_io));
                 let work = async {
                     write(&socket, &bytes).await;
-                    match ends {
+                    match shuts_down {
                         true => (&socket).shutdown().await,
                         false => std::future::pending().await,
                     }
                 };
-                socket.during(work).await
+                socket.drive(work).await
             });
             let mut received = vec![0; sent.len()];
-            let read = tokio::time::timeout(std::time::Duration::from_secs(1), far.read_exact(&mut received));
+            let read = tokio::time::timeout(
+                std::time::Duration::from_secs(1),
+                client_io.read_exact(&mut received),
+            );
             read.await
-                .expect("nothing is kept back")
-                .expect("nothing is lost");
+                .expect("no data is left in the buffer")
+                .expect("no data is lost");
             assert!(received == sent);
         }
     }
 
     #[tokio::test]
-    async fn that_the_socket_has_failed_is_told_though_the_writer_saw_nothing_of_it() {
-        let socket = Gathering::new(duplex(1).0);
-        assert!(socket.during(write(&socket, b"to nobody")).await.is_err());
+    async fn socket_error_is_reported_after_buffered_writes() {
+        let socket = CoalescingSocket::new(duplex(1).0);
+        assert!(socket.drive(write(&socket, b"closed peer")).await.is_err());
     }
 }

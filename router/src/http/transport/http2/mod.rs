@@ -1,8 +1,9 @@
-//! A connection of HTTP/2, whose requests are served side by side, all by the connection's own task.
+//! HTTP/2 connection that serves all its streams concurrently within its own task.
 //!
-//! The protocol is `h2`'s. It is used without hyper around it, which makes a task for each request and can't tell when an answer is
-//! written ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)). What has come together is served together, and the answers that
-//! are ready leave [in one write](coalescing).
+//! It uses `h2` directly, because hyper spawns a task per request and cannot report when a response
+//! has been written ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)). Requests that
+//! arrive together are served together, and the responses that are ready are [coalesced into one
+//! write](coalescing).
 
 mod coalescing;
 mod date;
@@ -24,106 +25,118 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use http::Request;
 
-use self::coalescing::Gathering;
-use super::incoming_body::Upload;
-use super::timeout_io::{Activity, Guarded};
+use self::coalescing::CoalescingSocket;
+use super::incoming_body::IncomingBody;
+use super::timeout_io::{ConnState, TimeoutSocket};
 use crate::http::codec::request_id::X_REQUEST_ID;
-use crate::http::{Ended, Front, MAX_HEAD_BYTES};
+use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
 
-/// Most requests at a time on one connection.
+/// Maximum number of concurrent streams per connection.
 const MAX_STREAMS: u32 = 128;
 
-/// Most that are held, with those that their client has taken back: they count no more for `h2`, and end when they are next looked at.
-const MAX_HELD: usize = 2 * MAX_STREAMS as usize;
+/// Maximum number of request futures per connection, including those that the client has reset.
+/// `h2` no longer counts reset streams, and their futures end only when next polled.
+const MAX_PENDING_REQUESTS: usize = 2 * MAX_STREAMS as usize;
 
-/// Bytes of a body that a client may send ahead of its being read: of one request, and of all on a connection.
+/// Flow-control windows in bytes for request bodies: per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 
-/// What the requests of a connection share.
-pub(crate) struct Connection<'a> {
-    /// Who answers them.
-    pub front: &'a Arc<Front>,
-    /// What is known of the client.
-    pub activity: &'a Arc<Activity>,
-    /// Longest time that a piece of a long answer may take to be written.
-    pub patience: Duration,
+/// State shared by the requests of one connection.
+pub(crate) struct Http2Connection<'a> {
+    /// Service that handles the requests.
+    pub service: &'a Arc<HttpService>,
+    /// Client identity and request counters.
+    pub conn_state: &'a Arc<ConnState>,
+    /// Maximum time to write one chunk of a long response.
+    pub write_timeout: Duration,
 }
 
-impl Connection<'_> {
-    /// Serves until the client has left, or was dismissed and has its answers. No request outlasts this.
+impl Http2Connection<'_> {
+    /// Serves until the client disconnects or a graceful close has completed. No request outlives
+    /// this call.
     ///
     /// # Errors
-    /// The socket failed, or the client broke the protocol.
-    pub(crate) async fn serve(&self, socket: Guarded) -> Result<(), Ended> {
-        let socket = Gathering::new(socket);
-        socket.during(self.converse(&socket)).await?
+    /// The socket failed, or the client violated the protocol.
+    pub(crate) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
+        let socket = CoalescingSocket::new(socket);
+        socket.drive(self.serve_streams(&socket)).await?
     }
 
-    async fn converse(&self, socket: &Gathering<Guarded>) -> Result<(), Ended> {
-        let mut protocol = Builder::new()
+    async fn serve_streams(
+        &self,
+        socket: &CoalescingSocket<TimeoutSocket>,
+    ) -> Result<(), ConnError> {
+        let mut connection = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .handshake(socket)
             .await?;
-        let mut dismissed = pin!(self.activity.dismissed().fuse());
+        let mut close_requested = pin!(self.conn_state.close_requested().fuse());
         let mut requests = FuturesUnordered::new();
         let mut is_first = true;
         poll_fn(|context| {
-            if dismissed.as_mut().poll(context).is_ready() {
-                protocol.graceful_shutdown();
+            if close_requested.as_mut().poll(context).is_ready() {
+                connection.graceful_shutdown();
             }
-            // The clocks are read once for all requests of a turn.
-            let mut came = None;
-            date::keep_up();
-            // To accept is also what reads, and what writes the answers of the last turn.
-            while requests.len() < MAX_HELD {
-                match protocol.poll_accept(context)? {
+            // Read the clocks once for all requests in this poll.
+            let mut received_at = None;
+            date::refresh();
+            // `poll_accept` also drives socket reads and writes the responses of the previous poll.
+            while requests.len() < MAX_PENDING_REQUESTS {
+                match connection.poll_accept(context)? {
                     Poll::Ready(Some((request, reply))) => {
-                        let came = *came.get_or_insert_with(clock::now);
-                        requests.push(self.stream(request, reply, came, mem::take(&mut is_first)));
+                        let received_at = *received_at.get_or_insert_with(clock::now);
+                        requests.push(self.serve_stream(
+                            request,
+                            reply,
+                            received_at,
+                            mem::take(&mut is_first),
+                        ));
                     }
                     Poll::Ready(None) => return Poll::Ready(Ok(())),
                     Poll::Pending => break,
                 }
             }
-            if requests.len() == MAX_HELD {
+            if requests.len() == MAX_PENDING_REQUESTS {
                 context.waker().wake_by_ref();
             }
-            // The client gets on with those while more are made.
-            socket.release(context)?;
+            // Flush now, so that the client can process these responses while more are produced.
+            socket.flush_buffer(context)?;
             while let Poll::Ready(Some(())) = requests.poll_next_unpin(context) {}
             Poll::Pending
         })
         .await
     }
 
-    /// Serves one request, unless its client takes it back. It is handed on several times: a box is cheaper to hand on than what is in it.
-    fn stream(
+    /// Serves one request unless the client resets its stream. The future is moved several times,
+    /// so it is boxed to make the moves cheap.
+    fn serve_stream(
         &self,
         request: Request<RecvStream>,
         mut reply: SendResponse<Bytes>,
-        came: Instant,
+        received_at: Instant,
         is_first: bool,
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
-        let body = Upload::of_http2(body, &head.headers);
-        let mut served = Box::pin(self.front.serve(head, body, self.activity, came));
+        let body = IncomingBody::from_http2(body, &head.headers);
+        let mut serving = Box::pin(self.service.serve(head, body, self.conn_state, received_at));
         async move {
             let mut response = tokio::select! {
                 biased;
-                response = &mut served => response,
+                response = &mut serving => response,
                 _ = poll_fn(|context| reply.poll_reset(context)) => return,
             };
-            drop(served);
-            // HPACK remembers a header's name only together with a value. With that of a connection's first request, no later answer spells the name out.
+            drop(serving);
+            // HPACK indexes a header name only together with a value. Indexing the first request's
+            // ID lets later responses refer to the name by index.
             if is_first && let Some(id) = response.headers_mut().get_mut(X_REQUEST_ID) {
                 id.set_sensitive(false);
             }
-            if let Err(error) = response::send(response, reply, self.patience).await {
-                tracing::debug!(%error, "an answer did not reach its client");
+            if let Err(error) = response::send(response, reply, self.write_timeout).await {
+                tracing::debug!(%error, "cannot send response to client");
             }
         }
     }

@@ -1,8 +1,10 @@
-//! Sends an answer on its stream.
+//! Sends a response on an HTTP/2 stream, with backpressure and a write timeout.
 //!
-//! `h2` takes what it is given into its buffers, read or not. So a long answer is given piece by piece, and is over only when the last is
-//! written. A client that leaves one unread loses that answer and keeps its connection, over which it may be busy with others: what such an
-//! answer holds is everybody's, a scan's place or memory. Short ones need no timer, for they hold nothing that is counted.
+//! `h2` buffers whatever it is given, whether or not the client reads. A long response is therefore
+//! handed over chunk by chunk and completes only when the last chunk is written. It holds shared
+//! resources (a scan permit or memory), so its stream is reset if the client leaves it unread. The
+//! connection stays open, since other streams may be active. Short responses hold no counted
+//! resources and need no timer.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -20,33 +22,36 @@ use tokio::sync::oneshot;
 
 use super::date;
 use crate::http::transport::body;
-use crate::http::transport::body::{Body, BrokenOff};
+use crate::http::transport::body::{Body, BodyAborted};
 
-/// Bytes of a long answer that the connection is given at once; the next follow when these are on their way to the socket, whose buffer has
-/// enough to keep the line busy meanwhile. Two frames of the usual size: fewer cost a wake-up each, and more take too long where many
-/// answers share a slow line, for a client's patience is measured by the piece. For 128 of them 1 Mbit/s takes 34 seconds.
-const PIECE_BYTES: usize = 32 * 1024;
+/// Bytes of a long response handed to the connection at a time. The next chunk follows once this
+/// one is on its way to the socket, whose buffer keeps the link busy in the meantime.
+///
+/// The size is two default frames. Smaller chunks cost a wake-up each. Larger ones take too long
+/// when many responses share a slow link, because the write timeout applies per chunk: 128 chunks
+/// take 34 seconds at 1 Mbit/s.
+const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Why an answer was not sent to its end.
+/// Reason why a response was not sent completely.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unsent {
-    /// The client took its request back, or the connection has ended.
+pub(super) enum SendResponseError {
+    /// The client reset the stream, or the connection ended.
     #[error(transparent)]
     Stream(#[from] h2::Error),
-    /// There was no more of it.
+    /// The body failed midway.
     #[error(transparent)]
-    Body(#[from] BrokenOff),
-    /// A piece was not written in time.
-    #[error("it was left unread")]
-    Unread,
+    Body(#[from] BodyAborted),
+    /// A chunk was not written within the timeout.
+    #[error("client did not read the response in time")]
+    WriteTimeout,
 }
 
-/// Sends `response`. A piece of a long one has to be written within `patience`.
+/// Sends `response`. Each chunk of a long response must be written within `write_timeout`.
 pub(super) async fn send(
     response: Response<Body>,
     mut reply: SendResponse<Bytes>,
-    patience: Duration,
-) -> Result<(), Unsent> {
+    write_timeout: Duration,
+) -> Result<(), SendResponseError> {
     let (mut head, body) = response.into_parts();
     let (length, is_long) = (body.known_len(), body.is_long());
     head.headers.insert(DATE, date::now());
@@ -58,18 +63,22 @@ pub(super) async fn send(
         _ if length == Some(0) => Ok(()),
         Body::Full(Some(bytes)) if !is_long => Ok(stream.send_data(bytes, true)?),
         long => {
-            // A place of its own, so that short ones need not carry it.
-            let sent = Box::pin(send_long(long, &mut stream, patience)).await;
-            sent.inspect_err(|why| match why {
-                Unsent::Body(_) => stream.send_reset(Reason::INTERNAL_ERROR),
-                Unsent::Unread => stream.send_reset(Reason::CANCEL),
-                Unsent::Stream(_) => {}
+            // Boxed to keep the future of short responses small.
+            let result = Box::pin(send_long(long, &mut stream, write_timeout)).await;
+            result.inspect_err(|error| match error {
+                SendResponseError::Body(_) => stream.send_reset(Reason::INTERNAL_ERROR),
+                SendResponseError::WriteTimeout => stream.send_reset(Reason::CANCEL),
+                SendResponseError::Stream(_) => {}
             })
         }
     }
 }
 
-async fn send_long(body: Body, stream: &mut SendStream<Bytes>, patience: Duration) -> Result<(), Unsent> {
+async fn send_long(
+    body: Body,
+    stream: &mut SendStream<Bytes>,
+    write_timeout: Duration,
+) -> Result<(), SendResponseError> {
     let mut parts = body.into_data_stream();
     loop {
         let part = tokio::select! {
@@ -81,12 +90,12 @@ async fn send_long(body: Body, stream: &mut SendStream<Bytes>, patience: Duratio
             return Ok(stream.send_data(Bytes::new(), true)?);
         };
         while !part.is_empty() {
-            // A piece is dropped once it is written, or never will be: then the other end hears of it.
-            let (unwritten, written) = oneshot::channel::<Infallible>();
-            let piece = part.split_to(part.len().min(PIECE_BYTES));
-            stream.send_data(body::along_with(piece, unwritten), false)?;
-            if clock::timeout(patience, written).await.is_err() {
-                return Err(Unsent::Unread);
+            // `h2` drops a chunk once it is written or never will be, which closes the channel.
+            let (drop_guard, written) = oneshot::channel::<Infallible>();
+            let chunk = part.split_to(part.len().min(CHUNK_BYTES));
+            stream.send_data(body::attach_guard(chunk, drop_guard), false)?;
+            if clock::timeout(write_timeout, written).await.is_err() {
+                return Err(SendResponseError::WriteTimeout);
             }
         }
     }
@@ -103,74 +112,104 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Sends `body` to a client that has room for `window` bytes: what that sees, and how sending ends.
-    async fn answer(body: Body, window: usize) -> (Response<RecvStream>, JoinHandle<Result<(), Unsent>>) {
-        let (near, far) = tokio::io::duplex(1024);
+    /// Sends `body` to a client with a flow-control window of `window` bytes. Returns the client's
+    /// response and the sending task.
+    async fn send_to_client(
+        body: Body,
+        window: usize,
+    ) -> (
+        Response<RecvStream>,
+        JoinHandle<Result<(), SendResponseError>>,
+    ) {
+        let (server_io, client_io) = tokio::io::duplex(1024);
         let mut client = h2::client::Builder::new();
         let client = client
             .initial_window_size(window as u32)
-            .handshake::<_, Bytes>(far);
-        let (mut client, connection) = client.await.expect("HTTP/2");
+            .handshake::<_, Bytes>(client_io);
+        let (mut client, connection) = client.await.expect("HTTP/2 handshake");
         tokio::spawn(connection);
-        let request = Request::get("http://router/").body(()).expect("a request");
-        let (response, _) = client.send_request(request, true).expect("room for a request");
-        let mut server = h2::server::handshake(near).await.expect("HTTP/2");
-        let (_, reply) = server.accept().await.expect("a request").expect("a sound one");
-        // The connection outlasts the stream.
+        let request = Request::get("http://router/")
+            .body(())
+            .expect("valid request");
+        let (response, _) = client
+            .send_request(request, true)
+            .expect("send the request");
+        let mut server = h2::server::handshake(server_io)
+            .await
+            .expect("HTTP/2 handshake");
+        let (_, reply) = server
+            .accept()
+            .await
+            .expect("an incoming request")
+            .expect("valid request");
+        // Keep the connection alive longer than the stream.
         tokio::spawn(async move { (server.accept().await, client) });
-        let sent = tokio::spawn(send(Response::new(body), reply, PATIENCE));
-        (response.await.expect("an answer"), sent)
+        let sent = tokio::spawn(send(Response::new(body), reply, WRITE_TIMEOUT));
+        (response.await.expect("receive a response"), sent)
     }
 
-    /// Reads a body with a pause after each part: how long it is, or why it was reset.
-    async fn read(response: Response<RecvStream>, pause: Duration) -> Result<usize, Option<Reason>> {
-        let (mut body, mut taken) = (response.into_body(), 0);
+    /// Reads a body, pausing after each frame. Returns its length or the reset reason.
+    async fn read(
+        response: Response<RecvStream>,
+        pause: Duration,
+    ) -> Result<usize, Option<Reason>> {
+        let (mut body, mut received) = (response.into_body(), 0);
         while let Some(data) = body.data().await {
             let data = data.map_err(|error| error.reason())?;
-            taken += data.len();
+            received += data.len();
             clock::sleep(pause).await;
             body.flow_control()
                 .release_capacity(data.len())
-                .expect("what was taken");
+                .expect("release flow-control capacity");
         }
-        Ok(taken)
+        Ok(received)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_reads_slowly_gets_all_of_an_answer_of_any_length() {
+    async fn slow_reader_receives_the_complete_response() {
         for length in [
             0,
             1,
             body::SMALL_BYTES,
             body::SMALL_BYTES + 1,
-            4 * PIECE_BYTES + 1,
+            4 * CHUNK_BYTES + 1,
         ] {
-            let (response, _) = answer(Body::full(vec![b'x'; length]), PIECE_BYTES / 2).await;
-            let told = response.headers().get(CONTENT_LENGTH).cloned();
-            assert_eq!(told, (length > 0).then(|| length.into()));
+            let (response, _) =
+                send_to_client(Body::full(vec![b'x'; length]), CHUNK_BYTES / 2).await;
+            let content_length = response.headers().get(CONTENT_LENGTH).cloned();
+            assert_eq!(content_length, (length > 0).then(|| length.into()));
             assert!(response.headers().contains_key(DATE));
-            assert_eq!(read(response, PATIENCE / 3).await, Ok(length));
+            assert_eq!(read(response, WRITE_TIMEOUT / 3).await, Ok(length));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_an_answer_keeps_is_kept_while_its_last_byte_is_unread_but_not_for_ever() {
-        let kept = Arc::new(());
+    async fn unread_response_holds_its_guard_until_the_timeout() {
+        let guard = Arc::new(());
         let body = Body::stream(stream::iter([Bytes::from_static(b"four")]));
-        let (response, sent) = answer(body.keeping(kept.clone()), 3).await;
-        clock::sleep(PATIENCE / 2).await;
-        assert_eq!(Arc::strong_count(&kept), 2);
-        assert!(matches!(sent.await, Ok(Err(Unsent::Unread))));
-        assert_eq!(Arc::strong_count(&kept), 1);
-        assert_eq!(read(response, Duration::ZERO).await, Err(Some(Reason::CANCEL)));
+        let (response, sent) = send_to_client(body.with_guard(guard.clone()), 3).await;
+        clock::sleep(WRITE_TIMEOUT / 2).await;
+        assert_eq!(Arc::strong_count(&guard), 2);
+        assert!(matches!(
+            sent.await,
+            Ok(Err(SendResponseError::WriteTimeout))
+        ));
+        assert_eq!(Arc::strong_count(&guard), 1);
+        assert_eq!(
+            read(response, Duration::ZERO).await,
+            Err(Some(Reason::CANCEL))
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_breaks_off_does_not_look_whole() {
-        let body = Body::breakable(stream::iter([Ok(Bytes::from_static(b"some")), Err(BrokenOff)]));
-        let (response, _) = answer(body, PIECE_BYTES).await;
+    async fn aborted_body_resets_the_stream() {
+        let body = Body::try_stream(stream::iter([
+            Ok(Bytes::from_static(b"some")),
+            Err(BodyAborted),
+        ]));
+        let (response, _) = send_to_client(body, CHUNK_BYTES).await;
         assert_eq!(
             read(response, Duration::ZERO).await,
             Err(Some(Reason::INTERNAL_ERROR))
@@ -178,11 +217,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_has_nothing_to_say_lasts_until_its_client_lets_go() {
-        let (response, mut sent) = answer(Body::stream(stream::pending()), PIECE_BYTES).await;
-        assert!(clock::timeout(5 * PATIENCE, &mut sent).await.is_err());
+    async fn idle_stream_stays_open_until_the_client_cancels() {
+        let (response, mut sent) =
+            send_to_client(Body::stream(stream::pending()), CHUNK_BYTES).await;
+        assert!(clock::timeout(5 * WRITE_TIMEOUT, &mut sent).await.is_err());
         drop(response);
-        let ended = clock::timeout(PATIENCE, sent).await;
-        assert!(matches!(ended, Ok(Ok(Err(Unsent::Stream(_))))), "{ended:?}");
+        let result = clock::timeout(WRITE_TIMEOUT, sent).await;
+        assert!(
+            matches!(result, Ok(Ok(Err(SendResponseError::Stream(_))))),
+            "{result:?}"
+        );
     }
 }

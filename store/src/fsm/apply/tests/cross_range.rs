@@ -1,98 +1,102 @@
-//! Transactions over several ranges, carried out by routers that end at any step, while ranges split and merge, time passes, messages
-//! come late and twice, others read and write, and whoever meets a lock resolves it. All that anybody is told has to fit a single map to
-//! which each transaction is applied whole, at the moment when it commits.
+//! Model-based test of cross-range transactions (2PC).
+//!
+//! Routers crash at any step, ranges split and merge, time advances, messages are delayed and
+//! duplicated, other clients read and write, and blocked requests resolve locks. Every response
+//! must be consistent with a single map to which each transaction is applied atomically at its
+//! commit point.
 
 use std::collections::BTreeSet;
 
-use holdfast_common::proto::kv::{Act, Action, Committed, Txn};
-use holdfast_common::proto::txn::{LockKeys, Prepared, TxnId, TxnStep};
+use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, Txn};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep};
 use proptest::prelude::*;
 
 use super::splits::split_at;
-use super::txns::{drop_key, get, key, set};
+use super::txns::{delete_key, get, key, set};
 use super::*;
 use crate::fsm::command::Split;
 use crate::fsm::sessions::MAX_SESSIONS;
 use crate::fsm::transactions::Lock;
 
-const NAMES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
+const KEY_NAMES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
 const ROUTERS: usize = 4;
-/// How long records live that don't live for ever, milliseconds.
+/// TTL of the records that have one, in milliseconds.
 const TTL_MS: u64 = 4;
 
-/// What a transaction does with each of some keys, by the places of those in [`NAMES`].
+/// A transaction's operation on each of its keys, by index into [`KEY_NAMES`].
 type Plan = BTreeMap<usize, u8>;
 
 #[derive(Clone, Debug)]
-enum Move {
-    /// A router goes a step on with its transaction, or begins this one.
+enum Event {
+    /// A router advances its transaction by one step, or starts this one if it is idle.
     Step(usize, Plan),
-    /// A router ends. If it had to commit, it has said so, and the network has kept that back.
-    End(usize),
-    /// The network delivers what was sent before: again, or at last.
+    /// A router crashes. If it was ready to commit, the commit was sent and is delayed in the
+    /// network.
+    Crash(usize),
+    /// The network delivers an earlier message, either late or as a duplicate.
     Deliver(usize),
-    /// Whoever finishes a transaction finishes one more key of it, or is done.
+    /// Finishes one more key of a transaction, or removes its decision if none are left.
     Finish(usize),
-    /// Somebody has met a lock for too long.
+    /// A request that was blocked for too long resolves the lock.
     Resolve(usize),
     Read(usize),
-    /// Somebody else writes, with this time to live.
+    /// Another client writes with this TTL.
     Write(usize, u64),
-    /// Time passes, milliseconds.
+    /// Time advances by this many milliseconds.
     Wait(u64),
     Split(usize),
-    /// A range takes its right neighbour over.
+    /// A range merges with its right neighbour.
     Merge(usize),
-    /// So many others write to a range that it forgets the session of these routers.
-    Crowd(usize),
+    /// Enough other sessions write to a range to evict the routers' session.
+    EvictSessions(usize),
 }
 
-/// A transaction on its way, as its router knows it.
+/// A router's state for an in-flight transaction.
 struct Attempt {
     id: TxnId,
     txn: Txn,
-    /// Its keys that are not locked, in their order; the first is the anchor.
-    rest: Vec<Key>,
-    /// The smallest that is locked.
-    from: Option<Key>,
-    held: bool,
+    /// Keys not yet locked, in ascending order. The first is the anchor.
+    unlocked: Vec<Key>,
+    /// The smallest locked key.
+    locked_from: Option<Key>,
+    conditions_met: bool,
 }
 
-/// What somebody has yet to finish of a transaction.
-struct Finishing {
+/// The actions that remain to finish a transaction.
+struct PendingFinish {
     id: TxnId,
     anchor: Key,
-    left: Vec<Action>,
+    remaining: Vec<Action>,
 }
 
-/// A record as everybody should see it.
-struct Known {
+/// A record as every reader should see it.
+struct ExpectedRecord {
     value: Bytes,
     expires_ms: u64,
 }
 
-struct World {
-    /// In the order of their keys.
-    ranges: Vec<Range>,
-    records: BTreeMap<Key, Known>,
-    /// Which way each transaction went that has committed, by when it began.
+struct Simulation {
+    /// Sorted by key.
+    ranges: Vec<TestRange>,
+    records: BTreeMap<Key, ExpectedRecord>,
+    /// The branch that each committed transaction took, by start timestamp.
     committed: BTreeMap<u64, bool>,
-    /// What each has read under locks.
-    found: BTreeMap<u64, Vec<(Key, Option<Bytes>)>>,
+    /// The values that each transaction read while locking.
+    locked_reads: BTreeMap<u64, Vec<(Key, Option<Bytes>)>>,
     routers: [Option<Attempt>; ROUTERS],
-    finishing: Vec<Finishing>,
+    pending: Vec<PendingFinish>,
     sent: Vec<Write>,
-    /// When the last transaction began.
-    begun: u64,
+    /// Start timestamp of the latest transaction.
+    last_started_at: u64,
     now_ms: u64,
     last_range: u64,
     last_session: u64,
-    /// The routers' session was forgotten somewhere.
-    is_forgotten: bool,
+    /// True once any range has evicted the routers' session.
+    session_evicted: bool,
 }
 
-impl Range {
-    /// Cuts it in two, rows and all, and returns the right part.
+impl TestRange {
+    /// Splits the range and its rows, and returns the right half.
     fn split(&mut self, at: &str, right: RangeId) -> Self {
         let split = Split {
             bounds: self.state.descriptor.epoch.bounds,
@@ -100,40 +104,40 @@ impl Range {
             ..split_at(at)
         };
         let mut applied = self.apply(&Command::Split(split));
-        let Some(Effect::Split(child)) = applied.effects.pop() else {
-            panic!("{:?}", applied.answer);
+        let Some(ApplyEffect::Split(child)) = applied.effects.pop() else {
+            panic!("{:?}", applied.result);
         };
-        let state = child.state.expect("it has a replica here");
+        let state = child.state.expect("child has a replica on this store");
         let span = &state.descriptor.span;
         let intervals = [
             keys::records(span),
-            keys::tokens(span),
+            keys::idempotency_keys(span),
             keys::locks(span),
             keys::decisions(span),
         ];
         let is_right = |key: &Bytes| intervals.iter().any(|interval| interval.contains(key));
         let rows = self.rows.0.take().into_iter();
-        let (theirs, ours) = rows.partition(|(key, _)| is_right(key));
-        self.rows = Rows(RefCell::new(ours));
+        let (right_rows, left_rows) = rows.partition(|(key, _)| is_right(key));
+        self.rows = MemoryRows(RefCell::new(left_rows));
         Self {
             state,
-            rows: Rows(RefCell::new(theirs)),
-            index: BIRTH_INDEX,
+            rows: MemoryRows(RefCell::new(right_rows)),
+            index: INITIAL_LOG_INDEX,
         }
     }
 
-    fn absorb(&mut self, right: Self) {
+    fn commit_merge(&mut self, right: Self) {
         self.index += 1;
         self.rows.0.borrow_mut().extend(right.rows.0.into_inner());
-        let applied = merge::absorb(&mut self.state, self.index, &right.state);
-        self.keep(&applied.expect("they touch"));
+        let applied = merge::commit_merge(&mut self.state, self.index, &right.state);
+        self.persist(&applied.expect("ranges are adjacent"));
     }
 }
 
 fn write(key: &Key, condition: Condition, mutation: Mutation) -> Write {
     Write {
         key: key.clone(),
-        ..nameless("a", condition, mutation)
+        ..sessionless("a", condition, mutation)
     }
 }
 
@@ -143,9 +147,9 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
         then: Vec::new(),
         otherwise: Vec::new(),
     };
-    for (place, part) in plan {
-        let name = NAMES[*place];
-        match part {
+    for (index, op) in plan {
+        let name = KEY_NAMES[*index];
+        match op {
             0 => txn.conditions.push((key(name), Condition::Absent)),
             1 => txn.conditions.push((key(name), Condition::Exists)),
             2 => {
@@ -154,12 +158,12 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
             }
             3 => txn.then.push(set(name, value)),
             4 => {
-                txn.then.push(drop_key(name));
+                txn.then.push(delete_key(name));
                 txn.otherwise.push(set(name, value));
             }
             5 => txn.then.push(Action {
                 key: key(name),
-                act: Act::Put {
+                kind: ActionKind::Put {
                     value: value.to_owned().into(),
                     ttl_ms: TTL_MS,
                 },
@@ -167,7 +171,7 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
             _ => {
                 txn.conditions.push((key(name), Condition::Absent));
                 txn.then.push(set(name, value));
-                txn.otherwise.push(drop_key(name));
+                txn.otherwise.push(delete_key(name));
             }
         }
     }
@@ -175,128 +179,142 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
 }
 
 impl Attempt {
-    /// Under the name of its beginning: there is but one commit of each.
+    /// Builds the commit request. A transaction has one commit, so its start timestamp serves as
+    /// the sequence number.
     fn commit(&self) -> Write {
-        let condition = self.from.clone().map_or(Condition::None, |from| {
-            Condition::Prepared(Box::new(Prepared {
+        let condition = self.locked_from.clone().map_or(Condition::None, |from| {
+            Condition::Prepared(Box::new(PreparedTxn {
                 txn: self.id,
-                from,
-                held: self.held,
+                first_locked_key: from,
+                conditions_met: self.conditions_met,
             }))
         });
-        let anchor = self.txn.keys().min().expect("a key");
+        let anchor = self.txn.keys().min().expect("at least one key");
         let mutation = Mutation::Txn(Box::new(self.txn.clone()));
-        named(1, self.id.begun.0, write(anchor, condition, mutation))
+        with_session(1, self.id.started_at.0, write(anchor, condition, mutation))
     }
 
-    fn finishing(&self, held: bool) -> Option<Finishing> {
-        let from = self.from.as_ref()?;
-        Some(Finishing {
+    fn pending_finish(&self, conditions_met: bool) -> Option<PendingFinish> {
+        let from = self.locked_from.as_ref()?;
+        Some(PendingFinish {
             id: self.id,
-            anchor: self.txn.keys().min().expect("a key").clone(),
-            left: self.txn.left(from, held),
+            anchor: self.txn.keys().min().expect("at least one key").clone(),
+            remaining: self.txn.secondary_actions(from, conditions_met),
         })
     }
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
-        let mut world = Self {
-            ranges: vec![Range::new(Span::everything())],
+        let mut sim = Self {
+            ranges: vec![TestRange::new(Span::everything())],
             records: BTreeMap::new(),
             committed: BTreeMap::new(),
-            found: BTreeMap::new(),
+            locked_reads: BTreeMap::new(),
             routers: Default::default(),
-            finishing: Vec::new(),
+            pending: Vec::new(),
             sent: Vec::new(),
-            begun: 0,
+            last_started_at: 0,
             now_ms: 5,
             last_range: 5,
             last_session: 1,
-            is_forgotten: false,
+            session_evicted: false,
         };
-        world.split("d");
-        world.split("g");
-        world
+        sim.split("d");
+        sim.split("g");
+        sim
     }
 
-    fn take(&mut self, next: Move) {
-        match next {
-            Move::Step(router, plan) => match self.routers[router].take() {
-                Some(attempt) => self.routers[router] = self.go_on(attempt),
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Step(router, plan) => match self.routers[router].take() {
+                Some(attempt) => self.routers[router] = self.advance(attempt),
                 None => {
-                    let value = format!("{}", self.begun + 1);
+                    let value = format!("{}", self.last_started_at + 1);
                     self.routers[router] = Some(self.begin(transaction(&plan, &value)));
                 }
             },
-            Move::End(router) => {
-                let ended = self.routers[router].take();
-                let commits = ended.filter(|attempt| self.to_lock(attempt).is_none());
+            Event::Crash(router) => {
+                let crashed = self.routers[router].take();
+                let commits = crashed.filter(|attempt| self.next_span_to_lock(attempt).is_none());
                 self.sent.extend(commits.map(|attempt| attempt.commit()));
             }
-            Move::Deliver(which) if !self.sent.is_empty() => {
-                let write = self.sent[which % self.sent.len()].clone();
-                // Of a transaction within one range nothing but its session knows: a copy that outlives that would be applied again.
-                if write.condition != Condition::None || !self.is_forgotten {
-                    // Whoever sent it has ended, or has heard of it before.
+            Event::Deliver(index) if !self.sent.is_empty() => {
+                let write = self.sent[index % self.sent.len()].clone();
+                // Only the session deduplicates a single-range transaction, so a duplicate that
+                // outlives the session would be applied again.
+                if write.condition != Condition::None || !self.session_evicted {
+                    // The sender has crashed or already has a response.
                     let _ = self.deliver(&write);
                 }
             }
-            Move::Finish(which) if !self.finishing.is_empty() => self.finish(which % self.finishing.len()),
-            Move::Deliver(_) | Move::Finish(_) => {}
-            Move::Resolve(place) => self.resolve(NAMES[place]),
-            Move::Read(place) => self.read(NAMES[place]),
-            Move::Write(place, ttl_ms) => self.overwrite(NAMES[place], ttl_ms),
-            Move::Wait(ms) => {
+            Event::Finish(index) if !self.pending.is_empty() => {
+                self.finish(index % self.pending.len())
+            }
+            Event::Deliver(_) | Event::Finish(_) => {}
+            Event::Resolve(index) => self.resolve(KEY_NAMES[index]),
+            Event::Read(index) => self.read(KEY_NAMES[index]),
+            Event::Write(index, ttl_ms) => self.overwrite(KEY_NAMES[index], ttl_ms),
+            Event::Wait(ms) => {
                 self.now_ms += ms;
                 self.expire();
             }
-            Move::Split(place) => self.split(NAMES[place]),
-            Move::Merge(which) => self.merge(which),
-            Move::Crowd(place) => self.crowd(NAMES[place]),
+            Event::Split(index) => self.split(KEY_NAMES[index]),
+            Event::Merge(index) => self.merge(index),
+            Event::EvictSessions(index) => self.evict_sessions(KEY_NAMES[index]),
         }
     }
 
     fn split(&mut self, name: &str) {
         let at = key(name);
-        let is_inside = |range: &Range| range.state.descriptor.span.split_at(&at).is_some();
-        if let Some(place) = self.ranges.iter().position(is_inside) {
+        let is_inside = |range: &TestRange| range.state.descriptor.span.split_at(&at).is_some();
+        if let Some(index) = self.ranges.iter().position(is_inside) {
             self.last_range += 1;
-            let right = self.ranges[place].split(name, RangeId(self.last_range));
-            self.ranges.insert(place + 1, right);
+            let right = self.ranges[index].split(name, RangeId(self.last_range));
+            self.ranges.insert(index + 1, right);
         }
     }
 
-    fn merge(&mut self, which: usize) {
-        let place = which % self.ranges.len();
-        if place + 1 < self.ranges.len() {
-            let right = self.ranges.remove(place + 1);
-            self.ranges[place].absorb(right);
+    fn merge(&mut self, index: usize) {
+        let index = index % self.ranges.len();
+        if index + 1 < self.ranges.len() {
+            let right = self.ranges.remove(index + 1);
+            self.ranges[index].commit_merge(right);
         }
     }
 
-    fn crowd(&mut self, name: &str) {
+    fn evict_sessions(&mut self, name: &str) {
         let first = self.last_session + 1;
         self.last_session += MAX_SESSIONS as u64;
         let never = Condition::Revision(Revision::ZERO);
-        let write = |session| named(session, 1, nameless(name, never.clone(), Mutation::Delete));
-        let (now_ms, writes) = (self.now_ms, (first..=self.last_session).map(write).collect());
+        let write = |session| {
+            with_session(
+                session,
+                1,
+                sessionless(name, never.clone(), Mutation::Delete),
+            )
+        };
+        let (now_ms, writes) = (
+            self.now_ms,
+            (first..=self.last_session).map(write).collect(),
+        );
         self.range_of(&key(name)).writes(now_ms, writes);
-        self.is_forgotten = true;
+        self.session_evicted = true;
     }
 
-    /// What has expired is gone, unless a transaction holds it: then nobody sees it go.
+    /// Removes expired records from the model. Locked records stay, since no reader can see them
+    /// expire.
     fn expire(&mut self) {
         let (now_ms, ranges) = (self.now_ms, &self.ranges);
-        let is_held = |key: &Key| {
+        let is_locked = |key: &Key| {
             let mut locks = ranges.iter().map(|range| range.state.transactions.locks());
-            locks.any(|locks| locks.on(key.as_ref()).is_some())
+            locks.any(|locks| locks.get(key.as_ref()).is_some())
         };
         self.records
-            .retain(|key, record| record.expires_ms > now_ms || is_held(key));
+            .retain(|key, record| record.expires_ms > now_ms || is_locked(key));
     }
 
-    /// When a record expires that is written now.
+    /// Returns the expiry time of a record written now.
     fn expiry(&self, ttl_ms: u64) -> u64 {
         match ttl_ms {
             0 => u64::MAX,
@@ -305,37 +323,39 @@ impl World {
     }
 
     fn begin(&mut self, txn: Txn) -> Attempt {
-        self.begun += 1;
+        self.last_started_at += 1;
         let keys: BTreeSet<Key> = txn.keys().cloned().collect();
         Attempt {
             id: TxnId {
-                begun: Revision(self.begun),
+                started_at: Revision(self.last_started_at),
                 router: 1,
             },
             txn,
-            rest: keys.into_iter().collect(),
-            from: None,
-            held: true,
+            unlocked: keys.into_iter().collect(),
+            locked_from: None,
+            conditions_met: true,
         }
     }
 
-    fn range_of(&mut self, key: &Key) -> &mut Range {
+    fn range_of(&mut self, key: &Key) -> &mut TestRange {
         let mut ranges = self.ranges.iter_mut();
-        let has_key = |range: &&mut Range| range.state.descriptor.span.contains(key.as_ref());
-        ranges.find(has_key).expect("they tile the keys")
+        let has_key = |range: &&mut TestRange| range.state.descriptor.span.contains(key.as_ref());
+        ranges.find(has_key).expect("ranges cover the key space")
     }
 
-    /// The part of the keys that has to be locked next, if any has.
-    fn to_lock(&self, attempt: &Attempt) -> Option<Span> {
-        let (first, last) = (attempt.rest.first()?, attempt.rest.last()?);
+    /// Returns the span in which keys must be locked next, or `None` if the transaction can commit.
+    fn next_span_to_lock(&self, attempt: &Attempt) -> Option<Span> {
+        let (first, last) = (attempt.unlocked.first()?, attempt.unlocked.last()?);
         let spans = self.ranges.iter().map(|range| &range.state.descriptor.span);
         let mut with_last = spans.filter(|span| span.contains(last.as_ref()));
-        with_last.find(|span| !span.contains(first.as_ref())).cloned()
+        with_last
+            .find(|span| !span.contains(first.as_ref()))
+            .cloned()
     }
 
-    /// The next step of a transaction, which may be the last of its router.
-    fn go_on(&mut self, mut attempt: Attempt) -> Option<Attempt> {
-        if let Some(span) = self.to_lock(&attempt) {
+    /// Runs the next step of a transaction. Returns `None` once its router is done with it.
+    fn advance(&mut self, mut attempt: Attempt) -> Option<Attempt> {
+        if let Some(span) = self.next_span_to_lock(&attempt) {
             self.lock(&mut attempt, &span);
             return Some(attempt);
         }
@@ -343,24 +363,29 @@ impl World {
         self.sent.push(commit.clone());
         match self.deliver(&commit) {
             Ok(WriteOutcome::Committed(committed)) => {
-                self.finishing.extend(attempt.finishing(committed.held));
+                self.pending
+                    .extend(attempt.pending_finish(committed.conditions_met));
                 None
             }
             Err(kv::Error::Locked(_)) => {
-                if attempt.from.is_none() {
-                    // Refused, it leaves no copy: one that was carried out could pass for new when its session is forgotten.
+                if attempt.locked_from.is_none() {
+                    // Don't redeliver a rejected commit: a copy that was applied could pass for new
+                    // after its session is evicted.
                     self.sent.pop();
                 }
                 Some(attempt)
             }
-            // A copy came first. What is left is for whoever meets it.
+            // A duplicate committed first. Lock resolution finishes the remaining keys.
             Err(kv::Error::ReadsLost) => None,
-            Err(kv::Error::GivenUp { .. }) => {
-                let mut let_go = attempt.finishing(true);
-                for action in let_go.iter_mut().flat_map(|finishing| &mut finishing.left) {
-                    action.act = Act::Get;
+            Err(kv::Error::TxnAborted { .. }) => {
+                let mut rollback = attempt.pending_finish(true);
+                for action in rollback
+                    .iter_mut()
+                    .flat_map(|finishing| &mut finishing.remaining)
+                {
+                    action.kind = ActionKind::Get;
                 }
-                self.finishing.extend(let_go);
+                self.pending.extend(rollback);
                 Some(self.begin(attempt.txn))
             }
             other => panic!("{other:?}"),
@@ -368,42 +393,49 @@ impl World {
     }
 
     fn lock(&mut self, attempt: &mut Attempt, span: &Span) {
-        // What it has locked before may have come here by a merge.
-        let is_free = |key: &Key| attempt.from.as_ref().is_none_or(|from| key < from);
-        let is_here = |key: &Key| span.contains(key.as_ref()) && is_free(key);
-        let acts = |writes: bool| {
+        // A merge may have brought keys that are already locked into this range.
+        let is_unlocked = |key: &Key| attempt.locked_from.as_ref().is_none_or(|from| key < from);
+        let in_span = |key: &Key| span.contains(key.as_ref()) && is_unlocked(key);
+        let keys_of_actions = |writes: bool| {
             let actions = attempt
                 .txn
                 .actions()
-                .filter(|action| action.act.writes() == writes);
+                .filter(|action| action.kind.is_write() == writes);
             let keys: BTreeSet<&Key> = actions.map(|action| &action.key).collect();
-            let keys = keys.into_iter().filter(|key| is_here(key));
+            let keys = keys.into_iter().filter(|key| in_span(key));
             keys.cloned().collect::<Vec<_>>()
         };
-        let conditions = attempt.txn.conditions.iter().filter(|(key, _)| is_here(key));
-        let asked = LockKeys {
+        let conditions = attempt
+            .txn
+            .conditions
+            .iter()
+            .filter(|(key, _)| in_span(key));
+        let request = LockKeys {
             txn: attempt.id,
-            anchor: attempt.rest[0].clone(),
+            anchor: attempt.unlocked[0].clone(),
             conditions: conditions.cloned().collect(),
-            reads: acts(false),
-            writes: acts(true),
+            reads: keys_of_actions(false),
+            writes: keys_of_actions(true),
         };
         let (first, reads) = (
-            attempt.rest.partition_point(|key| !is_here(key)),
-            asked.reads.clone(),
+            attempt.unlocked.partition_point(|key| !in_span(key)),
+            request.reads.clone(),
         );
-        let step = Mutation::Step(TxnStep::Lock(Box::new(asked)));
-        match self.deliver(&write(&attempt.rest[first], Condition::None, step)) {
+        let step = Mutation::Step(TxnStep::Lock(Box::new(request)));
+        match self.deliver(&write(&attempt.unlocked[first], Condition::None, step)) {
             Ok(WriteOutcome::Locked(locked)) => {
-                attempt.held &= locked.held;
+                attempt.conditions_met &= locked.conditions_met;
                 let values = locked
                     .reads
                     .into_iter()
                     .map(|read| read.map(|record| record.value));
-                let found = self.found.entry(attempt.id.begun.0).or_default();
-                found.extend(reads.into_iter().zip(values));
-                attempt.from = Some(attempt.rest[first].clone());
-                attempt.rest.truncate(first);
+                let locked_reads = self
+                    .locked_reads
+                    .entry(attempt.id.started_at.0)
+                    .or_default();
+                locked_reads.extend(reads.into_iter().zip(values));
+                attempt.locked_from = Some(attempt.unlocked[first].clone());
+                attempt.unlocked.truncate(first);
             }
             Err(kv::Error::Locked(_)) => {}
             other => panic!("{other:?}"),
@@ -412,82 +444,87 @@ impl World {
 
     fn deliver(&mut self, write: &Write) -> Result<WriteOutcome, kv::Error> {
         let now_ms = self.now_ms;
-        let answer = self.range_of(&write.key).write(now_ms, write.clone());
-        match (&write.mutation, &answer) {
+        let result = self.range_of(&write.key).write(now_ms, write.clone());
+        match (&write.mutation, &result) {
             (Mutation::Txn(txn), Ok(WriteOutcome::Committed(committed))) => {
-                self.note_commit(write, txn, committed);
+                self.record_commit(write, txn, committed);
             }
-            (Mutation::Put { value, ttl_ms }, Ok(WriteOutcome::Created(_) | WriteOutcome::Replaced(_)))
-                if write.condition != Condition::None =>
-            {
-                self.note_finish(&write.key, value, *ttl_ms);
+            (
+                Mutation::Put { value, ttl_ms },
+                Ok(WriteOutcome::Created(_) | WriteOutcome::Replaced(_)),
+            ) if write.condition != Condition::None => {
+                self.record_finish(&write.key, value, *ttl_ms);
             }
             _ => {}
         }
         self.expire();
-        answer
+        result
     }
 
-    /// What a transaction has put into another range is there since its commit; only its time begins now.
-    fn note_finish(&mut self, key: &Key, value: &Bytes, ttl_ms: u64) {
+    /// A put in another range is logically visible from the commit, but its TTL starts only now.
+    fn record_finish(&mut self, key: &Key, value: &Bytes, ttl_ms: u64) {
         let expires_ms = self.expiry(ttl_ms);
-        let record = self.records.get_mut(key).expect("it was committed");
+        let record = self.records.get_mut(key).expect("the put was committed");
         assert_eq!(record.value, *value, "{key}");
         record.expires_ms = expires_ms;
     }
 
-    /// The first time, the transaction happens: all that it has read, here and elsewhere, has to be so at this moment.
-    fn note_commit(&mut self, write: &Write, txn: &Txn, committed: &Committed) {
-        let held = committed.held;
-        if let Some(before) = self.committed.insert(write.sequence, held) {
-            assert_eq!(held, before);
+    /// Applies a transaction to the model at its first commit. All its reads, in every range, must
+    /// match the model at this point.
+    fn record_commit(&mut self, write: &Write, txn: &Txn, committed: &CommittedTxn) {
+        let conditions_met = committed.conditions_met;
+        if let Some(before) = self.committed.insert(write.sequence, conditions_met) {
+            assert_eq!(conditions_met, before);
             return;
         }
         let holds = |(key, condition): &(Key, Condition)| {
             (*condition == Condition::Exists) == self.records.contains_key(key)
         };
-        assert_eq!(txn.conditions.iter().all(holds), held);
+        assert_eq!(txn.conditions.iter().all(holds), conditions_met);
         let gets = txn
-            .own(&write.condition, held)
-            .filter(|action| !action.act.writes());
+            .local_actions(&write.condition, conditions_met)
+            .filter(|action| !action.kind.is_write());
         let own = gets.zip(&committed.reads).map(|(action, read)| {
             let value = read.as_ref().map(|record| record.value.clone());
             (action.key.clone(), value)
         });
-        let elsewhere = self.found.remove(&write.sequence).unwrap_or_default();
-        for (key, value) in own.chain(elsewhere) {
+        let remote_reads = self
+            .locked_reads
+            .remove(&write.sequence)
+            .unwrap_or_default();
+        for (key, value) in own.chain(remote_reads) {
             assert_eq!(value.as_ref(), self.value(&key), "{key}");
         }
-        for action in txn.branch(held) {
-            match &action.act {
-                Act::Put { value, ttl_ms } => {
-                    let is_finished_later = write.condition.defers(&action.key);
-                    let known = Known {
+        for action in txn.branch(conditions_met) {
+            match &action.kind {
+                ActionKind::Put { value, ttl_ms } => {
+                    let is_finished_later = write.condition.is_secondary(&action.key);
+                    let expected = ExpectedRecord {
                         value: value.clone(),
                         expires_ms: self.expiry(if is_finished_later { 0 } else { *ttl_ms }),
                     };
-                    self.records.insert(action.key.clone(), known);
+                    self.records.insert(action.key.clone(), expected);
                 }
-                Act::Delete => drop(self.records.remove(&action.key)),
-                Act::Get => {}
+                ActionKind::Delete => drop(self.records.remove(&action.key)),
+                ActionKind::Get => {}
             }
         }
     }
 
-    fn finish(&mut self, which: usize) {
-        let finishing = &mut self.finishing[which];
-        let id = finishing.id;
-        let Some(action) = finishing.left.pop() else {
-            let done = self.finishing.swap_remove(which);
+    fn finish(&mut self, index: usize) {
+        let pending = &mut self.pending[index];
+        let id = pending.id;
+        let Some(action) = pending.remaining.pop() else {
+            let done = self.pending.swap_remove(index);
             let forget = Mutation::Step(TxnStep::Forget(id));
             self.deliver(&write(&done.anchor, Condition::None, forget))
                 .unwrap();
             return;
         };
-        let mutation = match action.act {
-            Act::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
-            Act::Delete => Mutation::Delete,
-            Act::Get => Mutation::Step(TxnStep::Keep),
+        let mutation = match action.kind {
+            ActionKind::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
+            ActionKind::Delete => Mutation::Delete,
+            ActionKind::Get => Mutation::Step(TxnStep::Unlock),
         };
         let last = write(&action.key, Condition::Locked(id), mutation);
         self.sent.push(last.clone());
@@ -495,26 +532,26 @@ impl World {
     }
 
     fn resolve(&mut self, name: &str) {
-        let met = key(name);
+        let locked_key = key(name);
         let lock = self
-            .range_of(&met)
+            .range_of(&locked_key)
             .state
             .transactions
-            .on(name.as_bytes())
+            .lock_on(name.as_bytes())
             .cloned();
         let Some(Lock { txn, anchor, .. }) = lock else {
             return;
         };
-        let ask = Mutation::Step(TxnStep::Decide(txn));
-        let left = match self.deliver(&write(&anchor, Condition::None, ask)) {
-            Ok(WriteOutcome::Decided(Some(left))) => left.actions,
+        let decide = Mutation::Step(TxnStep::Decide(txn));
+        let remaining = match self.deliver(&write(&anchor, Condition::None, decide)) {
+            Ok(WriteOutcome::Decided(Some(remaining))) => remaining.actions,
             Ok(WriteOutcome::Decided(None)) => vec![get(name)],
             other => panic!("{other:?}"),
         };
-        self.finishing.push(Finishing {
+        self.pending.push(PendingFinish {
             id: txn,
             anchor,
-            left,
+            remaining,
         });
     }
 
@@ -525,9 +562,10 @@ impl World {
     fn read(&mut self, name: &str) {
         let (key, now_ms) = (key(name), self.now_ms);
         let range = self.range_of(&key);
-        let lock = range.state.transactions.on(name.as_bytes());
-        if lock.is_none_or(|lock| !lock.hides) {
-            let is_live = |record: &kv::Record| record.expires_ms == 0 || record.expires_ms > now_ms;
+        let lock = range.state.transactions.lock_on(name.as_bytes());
+        if lock.is_none_or(|lock| !lock.blocks_reads) {
+            let is_live =
+                |record: &kv::Record| record.expires_ms == 0 || record.expires_ms > now_ms;
             let record = range.record(name).filter(is_live);
             let value = record.map(|record| record.value);
             assert_eq!(value.as_ref(), self.value(&key), "{name}");
@@ -535,21 +573,21 @@ impl World {
     }
 
     fn overwrite(&mut self, name: &str, ttl_ms: u64) {
-        let write = nameless(name, Condition::None, put_ttl("plain", ttl_ms));
+        let write = sessionless(name, Condition::None, put_ttl("plain", ttl_ms));
         if self.deliver(&write).is_ok() {
-            let known = Known {
+            let expected = ExpectedRecord {
                 value: Bytes::from_static(b"plain"),
                 expires_ms: self.expiry(ttl_ms),
             };
-            self.records.insert(write.key, known);
+            self.records.insert(write.key, expected);
         }
     }
 
-    /// All routers have ended, and somebody asks for every key.
-    fn settle(&mut self) {
-        for name in NAMES {
+    /// Resolves and reads every key, after all routers have crashed.
+    fn resolve_all(&mut self) {
+        for name in KEY_NAMES {
             self.resolve(name);
-            while !self.finishing.is_empty() {
+            while !self.pending.is_empty() {
                 self.finish(0);
             }
         }
@@ -559,45 +597,45 @@ impl World {
                 .iter()
                 .any(|range| !range.state.transactions.locks().is_empty())
         );
-        for name in NAMES {
+        for name in KEY_NAMES {
             self.read(name);
         }
     }
 }
 
-fn any_move() -> impl Strategy<Value = Move> {
-    let plan = prop::collection::btree_map(0..NAMES.len(), 0u8..7, 1..6);
+fn any_event() -> impl Strategy<Value = Event> {
+    let plan = prop::collection::btree_map(0..KEY_NAMES.len(), 0u8..7, 1..6);
     prop_oneof![
-        12 => (0..ROUTERS, plan).prop_map(|(router, plan)| Move::Step(router, plan)),
-        1 => (0..ROUTERS).prop_map(Move::End),
-        2 => any::<usize>().prop_map(Move::Deliver),
-        6 => any::<usize>().prop_map(Move::Finish),
-        2 => (0..NAMES.len()).prop_map(Move::Resolve),
-        4 => (0..NAMES.len()).prop_map(Move::Read),
-        2 => (0..NAMES.len(), prop_oneof![Just(0u64), Just(TTL_MS)])
-            .prop_map(|(place, ttl_ms)| Move::Write(place, ttl_ms)),
-        2 => (1..=TTL_MS).prop_map(Move::Wait),
-        1 => (0..NAMES.len()).prop_map(Move::Split),
-        1 => any::<usize>().prop_map(Move::Merge),
-        1 => (0..NAMES.len()).prop_map(Move::Crowd),
+        12 => (0..ROUTERS, plan).prop_map(|(router, plan)| Event::Step(router, plan)),
+        1 => (0..ROUTERS).prop_map(Event::Crash),
+        2 => any::<usize>().prop_map(Event::Deliver),
+        6 => any::<usize>().prop_map(Event::Finish),
+        2 => (0..KEY_NAMES.len()).prop_map(Event::Resolve),
+        4 => (0..KEY_NAMES.len()).prop_map(Event::Read),
+        2 => (0..KEY_NAMES.len(), prop_oneof![Just(0u64), Just(TTL_MS)])
+            .prop_map(|(index, ttl_ms)| Event::Write(index, ttl_ms)),
+        2 => (1..=TTL_MS).prop_map(Event::Wait),
+        1 => (0..KEY_NAMES.len()).prop_map(Event::Split),
+        1 => any::<usize>().prop_map(Event::Merge),
+        1 => (0..KEY_NAMES.len()).prop_map(Event::EvictSessions),
     ]
 }
 
 proptest! {
     #[test]
-    fn a_transaction_is_seen_whole_or_not_at_all(moves in prop::collection::vec(any_move(), 1..150)) {
-        let mut world = World::new();
-        for next in moves {
-            world.take(next);
+    fn cross_range_transactions_are_atomic(events in prop::collection::vec(any_event(), 1..150)) {
+        let mut sim = Simulation::new();
+        for event in events {
+            sim.handle(event);
         }
         for router in 0..ROUTERS {
-            world.take(Move::End(router));
+            sim.handle(Event::Crash(router));
         }
-        world.settle();
-        // What is late now comes after everything was given up or finished.
-        for which in 0..world.sent.len() {
-            world.take(Move::Deliver(which));
+        sim.resolve_all();
+        // Deliver all messages again, now that every transaction is aborted or finished.
+        for index in 0..sim.sent.len() {
+            sim.handle(Event::Deliver(index));
         }
-        world.settle();
+        sim.resolve_all();
     }
 }

@@ -10,21 +10,21 @@ use holdfast_common::types::revision::Revision;
 
 use super::*;
 use crate::fsm::command::Write;
-use crate::fsm::sessions::Sessions;
-use crate::fsm::transactions::Transactions;
+use crate::fsm::sessions::SessionTable;
+use crate::fsm::transactions::TxnTable;
 use crate::storage::{keys, record};
 
-/// A range and its rows.
-pub(super) struct Range {
+/// A range with in-memory rows.
+pub(super) struct TestRange {
     pub(super) state: RangeState,
-    rows: Rows,
+    rows: MemoryRows,
     index: u64,
 }
 
 #[derive(Default)]
-struct Rows(RefCell<BTreeMap<Bytes, Bytes>>);
+struct MemoryRows(RefCell<BTreeMap<Bytes, Bytes>>);
 
-impl Reads for Rows {
+impl RowReader for MemoryRows {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         Ok(self.0.borrow().get(key).cloned())
     }
@@ -38,7 +38,7 @@ pub(super) fn replica(id: u64, store: u64, role: Role) -> Replica {
     }
 }
 
-impl Range {
+impl TestRange {
     pub(super) fn new(span: Span) -> Self {
         let replicas = vec![
             replica(11, 1, Role::Voter),
@@ -56,24 +56,27 @@ impl Range {
         };
         Self {
             state: RangeState::empty(descriptor, ReplicaId(11), StoreId(1)),
-            rows: Rows::default(),
+            rows: MemoryRows::default(),
             index: 9,
         }
     }
 
-    pub(super) fn apply(&mut self, command: &Command) -> Applied {
+    pub(super) fn apply(&mut self, command: &Command) -> ApplyOutput {
         self.index += 1;
         let applied = apply(&mut self.state, self.index, command, &self.rows).unwrap();
-        self.keep(&applied);
+        self.persist(&applied);
         applied
     }
 
-    /// Writes the rows of an entry.
-    fn keep(&self, applied: &Applied) {
+    /// Writes an entry's rows and checks the range's invariants.
+    fn persist(&self, applied: &ApplyOutput) {
         let mut rows = self.rows.0.borrow_mut();
         for row in applied.rows.rows() {
-            let is_there = rows.contains_key(&row.key[..]);
-            assert!(!row.first || !is_there, "{row:?} is not the first");
+            let exists = rows.contains_key(&row.key[..]);
+            assert!(
+                !row.is_new || !exists,
+                "{row:?} is marked as a first write, but the key exists"
+            );
             match &row.value {
                 Some(value) => drop(rows.insert(Bytes::copy_from_slice(&row.key), value.clone())),
                 None => drop(rows.remove(&row.key[..])),
@@ -83,32 +86,35 @@ impl Range {
         self.state.validate().unwrap();
         assert_eq!(
             self.state.transactions,
-            self.rebuilt(),
-            "a restart changes nothing"
+            self.rebuilt_txns(),
+            "transaction state survives a restart"
         );
     }
 
-    /// The range's transactions, as its rows tell them.
-    fn rebuilt(&self) -> Transactions {
+    /// Rebuilds the transaction state from the rows.
+    fn rebuilt_txns(&self) -> TxnTable {
         let rows = self.rows.0.borrow();
         let within = |interval: keys::Interval| {
             let rows = rows.iter().filter(move |(key, _)| interval.contains(key));
             rows.map(|(key, row)| Ok::<_, engine::Error>((key.clone(), row.clone())))
         };
-        let (span, mark) = (&self.state.descriptor.span, self.state.transactions.mark());
+        let (span, mark) = (
+            &self.state.descriptor.span,
+            self.state.transactions.watermarks(),
+        );
         let (locks, decisions) = (within(keys::locks(span)), within(keys::decisions(span)));
-        Transactions::rebuild(mark, locks, decisions).unwrap()
+        TxnTable::rebuild(mark, locks, decisions).unwrap()
     }
 
-    fn writes(&mut self, ms: u64, writes: Vec<Write>) -> WriteAnswers {
+    fn writes(&mut self, ms: u64, writes: Vec<Write>) -> WriteResults {
         match self
             .apply(&Command::Writes {
-                stamp: Revision::at_millis(ms),
+                timestamp: Revision::at_millis(ms),
                 writes,
             })
-            .answer
+            .result
         {
-            Answer::Writes(answers) => answers,
+            CommandResult::Writes(results) => results,
             other => panic!("{other:?}"),
         }
     }
@@ -133,7 +139,7 @@ impl Range {
     }
 }
 
-fn nameless(key: &str, condition: Condition, mutation: Mutation) -> Write {
+fn sessionless(key: &str, condition: Condition, mutation: Mutation) -> Write {
     let key = Key::new(key.to_owned()).unwrap();
     Write {
         session: SessionId::NONE,
@@ -142,7 +148,7 @@ fn nameless(key: &str, condition: Condition, mutation: Mutation) -> Write {
         key,
         condition,
         mutation,
-        once: None,
+        idempotency_key: None,
     }
 }
 
@@ -158,14 +164,14 @@ fn put_ttl(value: &str, ttl_ms: u64) -> Mutation {
 }
 
 fn put(key: &str, value: &str) -> Write {
-    nameless(key, Condition::None, put_value(value))
+    sessionless(key, Condition::None, put_value(value))
 }
 
 fn delete(key: &str) -> Write {
-    nameless(key, Condition::None, Mutation::Delete)
+    sessionless(key, Condition::None, Mutation::Delete)
 }
 
-fn named(session: u64, sequence: u64, write: Write) -> Write {
+fn with_session(session: u64, sequence: u64, write: Write) -> Write {
     Write {
         session: SessionId(session),
         sequence,
@@ -178,21 +184,27 @@ fn at(ms: u64, counter: u64) -> Revision {
 }
 
 #[test]
-fn outcomes_say_what_happened() {
-    let mut range = Range::new(Span::everything());
+fn puts_and_deletes_report_their_outcome() {
+    let mut range = TestRange::new(Span::everything());
     assert_eq!(range.write(5, delete("k")), Ok(WriteOutcome::WasAbsent));
-    assert_eq!(range.write(6, put("k", "1")), Ok(WriteOutcome::Created(at(6, 0))));
+    assert_eq!(
+        range.write(6, put("k", "1")),
+        Ok(WriteOutcome::Created(at(6, 0)))
+    );
     assert_eq!(
         range.write(7, put("k", "2")),
         Ok(WriteOutcome::Replaced(at(7, 0)))
     );
     assert_eq!(range.record("k").unwrap().value, "2");
-    assert_eq!(range.write(8, delete("k")), Ok(WriteOutcome::Deleted(at(8, 0))));
+    assert_eq!(
+        range.write(8, delete("k")),
+        Ok(WriteOutcome::Deleted(at(8, 0)))
+    );
     assert_eq!(range.record("k"), None);
 }
 
 #[test]
-fn conditions_read_the_current_record() {
+fn conditions_are_evaluated_on_the_current_record() {
     use Condition::{Absent, Exists, Value};
     let absent_key = [
         (Condition::None, true),
@@ -204,14 +216,14 @@ fn conditions_read_the_current_record() {
         .into_iter()
         .chain([(Condition::Revision(Revision::ZERO), false)]);
     for (condition, holds) in absent_key {
-        let mut range = Range::new(Span::everything());
-        let outcome = range.write(5, nameless("k", condition.clone(), put_value("new")));
+        let mut range = TestRange::new(Span::everything());
+        let outcome = range.write(5, sessionless("k", condition.clone(), put_value("new")));
         let expected = if holds {
             WriteOutcome::Created(at(5, 0))
         } else {
             WriteOutcome::ConditionFailed(None)
         };
-        assert_eq!(outcome, Ok(expected), "{condition:?} of an absent key");
+        assert_eq!(outcome, Ok(expected), "{condition:?} on an absent key");
     }
     for (condition, holds) in [
         (Condition::None, true),
@@ -226,7 +238,7 @@ fn conditions_read_the_current_record() {
             (put_value("new"), WriteOutcome::Replaced(at(5, 0))),
             (Mutation::Delete, WriteOutcome::Deleted(at(5, 0))),
         ] {
-            let mut range = Range::new(Span::everything());
+            let mut range = TestRange::new(Span::everything());
             range.write(1, put("k", "v")).unwrap();
             let expected = if holds {
                 done
@@ -234,7 +246,7 @@ fn conditions_read_the_current_record() {
                 WriteOutcome::ConditionFailed(Some(at(1, 0)))
             };
             assert_eq!(
-                range.write(5, nameless("k", condition.clone(), mutation)),
+                range.write(5, sessionless("k", condition.clone(), mutation)),
                 Ok(expected),
                 "{condition:?}"
             );
@@ -247,16 +259,16 @@ fn conditions_read_the_current_record() {
 }
 
 #[test]
-fn writes_of_an_entry_see_those_before_them() {
-    let mut range = Range::new(Span::everything());
-    let answers = range.writes(
+fn writes_see_earlier_writes_in_the_same_entry() {
+    let mut range = TestRange::new(Span::everything());
+    let results = range.writes(
         5,
         vec![
-            nameless("k", Condition::Absent, put_value("1")),
-            nameless("k", Condition::Absent, put_value("2")),
-            nameless("k", Condition::Revision(at(5, 0)), put_value("3")),
-            nameless("k", Condition::Value("3".into()), Mutation::Delete),
-            nameless("k", Condition::Absent, put_value("4")),
+            sessionless("k", Condition::Absent, put_value("1")),
+            sessionless("k", Condition::Absent, put_value("2")),
+            sessionless("k", Condition::Revision(at(5, 0)), put_value("3")),
+            sessionless("k", Condition::Value("3".into()), Mutation::Delete),
+            sessionless("k", Condition::Absent, put_value("4")),
             put("other", "5"),
         ],
     );
@@ -268,14 +280,14 @@ fn writes_of_an_entry_see_those_before_them() {
         WriteOutcome::Created(at(5, 3)),
         WriteOutcome::Created(at(5, 4)),
     ];
-    assert_eq!(answers, expected.map(Ok));
+    assert_eq!(results, expected.map(Ok));
     assert_eq!(range.record("k").unwrap().value, "4");
     assert_eq!(range.state.keys, 2);
 }
 
 #[test]
-fn revisions_grow_when_clocks_step_back() {
-    let mut range = Range::new(Span::everything());
+fn revisions_increase_when_the_clock_goes_backwards() {
+    let mut range = TestRange::new(Span::everything());
     range.write(1_000, put("k", "1")).unwrap();
     assert_eq!(
         range.write(500, put("k", "2")),
@@ -292,13 +304,13 @@ fn revisions_grow_when_clocks_step_back() {
 }
 
 #[test]
-fn an_expired_record_counts_as_absent_and_stays_expired() {
-    let mut range = Range::new(Span::everything());
+fn expired_record_counts_as_absent_and_stays_expired() {
+    let mut range = TestRange::new(Span::everything());
     range
-        .write(1_000, nameless("k", Condition::None, put_ttl("1", 500)))
+        .write(1_000, sessionless("k", Condition::None, put_ttl("1", 500)))
         .unwrap();
     assert_eq!(range.record("k").unwrap().expires_ms, 1_500);
-    let exists = || nameless("k", Condition::Exists, put_ttl("2", 500));
+    let exists = || sessionless("k", Condition::Exists, put_ttl("2", 500));
     assert_eq!(
         range.write(1_499, exists()),
         Ok(WriteOutcome::Replaced(at(1_499, 0)))
@@ -310,36 +322,36 @@ fn an_expired_record_counts_as_absent_and_stays_expired() {
     assert_eq!(
         range.write(1_000, exists()),
         Ok(WriteOutcome::ConditionFailed(None)),
-        "a stamp from an older clock"
+        "an older timestamp does not revive the record"
     );
     assert_eq!(range.write(2_000, delete("k")), Ok(WriteOutcome::WasAbsent));
-    assert_eq!(range.record("k"), None, "it is removed all the same");
+    assert_eq!(range.record("k"), None, "the expired row is still removed");
     assert_eq!((range.state.keys, range.state.size_bytes), (0, 0));
     range
-        .write(3_000, nameless("k", Condition::None, put_ttl("1", 1)))
+        .write(3_000, sessionless("k", Condition::None, put_ttl("1", 1)))
         .unwrap();
-    let again = range.write(3_001, nameless("k", Condition::Absent, put_value("2")));
+    let again = range.write(3_001, sessionless("k", Condition::Absent, put_value("2")));
     assert_eq!(again, Ok(WriteOutcome::Created(at(3_001, 0))));
     assert_eq!(range.state.keys, 1);
 }
 
 #[test]
-fn what_lies_outside_is_answered_with_the_range() {
-    let mut range = Range::new(Span::new("b", "d").unwrap());
-    let answers = range.writes(
+fn key_outside_the_range_returns_stale_epoch() {
+    let mut range = TestRange::new(Span::new("b", "d").unwrap());
+    let results = range.writes(
         5,
         vec![
             put("a", "1"),
             put("b", "1"),
             put("d", "1"),
-            named(7, 1, put("x", "1")),
+            with_session(7, 1, put("x", "1")),
         ],
     );
     let outside = Err(kv::Error::StaleEpoch {
         current: vec![Descriptor::clone(&range.state.descriptor)],
     });
     assert_eq!(
-        answers,
+        results,
         [
             outside.clone(),
             Ok(WriteOutcome::Created(at(5, 0))),
@@ -349,64 +361,67 @@ fn what_lies_outside_is_answered_with_the_range() {
     );
     assert_eq!(range.records().len(), 1);
     assert_eq!(
-        range.state.sessions.floors().len(),
+        range.state.sessions.metas().len(),
         0,
-        "what was not applied is not remembered"
+        "rejected writes create no session"
     );
 }
 
 #[test]
-fn a_repeated_write_is_applied_once() {
-    let mut range = Range::new(Span::everything());
-    let first = range.write(5, named(7, 1, put("k", "1")));
+fn duplicate_write_is_applied_once() {
+    let mut range = TestRange::new(Span::everything());
+    let first = range.write(5, with_session(7, 1, put("k", "1")));
     range.write(6, put("k", "2")).unwrap();
-    assert_eq!(range.write(7, named(7, 1, put("k", "1"))), first);
+    assert_eq!(range.write(7, with_session(7, 1, put("k", "1"))), first);
     assert_eq!(range.record("k").unwrap().value, "2");
-    let mut finished = named(7, 2, delete("k"));
+    let mut finished = with_session(7, 2, delete("k"));
     finished.finished_below = 2;
     range.write(8, finished).unwrap();
     assert_eq!(
-        range.write(9, named(7, 1, put("k", "1"))),
-        Err(kv::Error::Retired)
+        range.write(9, with_session(7, 1, put("k", "1"))),
+        Err(kv::Error::SequenceRetired)
     );
     assert_eq!(range.record("k"), None);
 }
 
 #[test]
-fn outcome_rows_come_and_go() {
-    let mut range = Range::new(Span::everything());
-    let outcome_rows = |range: &Range| {
+fn outcome_rows_are_written_and_deleted() {
+    let mut range = TestRange::new(Span::everything());
+    let outcome_rows = |range: &TestRange| {
         let rows = range.rows.0.borrow();
         rows.keys()
-            .filter_map(|key| keys::index_of_outcomes(key))
+            .filter_map(|key| keys::decode_outcomes_index(key))
             .collect::<Vec<_>>()
     };
-    range.write(5, named(7, 1, put("k", "1"))).unwrap();
-    range.write(5, named(7, 2, put("k", "1"))).unwrap();
+    range.write(5, with_session(7, 1, put("k", "1"))).unwrap();
+    range.write(5, with_session(7, 2, put("k", "1"))).unwrap();
     assert_eq!(outcome_rows(&range), [10, 11]);
-    let mut finished = named(7, 3, put("k", "1"));
+    let mut finished = with_session(7, 3, put("k", "1"));
     finished.finished_below = 3;
     range.write(5, finished).unwrap();
     assert_eq!(outcome_rows(&range), [12]);
     let rows = range.rows.0.borrow().clone();
     let rows = rows
         .iter()
-        .filter_map(|(key, row)| Some((keys::index_of_outcomes(key)?, row.clone())));
-    let rebuilt = Sessions::rebuild(range.state.sessions.floors(), rows).unwrap();
+        .filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
+    let rebuilt = SessionTable::rebuild(range.state.sessions.metas(), rows).unwrap();
     assert_eq!(rebuilt, range.state.sessions);
 }
 
 #[test]
-fn answers_read_back() {
-    let answers: WriteAnswers = vec![Ok(WriteOutcome::WasAbsent), Err(kv::Error::Retired)];
-    let bytes = Answer::Writes(answers.clone()).encode();
+fn results_round_trip() {
+    let results: WriteResults = vec![Ok(WriteOutcome::WasAbsent), Err(kv::Error::SequenceRetired)];
+    let bytes = CommandResult::Writes(results.clone()).encode();
     assert_eq!(
-        holdfast_common::proto::decode::<WriteAnswers>(&bytes),
-        Ok(answers)
+        holdfast_common::proto::decode::<WriteResults>(&bytes),
+        Ok(results)
     );
-    let refused: SplitAnswer = Err(SplitRefused::Members("why".into()));
-    let bytes = Answer::Split(refused.clone()).encode();
-    assert_eq!(holdfast_common::proto::decode::<SplitAnswer>(&bytes), Ok(refused));
+    let rejected: SplitResult = Err(SplitRejection::InvalidReplicas("why".into()));
+    let bytes = CommandResult::Split(rejected.clone()).encode();
+    assert_eq!(
+        holdfast_common::proto::decode::<SplitResult>(&bytes),
+        Ok(rejected)
+    );
 }
 
 mod cross_range;

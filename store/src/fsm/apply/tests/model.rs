@@ -2,22 +2,26 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What a client may rely on, told as simply as possible.
+/// A minimal reference model of the behaviour that clients rely on.
 #[derive(Default)]
 struct Model {
     records: BTreeMap<Bytes, (Revision, u64, Bytes)>,
     last: Revision,
-    remembered: BTreeMap<(u64, u64), WriteOutcome>,
+    outcomes: BTreeMap<(u64, u64), WriteOutcome>,
 }
 
 impl Model {
     fn entry(&mut self, ms: u64, writes: &[Write]) -> Vec<WriteOutcome> {
         self.last = Revision(self.last.0 + 1).max(Revision::at_millis(ms));
-        let (now, mut given) = (self.last.millis(), 0);
+        let (now, mut assigned) = (self.last.millis(), 0);
         let mut outcomes = Vec::new();
         for write in writes {
-            let name = (write.session.0, write.sequence);
-            if let Some(outcome) = self.remembered.get(&name).filter(|_| write.session.is_some()) {
+            let write_id = (write.session.0, write.sequence);
+            if let Some(outcome) = self
+                .outcomes
+                .get(&write_id)
+                .filter(|_| write.session.is_some())
+            {
                 outcomes.push(outcome.clone());
                 continue;
             }
@@ -31,16 +35,18 @@ impl Model {
                 Condition::None => true,
                 Condition::Absent => current.is_none(),
                 Condition::Exists => current.is_some(),
-                Condition::Revision(revision) => current.as_ref().is_some_and(|(at, ..)| at == revision),
+                Condition::Revision(revision) => {
+                    current.as_ref().is_some_and(|(at, ..)| at == revision)
+                }
                 Condition::Value(value) => current.as_ref().is_some_and(|(.., at)| at == value),
-                Condition::Locked(_) | Condition::Prepared(_) => unreachable!("none is generated"),
+                Condition::Locked(_) | Condition::Prepared(_) => unreachable!("not generated"),
             };
             let mut next = || {
-                given += 1;
-                Revision(self.last.0 + given - 1)
+                assigned += 1;
+                Revision(self.last.0 + assigned - 1)
             };
             let outcome = match (&write.mutation, current) {
-                (Mutation::Txn(_) | Mutation::Step(_), _) => unreachable!("none is generated"),
+                (Mutation::Txn(_) | Mutation::Step(_), _) => unreachable!("not generated"),
                 (_, current) if !holds => {
                     WriteOutcome::ConditionFailed(current.map(|(revision, ..)| revision))
                 }
@@ -64,10 +70,10 @@ impl Model {
                     }
                 }
             };
-            self.remembered.insert(name, outcome.clone());
+            self.outcomes.insert(write_id, outcome.clone());
             outcomes.push(outcome);
         }
-        self.last = Revision(self.last.0 + given.saturating_sub(1));
+        self.last = Revision(self.last.0 + assigned.saturating_sub(1));
         outcomes
     }
 }
@@ -95,7 +101,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 key,
                 condition,
                 mutation,
-                once: None,
+                idempotency_key: None,
             }
         },
     )
@@ -103,14 +109,14 @@ fn any_write() -> impl Strategy<Value = Write> {
 
 proptest! {
     #[test]
-    fn apply_does_what_the_model_does(
+    fn apply_matches_the_model(
         entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..40),
     ) {
-        let (mut range, mut model) = (Range::new(Span::everything()), Model::default());
+        let (mut range, mut model) = (TestRange::new(Span::everything()), Model::default());
         for (ms, writes) in entries {
             let expected = model.entry(ms, &writes);
-            let answers = range.writes(ms, writes);
-            prop_assert_eq!(answers, expected.into_iter().map(Ok).collect::<Vec<_>>());
+            let results = range.writes(ms, writes);
+            prop_assert_eq!(results, expected.into_iter().map(Ok).collect::<Vec<_>>());
             prop_assert_eq!(range.state.last_revision, model.last);
             let records = range.records();
             let decoded: BTreeMap<_, _> = records
@@ -124,20 +130,21 @@ proptest! {
         }
     }
 
-    /// The same entries in other pieces of reading give the same rows: nothing depends on what a replica has cached.
+    /// The same entries produce the same rows, whether a replica keeps its state in memory or
+    /// reloads it.
     #[test]
     fn replicas_agree(
         entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..20),
     ) {
-        let (mut one, mut two) = (Range::new(Span::everything()), Range::new(Span::everything()));
+        let (mut one, mut two) = (TestRange::new(Span::everything()), TestRange::new(Span::everything()));
         for (ms, writes) in entries {
-            let command = Command::Writes { stamp: Revision::at_millis(ms), writes };
+            let command = Command::Writes { timestamp: Revision::at_millis(ms), writes };
             let copy = Command::decode(&command.encode()).unwrap();
-            prop_assert_eq!(one.apply(&command).answer, two.apply(&copy).answer);
-            // The second one restarts after each entry.
+            prop_assert_eq!(one.apply(&command).result, two.apply(&copy).result);
+            // The second replica restarts after each entry.
             let rows = two.rows.0.borrow().clone();
-            let rows = rows.iter().filter_map(|(key, row)| Some((keys::index_of_outcomes(key)?, row.clone())));
-            two.state.sessions = Sessions::rebuild(two.state.sessions.floors(), rows).unwrap();
+            let rows = rows.iter().filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
+            two.state.sessions = SessionTable::rebuild(two.state.sessions.metas(), rows).unwrap();
             prop_assert_eq!(&one.state, &two.state);
             prop_assert_eq!(&*one.rows.0.borrow(), &*two.rows.0.borrow());
         }

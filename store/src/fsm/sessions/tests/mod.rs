@@ -2,48 +2,57 @@ use holdfast_common::types::revision::Revision;
 
 use super::*;
 
-fn name(session: u64, sequence: u64, finished_below: u64) -> WriteName {
-    WriteName {
+fn write_id(session: u64, sequence: u64, finished_below: u64) -> WriteId {
+    WriteId {
         session: SessionId(session),
         sequence,
         finished_below,
     }
 }
 
-/// The table, its rows on disk, and what a restart would make of both.
+/// A session table and its on-disk outcome rows, for checking recovery after each entry.
 #[derive(Default)]
-struct Table {
-    sessions: Sessions,
+struct Fixture {
+    sessions: SessionTable,
     rows: BTreeMap<u64, Bytes>,
 }
 
-impl Table {
-    /// Applies one entry of writes that all succeed as new ones; returns what each was admitted as.
-    fn entry(&mut self, index: u64, now_ms: u64, names: &[WriteName]) -> Vec<Admission> {
-        let mut forgotten = Vec::new();
+impl Fixture {
+    /// Applies one entry, recording an outcome for each new write. Returns each write's admission.
+    fn apply_entry(
+        &mut self,
+        index: u64,
+        now_ms: u64,
+        write_ids: &[WriteId],
+    ) -> Vec<SessionAdmission> {
+        let mut released = Vec::new();
         let mut admissions = Vec::new();
-        for name in names {
-            let admission = self.sessions.admit(*name, index, now_ms, &mut forgotten);
-            if admission == Admission::New {
-                self.sessions
-                    .remember(*name, index, created(index, name.sequence), &mut forgotten);
+        for write_id in write_ids {
+            let admission = self.sessions.admit(*write_id, index, now_ms, &mut released);
+            if admission == SessionAdmission::New {
+                self.sessions.record(
+                    *write_id,
+                    index,
+                    created(index, write_id.sequence),
+                    &mut released,
+                );
             }
             admissions.push(admission);
         }
-        for index in forgotten {
+        for index in released {
             self.rows.remove(&index);
         }
         if let Some(row) = self.sessions.row(index) {
             self.rows.insert(index, row);
         }
         self.sessions.validate().unwrap();
-        assert_eq!(self.reloaded(), self.sessions, "a restart remembers the same");
+        assert_eq!(self.reloaded(), self.sessions, "state survives a restart");
         admissions
     }
 
-    fn reloaded(&self) -> Sessions {
-        let floors: Vec<_> = self.sessions.floors().collect();
-        let reloaded = Sessions::rebuild(floors, self.rows.clone()).unwrap();
+    fn reloaded(&self) -> SessionTable {
+        let floors: Vec<_> = self.sessions.metas().collect();
+        let reloaded = SessionTable::rebuild(floors, self.rows.clone()).unwrap();
         reloaded.validate().unwrap();
         reloaded
     }
@@ -54,198 +63,243 @@ fn created(index: u64, sequence: u64) -> WriteOutcome {
 }
 
 #[test]
-fn a_repeated_write_gets_its_outcome() {
-    let mut table = Table::default();
+fn duplicate_write_returns_the_cached_outcome() {
+    let mut fixture = Fixture::default();
     assert_eq!(
-        table.entry(1, 0, &[name(7, 1, 0), name(7, 2, 0)]),
-        [Admission::New, Admission::New]
+        fixture.apply_entry(1, 0, &[write_id(7, 1, 0), write_id(7, 2, 0)]),
+        [SessionAdmission::New, SessionAdmission::New]
     );
     assert_eq!(
-        table.entry(2, 0, &[name(7, 1, 0)]),
-        [Admission::Repeated(created(1, 1))]
+        fixture.apply_entry(2, 0, &[write_id(7, 1, 0)]),
+        [SessionAdmission::Duplicate(created(1, 1))]
     );
     assert_eq!(
-        table.entry(3, 0, &[name(8, 1, 0)]),
-        [Admission::New],
-        "sessions do not mix"
+        fixture.apply_entry(3, 0, &[write_id(8, 1, 0)]),
+        [SessionAdmission::New],
+        "sessions are independent"
     );
     assert_eq!(
-        table.entry(4, 0, &[name(7, 5, 0), name(7, 5, 0)]),
-        [Admission::New, Admission::Repeated(created(4, 5))]
+        fixture.apply_entry(4, 0, &[write_id(7, 5, 0), write_id(7, 5, 0)]),
+        [
+            SessionAdmission::New,
+            SessionAdmission::Duplicate(created(4, 5))
+        ]
     );
 }
 
 #[test]
-fn finished_writes_are_forgotten_and_refused() {
-    let mut table = Table::default();
-    table.entry(1, 0, &[name(7, 1, 0), name(7, 2, 0)]);
-    table.entry(2, 0, &[name(7, 3, 0)]);
-    assert_eq!(table.rows.len(), 2);
-    table.entry(3, 0, &[name(7, 4, 3)]);
+fn finished_writes_are_evicted_and_rejected() {
+    let mut fixture = Fixture::default();
+    fixture.apply_entry(1, 0, &[write_id(7, 1, 0), write_id(7, 2, 0)]);
+    fixture.apply_entry(2, 0, &[write_id(7, 3, 0)]);
+    assert_eq!(fixture.rows.len(), 2);
+    fixture.apply_entry(3, 0, &[write_id(7, 4, 3)]);
     assert_eq!(
-        table.rows.keys().collect::<Vec<_>>(),
+        fixture.rows.keys().collect::<Vec<_>>(),
         [&2, &3],
-        "the row went with its last outcome"
-    );
-    assert_eq!(table.entry(4, 0, &[name(7, 1, 0)]), [Admission::Retired]);
-    assert_eq!(
-        table.entry(5, 0, &[name(7, 3, 0)]),
-        [Admission::Repeated(created(2, 3))]
-    );
-    // Below the floor and never seen: a late copy of something that the session gave up.
-    assert_eq!(table.entry(6, 0, &[name(7, 0, 0)]), [Admission::Retired]);
-}
-
-#[test]
-fn a_write_cannot_finish_itself() {
-    let mut table = Table::default();
-    assert_eq!(table.entry(1, 0, &[name(7, 5, 100)]), [Admission::New]);
-    assert_eq!(
-        table.entry(2, 0, &[name(7, 5, 100)]),
-        [Admission::Repeated(created(1, 5))]
+        "a row is deleted with its last outcome"
     );
     assert_eq!(
-        table.entry(3, 0, &[name(7, u64::MAX, u64::MAX)]),
-        [Admission::Retired]
+        fixture.apply_entry(4, 0, &[write_id(7, 1, 0)]),
+        [SessionAdmission::Retired]
+    );
+    assert_eq!(
+        fixture.apply_entry(5, 0, &[write_id(7, 3, 0)]),
+        [SessionAdmission::Duplicate(created(2, 3))]
+    );
+    // Below the floor and never seen: a late copy of a write that the session abandoned.
+    assert_eq!(
+        fixture.apply_entry(6, 0, &[write_id(7, 0, 0)]),
+        [SessionAdmission::Retired]
     );
 }
 
 #[test]
-fn an_entry_that_forgets_its_own_outcomes_leaves_no_row() {
-    let mut table = Table::default();
-    table.entry(1, 0, &[name(7, 1, 0), name(7, 2, 2)]);
-    assert_eq!(table.rows.len(), 1);
-    table.entry(2, 0, &[name(7, 3, 3), name(8, 1, 0), name(8, 2, 2)]);
-    table.entry(3, 0, &[name(7, 4, 4), name(8, 3, 3)]);
-    assert_eq!(table.rows.keys().collect::<Vec<_>>(), [&3]);
-}
-
-#[test]
-fn nameless_writes_are_not_remembered() {
-    let mut table = Table::default();
+fn write_cannot_retire_itself() {
+    let mut fixture = Fixture::default();
     assert_eq!(
-        table.entry(1, 0, &[name(0, 1, 0), name(0, 1, 0)]),
-        [Admission::New, Admission::New]
+        fixture.apply_entry(1, 0, &[write_id(7, 5, 100)]),
+        [SessionAdmission::New]
     );
-    assert!(table.rows.is_empty());
-    assert_eq!(table.sessions.floors().len(), 0);
+    assert_eq!(
+        fixture.apply_entry(2, 0, &[write_id(7, 5, 100)]),
+        [SessionAdmission::Duplicate(created(1, 5))]
+    );
+    assert_eq!(
+        fixture.apply_entry(3, 0, &[write_id(7, u64::MAX, u64::MAX)]),
+        [SessionAdmission::Retired]
+    );
 }
 
 #[test]
-fn the_oldest_outcomes_make_room_and_their_writes_are_retired() {
-    let mut table = Table::default();
+fn row_is_deleted_when_all_its_outcomes_are_evicted() {
+    let mut fixture = Fixture::default();
+    fixture.apply_entry(1, 0, &[write_id(7, 1, 0), write_id(7, 2, 2)]);
+    assert_eq!(fixture.rows.len(), 1);
+    fixture.apply_entry(
+        2,
+        0,
+        &[write_id(7, 3, 3), write_id(8, 1, 0), write_id(8, 2, 2)],
+    );
+    fixture.apply_entry(3, 0, &[write_id(7, 4, 4), write_id(8, 3, 3)]);
+    assert_eq!(fixture.rows.keys().collect::<Vec<_>>(), [&3]);
+}
+
+#[test]
+fn writes_without_a_session_are_not_recorded() {
+    let mut fixture = Fixture::default();
+    assert_eq!(
+        fixture.apply_entry(1, 0, &[write_id(0, 1, 0), write_id(0, 1, 0)]),
+        [SessionAdmission::New, SessionAdmission::New]
+    );
+    assert!(fixture.rows.is_empty());
+    assert_eq!(fixture.sessions.metas().len(), 0);
+}
+
+#[test]
+fn outcome_limit_evicts_and_retires_the_oldest_writes() {
+    let mut fixture = Fixture::default();
     let per_entry = 1_024;
     for entry in 0..(MAX_OUTCOMES as u64 / per_entry) {
-        let names: Vec<_> = (0..per_entry)
-            .map(|at| name(7, entry * per_entry + at, 0))
+        let write_ids: Vec<_> = (0..per_entry)
+            .map(|at| write_id(7, entry * per_entry + at, 0))
             .collect();
-        table.entry(entry + 1, 0, &names);
+        fixture.apply_entry(entry + 1, 0, &write_ids);
     }
-    assert_eq!(table.sessions.entries.live(), MAX_OUTCOMES);
-    assert_eq!(table.entry(100, 0, &[name(8, 1, 0)]), [Admission::New]);
+    assert_eq!(fixture.sessions.entries.live(), MAX_OUTCOMES);
     assert_eq!(
-        table.sessions.entries.live(),
+        fixture.apply_entry(100, 0, &[write_id(8, 1, 0)]),
+        [SessionAdmission::New]
+    );
+    assert_eq!(
+        fixture.sessions.entries.live(),
         MAX_OUTCOMES + 1 - per_entry as usize
     );
     assert_eq!(
-        table.entry(101, 0, &[name(7, per_entry - 1, 0)]),
-        [Admission::Retired]
+        fixture.apply_entry(101, 0, &[write_id(7, per_entry - 1, 0)]),
+        [SessionAdmission::Retired]
     );
     assert_eq!(
-        table.entry(102, 0, &[name(7, per_entry, 0)]),
-        [Admission::Repeated(created(2, per_entry))]
+        fixture.apply_entry(102, 0, &[write_id(7, per_entry, 0)]),
+        [SessionAdmission::Duplicate(created(2, per_entry))]
     );
 }
 
 #[test]
-fn the_longest_idle_session_makes_room() {
-    let mut table = Table::default();
+fn session_limit_evicts_the_least_recently_used() {
+    let mut fixture = Fixture::default();
     for session in 1..=MAX_SESSIONS as u64 {
-        table.entry(session, 1_000 + session, &[name(session, 1, 0)]);
+        fixture.apply_entry(session, 1_000 + session, &[write_id(session, 1, 0)]);
     }
-    table.entry(900, 2_000, &[name(1, 2, 0)]);
-    table.entry(901, 2_001, &[name(9_999, 1, 0)]);
-    let known: Vec<_> = table.sessions.floors().map(|floor| floor.session.0).collect();
-    assert!(known.contains(&1) && known.contains(&9_999) && !known.contains(&2));
-    // Session 2 comes back as a stranger; its earlier outcomes must not be found on disk either.
-    assert_eq!(table.entry(902, 2_002, &[name(2, 1, 0)]), [Admission::New]);
+    fixture.apply_entry(900, 2_000, &[write_id(1, 2, 0)]);
+    fixture.apply_entry(901, 2_001, &[write_id(9_999, 1, 0)]);
+    let sessions: Vec<_> = fixture
+        .sessions
+        .metas()
+        .map(|floor| floor.session.0)
+        .collect();
+    assert!(sessions.contains(&1) && sessions.contains(&9_999) && !sessions.contains(&2));
+    // Session 2 returns as a new session; its earlier outcomes must not be reloaded from disk
+    // either.
+    assert_eq!(
+        fixture.apply_entry(902, 2_002, &[write_id(2, 1, 0)]),
+        [SessionAdmission::New]
+    );
 }
 
-/// So many sessions that the first is forgotten, which then writes the same again.
-fn more_sessions_than_there_may_be() -> Vec<WriteName> {
+/// Returns writes from enough sessions to evict the first, followed by a duplicate of the first
+/// write.
+fn writes_overflowing_session_limit() -> Vec<WriteId> {
     let sessions = (1..=MAX_SESSIONS as u64 + 1).chain([1]);
-    sessions.map(|session| name(session, 1, 0)).collect()
+    sessions.map(|session| write_id(session, 1, 0)).collect()
 }
 
-/// The range could not be started again: its row names that write twice, on every replica.
+/// The outcome row then lists the write twice on every replica, which must not prevent a restart.
 #[test]
-fn a_write_that_its_own_entry_forgot_and_had_again_is_remembered_once() {
-    let (mut table, names) = (Table::default(), more_sessions_than_there_may_be());
-    let admissions = table.entry(1, 0, &names);
-    assert!(admissions.iter().all(|admission| *admission == Admission::New));
-    let row = decode_row(table.rows[&1].clone()).unwrap();
-    let named = row.iter().filter(|(session, ..)| *session == SessionId(1));
-    assert_eq!(named.count(), 2);
+fn write_evicted_and_repeated_in_one_entry_reloads_once() {
+    let (mut fixture, write_ids) = (Fixture::default(), writes_overflowing_session_limit());
+    let admissions = fixture.apply_entry(1, 0, &write_ids);
+    assert!(
+        admissions
+            .iter()
+            .all(|admission| *admission == SessionAdmission::New)
+    );
+    let row = decode_row(fixture.rows[&1].clone()).unwrap();
+    let matching = row.iter().filter(|(session, ..)| *session == SessionId(1));
+    assert_eq!(matching.count(), 2);
     assert_eq!(
-        table.reloaded().admit(name(1, 1, 0), 2, 0, &mut Vec::new()),
-        Admission::Repeated(created(1, 1))
+        fixture
+            .reloaded()
+            .admit(write_id(1, 1, 0), 2, 0, &mut Vec::new()),
+        SessionAdmission::Duplicate(created(1, 1))
     );
 }
 
 #[test]
-fn idle_sessions_leave_when_room_is_needed() {
-    let mut table = Table::default();
+fn idle_sessions_are_evicted_when_the_table_is_full() {
+    let mut fixture = Fixture::default();
     for session in 1..=MAX_SESSIONS as u64 {
-        table.entry(session, 1_000, &[name(session, 1, 0)]);
+        fixture.apply_entry(session, 1_000, &[write_id(session, 1, 0)]);
     }
-    table.entry(900, 1_000 + SESSION_IDLE_MS - 1, &[name(1, 2, 0)]);
-    table.entry(901, 1_000 + SESSION_IDLE_MS, &[name(9_999, 1, 0)]);
+    fixture.apply_entry(900, 1_000 + SESSION_IDLE_MS - 1, &[write_id(1, 2, 0)]);
+    fixture.apply_entry(901, 1_000 + SESSION_IDLE_MS, &[write_id(9_999, 1, 0)]);
     assert_eq!(
-        table.sessions.floors().len(),
+        fixture.sessions.metas().len(),
         2,
-        "all but the one that wrote lately"
+        "only the recently used session and the new one remain"
     );
 }
 
 #[test]
-fn a_child_takes_everything_over() {
-    let mut table = Table::default();
-    table.entry(11, 5, &[name(7, 1, 0), name(8, 4, 3)]);
-    table.entry(12, 6, &[name(7, 2, 0)]);
-    let mut child = table.sessions.reborn(5);
+fn split_child_inherits_all_sessions() {
+    let mut fixture = Fixture::default();
+    fixture.apply_entry(11, 5, &[write_id(7, 1, 0), write_id(8, 4, 3)]);
+    fixture.apply_entry(12, 6, &[write_id(7, 2, 0)]);
+    let mut child = fixture.sessions.clone_for_split(5);
     child.validate().unwrap();
-    let floors: Vec<_> = child.floors().collect();
-    let reloaded = Sessions::rebuild(floors, [(5, table.sessions.whole_row().unwrap())]).unwrap();
+    let floors: Vec<_> = child.metas().collect();
+    let reloaded =
+        SessionTable::rebuild(floors, [(5, fixture.sessions.combined_row().unwrap())]).unwrap();
     assert_eq!(reloaded, child);
-    let mut forgotten = Vec::new();
+    let mut released = Vec::new();
     assert_eq!(
-        child.admit(name(7, 1, 0), 6, 9, &mut forgotten),
-        Admission::Repeated(created(11, 1))
+        child.admit(write_id(7, 1, 0), 6, 9, &mut released),
+        SessionAdmission::Duplicate(created(11, 1))
     );
     assert_eq!(
-        child.admit(name(8, 2, 0), 6, 9, &mut forgotten),
-        Admission::Retired
+        child.admit(write_id(8, 2, 0), 6, 9, &mut released),
+        SessionAdmission::Retired
     );
-    assert_eq!(child.admit(name(7, 9, 9), 6, 9, &mut forgotten), Admission::New);
-    assert_eq!(child.admit(name(8, 9, 9), 6, 9, &mut forgotten), Admission::New);
     assert_eq!(
-        forgotten,
+        child.admit(write_id(7, 9, 9), 6, 9, &mut released),
+        SessionAdmission::New
+    );
+    assert_eq!(
+        child.admit(write_id(8, 9, 9), 6, 9, &mut released),
+        SessionAdmission::New
+    );
+    assert_eq!(
+        released,
         [5],
-        "the row of its birth goes with the last outcome in it"
+        "the initial row is deleted with its last outcome"
     );
 }
 
-/// A range may remember sixteen thousand.
+/// The size matters because a range caches up to 16,384 outcomes.
 #[test]
-fn an_outcome_takes_two_words() {
+fn outcome_is_two_words() {
     assert_eq!(size_of::<WriteOutcome>(), size_of::<[u64; 2]>());
 }
 
 #[test]
-fn damaged_rows_are_refused() {
+fn corrupt_rows_are_rejected() {
     let row = encode_row(1, [(SessionId(1), 2, created(3, 4))].into_iter());
-    for cut in 0..row.len() {
-        assert_eq!(decode_row(row.slice(..cut)).is_ok(), cut == 1, "cut to {cut}");
+    for len in 0..row.len() {
+        assert_eq!(
+            decode_row(row.slice(..len)).is_ok(),
+            len == 1,
+            "truncated to {len} bytes"
+        );
     }
     assert!(decode_row(Bytes::from_static(&[2])).is_err());
 }
@@ -256,17 +310,17 @@ mod random {
     use super::*;
 
     proptest! {
-        /// Whatever comes, in memory and on disk say the same, and nothing is admitted twice.
+        /// For any input, memory and disk agree and no write is admitted twice.
         #[test]
-        fn nothing_is_applied_twice(entries in prop::collection::vec(
+        fn no_write_is_applied_twice(entries in prop::collection::vec(
             prop::collection::vec((1u64..4, 0u64..30, 0u64..30), 1..6), 1..60,
         )) {
-            let mut table = Table::default();
+            let mut fixture = Fixture::default();
             let mut admitted = std::collections::BTreeSet::new();
             for (index, entry) in entries.iter().enumerate() {
-                let names: Vec<_> = entry.iter().map(|(session, sequence, below)| name(*session, *sequence, *below)).collect();
-                for (admission, write) in table.entry(index as u64 + 1, index as u64, &names).into_iter().zip(&names) {
-                    if admission == Admission::New {
+                let write_ids: Vec<_> = entry.iter().map(|(session, sequence, below)| write_id(*session, *sequence, *below)).collect();
+                for (admission, write) in fixture.apply_entry(index as u64 + 1, index as u64, &write_ids).into_iter().zip(&write_ids) {
+                    if admission == SessionAdmission::New {
                         prop_assert!(admitted.insert((write.session, write.sequence)), "{:?} admitted twice", write);
                     }
                 }
@@ -275,95 +329,113 @@ mod random {
     }
 }
 
-/// What both tables remember after the second went into the first at `index`.
-fn absorbed(mut left: Table, right: &Table, index: u64) -> Table {
-    let mut forgotten = Vec::new();
-    left.sessions.absorb(&right.sessions, index, &mut forgotten);
-    for index in forgotten {
+/// Merges `right` into `left` at log index `index`.
+fn merge_tables(mut left: Fixture, right: &Fixture, index: u64) -> Fixture {
+    let mut released = Vec::new();
+    left.sessions.merge(&right.sessions, index, &mut released);
+    for index in released {
         left.rows.remove(&index);
     }
     if let Some(row) = left.sessions.row(index) {
         left.rows.insert(index, row);
     }
     left.sessions.validate().unwrap();
-    assert_eq!(left.reloaded(), left.sessions, "a restart remembers the same");
+    assert_eq!(left.reloaded(), left.sessions, "state survives a restart");
     left
 }
 
 #[test]
-fn a_neighbours_outcomes_are_taken_over_and_its_floors() {
-    let (mut left, mut right) = (Table::default(), Table::default());
-    left.entry(1, 10, &[name(7, 1, 0), name(7, 4, 0)]);
-    right.entry(90, 20, &[name(7, 2, 0), name(7, 3, 0), name(8, 1, 0)]);
-    right.entry(91, 30, &[name(7, 5, 3)]);
-    let mut both = absorbed(left, &right, 12);
-    // The right side heard that all below 3 is finished.
-    let admissions = both.entry(13, 40, &[name(7, 1, 0), name(7, 2, 0)]);
-    assert_eq!(admissions, [Admission::Retired, Admission::Retired]);
-    let known = [(7, 3, 90), (7, 4, 1), (7, 5, 91), (8, 1, 90)];
-    for (session, sequence, index) in known {
-        let repeated = Admission::Repeated(created(index, sequence));
-        assert_eq!(both.entry(14, 40, &[name(session, sequence, 0)]), [repeated]);
+fn merge_inherits_outcomes_and_floors() {
+    let (mut left, mut right) = (Fixture::default(), Fixture::default());
+    left.apply_entry(1, 10, &[write_id(7, 1, 0), write_id(7, 4, 0)]);
+    right.apply_entry(
+        90,
+        20,
+        &[write_id(7, 2, 0), write_id(7, 3, 0), write_id(8, 1, 0)],
+    );
+    right.apply_entry(91, 30, &[write_id(7, 5, 3)]);
+    let mut merged = merge_tables(left, &right, 12);
+    // The right range has seen that all writes below 3 are finished.
+    let admissions = merged.apply_entry(13, 40, &[write_id(7, 1, 0), write_id(7, 2, 0)]);
+    assert_eq!(
+        admissions,
+        [SessionAdmission::Retired, SessionAdmission::Retired]
+    );
+    let expected = [(7, 3, 90), (7, 4, 1), (7, 5, 91), (8, 1, 90)];
+    for (session, sequence, index) in expected {
+        let repeated = SessionAdmission::Duplicate(created(index, sequence));
+        assert_eq!(
+            merged.apply_entry(14, 40, &[write_id(session, sequence, 0)]),
+            [repeated]
+        );
     }
 }
 
 #[test]
-fn what_both_inherited_is_counted_once() {
-    let mut left = Table::default();
-    left.entry(1, 10, &[name(7, 1, 0)]);
-    let right = Table {
-        sessions: left.sessions.reborn(5),
-        ..Table::default()
+fn merge_counts_shared_outcomes_once() {
+    let mut left = Fixture::default();
+    left.apply_entry(1, 10, &[write_id(7, 1, 0)]);
+    let right = Fixture {
+        sessions: left.sessions.clone_for_split(5),
+        ..Fixture::default()
     };
-    let mut both = absorbed(left, &right, 9);
-    let repeated = Admission::Repeated(created(1, 1));
-    assert_eq!(both.entry(10, 10, &[name(7, 1, 0)]), [repeated]);
+    let mut merged = merge_tables(left, &right, 9);
+    let repeated = SessionAdmission::Duplicate(created(1, 1));
+    assert_eq!(merged.apply_entry(10, 10, &[write_id(7, 1, 0)]), [repeated]);
 }
 
 #[test]
-fn two_full_tables_make_one_within_its_bounds() {
+fn merging_full_tables_respects_the_limits() {
     let full = |first: u64| {
-        let mut table = Table::default();
+        let mut fixture = Fixture::default();
         for n in 0..MAX_SESSIONS as u64 {
-            table.entry(1 + n, n, &[name(first + n, 1, 0), name(first + n, 2, 0)]);
+            fixture.apply_entry(
+                1 + n,
+                n,
+                &[write_id(first + n, 1, 0), write_id(first + n, 2, 0)],
+            );
         }
-        table
+        fixture
     };
     let (left, right) = (full(1), full(10_000));
-    let both = absorbed(left, &right, 1_000);
-    assert_eq!(both.sessions.sessions.len(), MAX_SESSIONS);
-    let kept = both.sessions.floors().map(|floor| floor.used_ms);
-    assert!(kept.min() >= Some(MAX_SESSIONS as u64 / 2 - 1), "the idlest went");
+    let merged = merge_tables(left, &right, 1_000);
+    assert_eq!(merged.sessions.sessions.len(), MAX_SESSIONS);
+    let last_used = merged.sessions.metas().map(|floor| floor.last_used_ms);
+    assert!(
+        last_used.min() >= Some(MAX_SESSIONS as u64 / 2 - 1),
+        "the least recently used sessions are evicted"
+    );
 }
 
-/// Each was counted, and one of them never forgotten: a range with too many looked for outcomes to forget for ever.
+/// If both were counted, one could never be released, and eviction would loop forever on a full
+/// table.
 #[test]
-fn two_outcomes_of_one_write_are_damage() {
-    let mut table = Table::default();
-    table.entry(1, 0, &[name(7, 1, 0)]);
-    let floors: Vec<_> = table.sessions.floors().collect();
-    let row = table.rows[&1].clone();
+fn two_outcomes_for_one_write_are_corruption() {
+    let mut fixture = Fixture::default();
+    fixture.apply_entry(1, 0, &[write_id(7, 1, 0)]);
+    let floors: Vec<_> = fixture.sessions.metas().collect();
+    let row = fixture.rows[&1].clone();
     let other = encode_row(1, [(SessionId(7), 1, created(1, 2))].into_iter());
-    let both = [row.clone(), other.slice(1..)].concat().into();
-    assert!(Sessions::rebuild(floors.clone(), [(1, both)]).is_err());
-    assert!(Sessions::rebuild(floors.clone(), [(1, row.clone()), (2, row.clone())]).is_err());
-    let mut unnumbered = row.to_vec();
-    unnumbered[9..17].fill(0xff);
-    assert!(Sessions::rebuild(floors, [(1, unnumbered.into())]).is_err());
+    let merged = [row.clone(), other.slice(1..)].concat().into();
+    assert!(SessionTable::rebuild(floors.clone(), [(1, merged)]).is_err());
+    assert!(SessionTable::rebuild(floors.clone(), [(1, row.clone()), (2, row.clone())]).is_err());
+    let mut bad_sequence = row.to_vec();
+    bad_sequence[9..17].fill(0xff);
+    assert!(SessionTable::rebuild(floors, [(1, bad_sequence.into())]).is_err());
 }
 
 #[test]
-fn a_session_of_the_far_future_is_not_idle() {
-    let floors = (1..=MAX_SESSIONS as u64).map(|session| Floor {
+fn session_with_a_future_timestamp_is_not_idle() {
+    let floors = (1..=MAX_SESSIONS as u64).map(|session| SessionMeta {
         session: SessionId(session),
         floor: 0,
-        since: 1,
-        used_ms: u64::MAX,
+        first_index: 1,
+        last_used_ms: u64::MAX,
     });
-    let mut sessions = Sessions::rebuild(floors, []).unwrap();
-    let admitted = sessions.admit(name(1_000, 1, 0), 2, 5, &mut Vec::new());
-    assert_eq!(admitted, Admission::New);
-    assert_eq!(sessions.floors().len(), MAX_SESSIONS);
+    let mut sessions = SessionTable::rebuild(floors, []).unwrap();
+    let admitted = sessions.admit(write_id(1_000, 1, 0), 2, 5, &mut Vec::new());
+    assert_eq!(admitted, SessionAdmission::New);
+    assert_eq!(sessions.metas().len(), MAX_SESSIONS);
 }
 
 mod model;

@@ -1,5 +1,5 @@
-//! Checks [`Sessions`] against a reference model. The table is replicated state, so the outcomes it
-//! keeps and the order in which it evicts them must be deterministic.
+//! Checks [`SessionTable`] against a reference model. The table is replicated state, so the
+//! outcomes it keeps and the order in which it evicts them must be deterministic.
 
 use std::sync::LazyLock;
 
@@ -7,229 +7,249 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The session and the number of a write.
-type Name = (SessionId, u64);
+/// A write's session and sequence number.
+type WriteKey = (SessionId, u64);
 
 /// The simplest implementation of the session table.
 #[derive(Clone, Default)]
 struct Model {
-    sessions: BTreeMap<SessionId, Floor>,
-    /// Of each write: its entry and its outcome.
-    outcomes: BTreeMap<Name, (u64, WriteOutcome)>,
-    /// How many live outcomes each entry has, and all writes that it remembered, in the order of its row.
-    entries: BTreeMap<u64, (usize, Vec<Name>)>,
-    /// Entries that have none any more.
-    forgotten: Vec<u64>,
+    sessions: BTreeMap<SessionId, SessionMeta>,
+    /// Each write's log index and outcome.
+    outcomes: BTreeMap<WriteKey, (u64, WriteOutcome)>,
+    /// Each entry's number of live outcomes and all writes that it recorded, in row order.
+    entries: BTreeMap<u64, (usize, Vec<WriteKey>)>,
+    /// Entries with no live outcomes left.
+    released: Vec<u64>,
 }
 
 impl Model {
-    fn admit(&mut self, write: WriteName, index: u64, now_ms: u64) -> Admission {
+    fn admit(&mut self, write: WriteId, index: u64, now_ms: u64) -> SessionAdmission {
         if !self.sessions.contains_key(&write.session) {
-            self.make_room_for_session(now_ms);
-            let floor = Floor {
+            self.evict_for_new_session(now_ms);
+            let floor = SessionMeta {
                 session: write.session,
                 floor: 0,
-                since: index,
-                used_ms: now_ms,
+                first_index: index,
+                last_used_ms: now_ms,
             };
             self.sessions.insert(write.session, floor);
         }
         let session = self.sessions.get_mut(&write.session).unwrap();
-        session.used_ms = session.used_ms.max(now_ms);
+        session.last_used_ms = session.last_used_ms.max(now_ms);
         session.floor = session.floor.max(write.finished_below.min(write.sequence));
         let floor = session.floor;
-        self.forget_below(write.session, floor);
+        self.evict_below(write.session, floor);
         match self.outcomes.get(&(write.session, write.sequence)) {
-            Some((_, outcome)) => Admission::Repeated(outcome.clone()),
-            None if write.sequence < floor => Admission::Retired,
-            None => Admission::New,
+            Some((_, outcome)) => SessionAdmission::Duplicate(outcome.clone()),
+            None if write.sequence < floor => SessionAdmission::Retired,
+            None => SessionAdmission::New,
         }
     }
 
-    fn remember(&mut self, name: Name, index: u64, outcome: WriteOutcome) {
-        self.outcomes.insert(name, (index, outcome));
+    fn record(&mut self, write_id: WriteKey, index: u64, outcome: WriteOutcome) {
+        self.outcomes.insert(write_id, (index, outcome));
         let (live, writes) = self.entries.entry(index).or_default();
         *live += 1;
-        writes.push(name);
+        writes.push(write_id);
     }
 
-    fn absorb(&mut self, other: &Self, index: u64) -> bool {
-        for (id, theirs) in &other.sessions {
-            let ours = self.sessions.entry(*id).or_insert(Floor {
+    fn merge(&mut self, other: &Self, index: u64) -> bool {
+        for (id, source) in &other.sessions {
+            let target = self.sessions.entry(*id).or_insert(SessionMeta {
                 floor: 0,
-                since: index,
-                used_ms: 0,
-                ..*theirs
+                first_index: index,
+                last_used_ms: 0,
+                ..*source
             });
-            ours.used_ms = ours.used_ms.max(theirs.used_ms);
-            ours.floor = ours.floor.max(theirs.floor);
-            let floor = ours.floor;
-            self.forget_below(*id, floor);
-            for (name, (_, outcome)) in other.outcomes.range((*id, floor)..(*id, u64::MAX)) {
-                if !self.outcomes.contains_key(name) {
-                    self.remember(*name, index, outcome.clone());
+            target.last_used_ms = target.last_used_ms.max(source.last_used_ms);
+            target.floor = target.floor.max(source.floor);
+            let floor = target.floor;
+            self.evict_below(*id, floor);
+            for (write_id, (_, outcome)) in other.outcomes.range((*id, floor)..(*id, u64::MAX)) {
+                if !self.outcomes.contains_key(write_id) {
+                    self.record(*write_id, index, outcome.clone());
                 }
             }
         }
-        let are_too_many = self.sessions.len() > MAX_SESSIONS;
+        let over_limit = self.sessions.len() > MAX_SESSIONS;
         while self.sessions.len() > MAX_SESSIONS {
-            self.forget_idlest();
+            self.evict_lru_session();
         }
-        self.make_room_for_outcomes(index);
-        are_too_many
+        self.evict_excess_outcomes(index);
+        over_limit
     }
 
-    fn make_room_for_session(&mut self, now_ms: u64) {
+    fn evict_for_new_session(&mut self, now_ms: u64) {
         if self.sessions.len() < MAX_SESSIONS {
             return;
         }
-        let floors = self.sessions.values();
-        let idle = floors.filter(|floor| floor.used_ms + SESSION_IDLE_MS <= now_ms);
-        let leaving: Vec<_> = idle.map(|floor| floor.session).collect();
-        if leaving.is_empty() {
-            self.forget_idlest();
+        let metas = self.sessions.values();
+        let idle = metas.filter(|floor| floor.last_used_ms + SESSION_IDLE_MS <= now_ms);
+        let expired: Vec<_> = idle.map(|floor| floor.session).collect();
+        if expired.is_empty() {
+            self.evict_lru_session();
         }
-        for id in leaving {
-            self.forget_session(id);
+        for id in expired {
+            self.evict_session(id);
         }
     }
 
-    fn make_room_for_outcomes(&mut self, present: u64) {
+    fn evict_excess_outcomes(&mut self, current_index: u64) {
         while self.outcomes.len() > MAX_OUTCOMES {
             let (&oldest, (_, writes)) = self.entries.first_key_value().unwrap();
-            if oldest == present {
+            if oldest == current_index {
                 return;
             }
             for (id, sequence) in writes.clone() {
-                let remembered = self.outcomes.get(&(id, sequence));
-                if remembered.is_some_and(|(index, _)| *index == oldest) {
+                let cached = self.outcomes.get(&(id, sequence));
+                if cached.is_some_and(|(index, _)| *index == oldest) {
                     self.sessions.get_mut(&id).unwrap().floor = sequence + 1;
-                    self.forget_below(id, sequence + 1);
+                    self.evict_below(id, sequence + 1);
                 }
             }
         }
     }
 
-    fn forget_idlest(&mut self) {
-        let floors = self.sessions.values();
-        let idlest = floors.min_by_key(|floor| (floor.used_ms, floor.session));
-        let id = idlest.unwrap().session;
-        self.forget_session(id);
+    fn evict_lru_session(&mut self) {
+        let metas = self.sessions.values();
+        let lru = metas.min_by_key(|floor| (floor.last_used_ms, floor.session));
+        let id = lru.unwrap().session;
+        self.evict_session(id);
     }
 
-    fn forget_session(&mut self, id: SessionId) {
-        self.forget_below(id, u64::MAX);
+    fn evict_session(&mut self, id: SessionId) {
+        self.evict_below(id, u64::MAX);
         self.sessions.remove(&id);
     }
 
-    fn forget_below(&mut self, id: SessionId, floor: u64) {
-        let gone = self.outcomes.range((id, 0)..(id, floor));
-        let gone: Vec<_> = gone.map(|(name, (index, _))| (*name, *index)).collect();
-        for (name, index) in gone {
-            self.outcomes.remove(&name);
+    fn evict_below(&mut self, id: SessionId, floor: u64) {
+        let evicted = self.outcomes.range((id, 0)..(id, floor));
+        let evicted: Vec<_> = evicted
+            .map(|(write_id, (index, _))| (*write_id, *index))
+            .collect();
+        for (write_id, index) in evicted {
+            self.outcomes.remove(&write_id);
             let (live, _) = self.entries.get_mut(&index).unwrap();
             *live -= 1;
             if *live == 0 {
                 self.entries.remove(&index);
-                self.forgotten.push(index);
+                self.released.push(index);
             }
         }
     }
 
     fn row(&self, index: u64) -> Option<Bytes> {
         let (_, writes) = self.entries.get(&index)?;
-        let outcomes = writes.iter().filter_map(|name| {
-            let (of, outcome) = self.outcomes.get(name)?;
-            (*of == index).then(|| (name.0, name.1, outcome.clone()))
+        let outcomes = writes.iter().filter_map(|write_id| {
+            let (entry_index, outcome) = self.outcomes.get(write_id)?;
+            (*entry_index == index).then(|| (write_id.0, write_id.1, outcome.clone()))
         });
         Some(encode_row(writes.len(), outcomes))
     }
 }
 
-/// One history, remembered in both ways.
+/// Applies the same history to the real table and the model.
 #[derive(Clone, Default)]
-struct Both {
-    sessions: Sessions,
+struct ModelChecker {
+    sessions: SessionTable,
     model: Model,
     index: u64,
     now_ms: u64,
 }
 
-impl Both {
-    /// As many sessions and outcomes as there may be, but for four.
-    fn crowded() -> Self {
-        let mut both = Self::default();
+impl ModelChecker {
+    /// Returns a table that is four short of both the session limit and the outcome limit.
+    fn nearly_full() -> Self {
+        let mut checker = Self::default();
         for sequence in 0..65 {
-            let names: Vec<_> = (1..=252).map(|session| name(session, sequence, 0)).collect();
-            both.entry(1, &names);
+            let write_ids: Vec<_> = (1..=252)
+                .map(|session| write_id(session, sequence, 0))
+                .collect();
+            checker.apply_entry(1, &write_ids);
         }
-        assert_eq!(both.model.outcomes.len(), MAX_OUTCOMES - 4);
-        both
+        assert_eq!(checker.model.outcomes.len(), MAX_OUTCOMES - 4);
+        checker
     }
 
-    fn entry(&mut self, pause_ms: u64, names: &[WriteName]) {
+    fn apply_entry(&mut self, pause_ms: u64, write_ids: &[WriteId]) {
         self.index += 1;
         self.now_ms += pause_ms;
-        let (index, now_ms, mut forgotten) = (self.index, self.now_ms, Vec::new());
-        for name in names {
-            let admission = self.sessions.admit(*name, index, now_ms, &mut forgotten);
-            assert_eq!(admission, self.model.admit(*name, index, now_ms), "{name:?}");
-            if admission == Admission::New {
-                let outcome = created(index, name.sequence);
+        let (index, now_ms, mut released) = (self.index, self.now_ms, Vec::new());
+        for write_id in write_ids {
+            let admission = self.sessions.admit(*write_id, index, now_ms, &mut released);
+            assert_eq!(
+                admission,
+                self.model.admit(*write_id, index, now_ms),
+                "{write_id:?}"
+            );
+            if admission == SessionAdmission::New {
+                let outcome = created(index, write_id.sequence);
                 self.sessions
-                    .remember(*name, index, outcome.clone(), &mut forgotten);
-                self.model.remember((name.session, name.sequence), index, outcome);
-                self.model.make_room_for_outcomes(index);
+                    .record(*write_id, index, outcome.clone(), &mut released);
+                self.model
+                    .record((write_id.session, write_id.sequence), index, outcome);
+                self.model.evict_excess_outcomes(index);
             }
         }
-        self.compare(&forgotten);
+        self.compare(&released);
     }
 
-    fn absorb(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.index += 1;
-        let mut forgotten = Vec::new();
-        let are_too_many = self.sessions.absorb(&other.sessions, self.index, &mut forgotten);
-        assert_eq!(are_too_many, self.model.absorb(&other.model, self.index));
-        self.compare(&forgotten);
+        let mut released = Vec::new();
+        let over_limit = self
+            .sessions
+            .merge(&other.sessions, self.index, &mut released);
+        assert_eq!(over_limit, self.model.merge(&other.model, self.index));
+        self.compare(&released);
         self.sessions.validate().unwrap();
     }
 
-    fn compare(&mut self, forgotten: &[u64]) {
-        assert_eq!(forgotten, std::mem::take(&mut self.model.forgotten));
+    fn compare(&mut self, released: &[u64]) {
+        assert_eq!(released, std::mem::take(&mut self.model.released));
         assert_eq!(self.sessions.row(self.index), self.model.row(self.index));
-        assert!(self.sessions.entries().eq(self.model.entries.keys().copied()));
-        assert!(self.sessions.floors().eq(self.model.sessions.values().copied()));
+        assert!(
+            self.sessions
+                .live_entries()
+                .eq(self.model.entries.keys().copied())
+        );
+        assert!(
+            self.sessions
+                .metas()
+                .eq(self.model.sessions.values().copied())
+        );
     }
 }
 
-/// Entries, each with the time since the one before. Their sessions are some of those that there are, and some more.
-fn history() -> impl Strategy<Value = Vec<(u64, Vec<WriteName>)>> {
+/// Generates entries, each with the time since the previous one. They mix existing and new
+/// sessions.
+fn history() -> impl Strategy<Value = Vec<(u64, Vec<WriteId>)>> {
     let pause_ms = prop_oneof![9 => 0u64..5, 1 => Just(SESSION_IDLE_MS)];
     let finished_below = prop_oneof![9 => Just(0u64), 1 => 0u64..70];
     let write = (200u64..300, 55u64..200, finished_below);
-    let write = write.prop_map(|(session, sequence, below)| name(session, sequence, below));
+    let write = write.prop_map(|(session, sequence, below)| write_id(session, sequence, below));
     prop::collection::vec((pause_ms, prop::collection::vec(write, 1..6)), 0..30)
 }
 
 #[test]
-fn earlier_builds_name_a_write_twice_that_its_own_entry_forgot() {
-    Both::default().entry(1, &more_sessions_than_there_may_be());
+fn write_evicted_and_repeated_in_one_entry_matches_the_model() {
+    ModelChecker::default().apply_entry(1, &writes_overflowing_session_limit());
 }
 
-static CROWDED: LazyLock<Both> = LazyLock::new(Both::crowded);
+static NEARLY_FULL: LazyLock<ModelChecker> = LazyLock::new(ModelChecker::nearly_full);
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn earlier_builds_remember_the_same(left in history(), right in history()) {
-        let (mut ours, mut theirs) = (CROWDED.clone(), CROWDED.clone());
-        for (both, history) in [(&mut ours, left), (&mut theirs, right)] {
-            for (pause_ms, names) in history {
-                both.entry(pause_ms, &names);
+    fn session_table_matches_the_model(left in history(), right in history()) {
+        let (mut target, mut source) = (NEARLY_FULL.clone(), NEARLY_FULL.clone());
+        for (checker, history) in [(&mut target, left), (&mut source, right)] {
+            for (pause_ms, write_ids) in history {
+                checker.apply_entry(pause_ms, &write_ids);
             }
         }
-        ours.absorb(&theirs);
-        ours.entry(1, &[name(300, 1, 0), name(252, 300, 100)]);
+        target.merge(&source);
+        target.apply_entry(1, &[write_id(300, 1, 0), write_id(252, 300, 100)]);
     }
 }

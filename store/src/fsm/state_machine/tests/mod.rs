@@ -13,66 +13,72 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::*;
-use crate::feed::Kept;
-use crate::fsm::apply::ChildSeed;
-use crate::fsm::command::{Absorb, Command, Split, Write};
+use crate::feed::FeedBuffer;
+use crate::fsm::apply::SplitChild;
+use crate::fsm::command::{Command, CommitMerge, Split, Write};
 use crate::storage::engine::Options;
-use crate::tests::kill::left_behind;
+use crate::tests::kill::crash_image;
 
-/// A store with nothing but an engine, that writes down what it is told.
+/// A mock host that records its callbacks.
 #[derive(Default)]
-struct Store {
-    buried: HashSet<ReplicaId>,
-    /// Ranges of which a later replica is here.
-    moved_on: HashSet<RangeId>,
+struct MockHost {
+    tombstoned: HashSet<ReplicaId>,
+    /// Ranges that have a newer replica on this store.
+    superseded: HashSet<RangeId>,
     overlapping: Mutex<Option<RangeId>>,
     neighbour: Mutex<Option<RangeState>>,
-    /// A range as others see it, for the feeds that it takes over.
-    seen: Mutex<Option<SharedRange>>,
+    /// A range's published state, used to record its bounds version when it takes a feed.
+    applied_state: Mutex<Option<SharedAppliedState>>,
     events: Mutex<Vec<String>>,
 }
 
-impl RangeHost for Store {
-    fn before_split<'a>(&'a self, child: &'a ChildSeed) -> BoxFuture<'a, io::Result<bool>> {
+impl RangeHost for MockHost {
+    fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         self.events
             .lock()
             .push(format!("before split {}", child.descriptor.id));
-        let born = !self.moved_on.contains(&child.descriptor.id);
-        Box::pin(async move { Ok(born) })
+        let create = !self.superseded.contains(&child.descriptor.id);
+        Box::pin(async move { Ok(create) })
     }
 
-    fn after_split(&self, child: ChildSeed) {
+    fn after_split(&self, child: SplitChild) {
         self.events
             .lock()
             .push(format!("after split {}", child.descriptor.id));
     }
 
-    fn take_over<'a>(&'a self, absorb: &'a Absorb) -> BoxFuture<'a, io::Result<RangeState>> {
-        let event = format!("take over {} as of {}", absorb.source, absorb.frozen);
+    fn before_merge<'a>(
+        &'a self,
+        commit: &'a CommitMerge,
+    ) -> BoxFuture<'a, io::Result<RangeState>> {
+        let event = format!(
+            "before merge of {} frozen at {}",
+            commit.source, commit.freeze_index
+        );
         self.events.lock().push(event);
         let neighbour = self.neighbour.lock().take();
-        Box::pin(async { neighbour.ok_or_else(|| io::Error::other("there is none")) })
+        Box::pin(async { neighbour.ok_or_else(|| io::Error::other("no neighbour")) })
     }
 
-    fn taken_over(&self, source: RangeId) {
-        self.events.lock().push(format!("taken over {source}"));
+    fn after_merge(&self, source: RangeId) {
+        self.events.lock().push(format!("after merge of {source}"));
     }
 
-    fn buried(&self, replica: ReplicaId) -> bool {
-        self.buried.contains(&replica)
+    fn is_tombstoned(&self, replica: ReplicaId) -> bool {
+        self.tombstoned.contains(&replica)
     }
 
-    fn overlaps(&self, _: ReplicaId, _: &Span) -> Option<RangeId> {
+    fn find_overlap(&self, _: ReplicaId, _: &Span) -> Option<RangeId> {
         *self.overlapping.lock()
     }
 
-    fn changed(&self, range: RangeId) {
+    fn descriptor_changed(&self, range: RangeId) {
         self.events.lock().push(format!("changed {range}"));
     }
 
-    fn take_feed(&self, range: RangeId) -> Option<Kept> {
-        let seen = self.seen.lock().as_ref()?.descriptor()?;
-        let event = format!("feed of {range}, at bounds {}", seen.epoch.bounds);
+    fn take_feed(&self, range: RangeId) -> Option<FeedBuffer> {
+        let applied_state = self.applied_state.lock().as_ref()?.descriptor()?;
+        let event = format!("feed of {range}, at bounds {}", applied_state.epoch.bounds);
         self.events.lock().push(event);
         None
     }
@@ -80,8 +86,8 @@ impl RangeHost for Store {
 
 const RANGE: RangeId = RangeId(5);
 
-fn me(replica: u64, store: u64) -> Identity {
-    Identity {
+fn identity(replica: u64, store: u64) -> ReplicaIdentity {
+    ReplicaIdentity {
         range: RANGE,
         replica: ReplicaId(replica),
         store: StoreId(store),
@@ -99,11 +105,11 @@ fn engine(dir: &Path) -> Engine {
     .unwrap()
 }
 
-/// A range over everything, as it is born with one voter.
-fn born(identity: Identity) -> RangeState {
+/// Returns the initial state of a single-voter range that covers the whole key space.
+fn initial_state(identity: ReplicaIdentity) -> RangeState {
     let epoch = Epoch {
         bounds: 1,
-        membership: BIRTH_INDEX,
+        membership: INITIAL_LOG_INDEX,
     };
     let replicas = vec![Replica {
         id: identity.replica,
@@ -119,27 +125,32 @@ fn born(identity: Identity) -> RangeState {
     RangeState::empty(descriptor, identity.replica, identity.store)
 }
 
-/// The machine of such a range.
-async fn first(dir: &TempDir, host: Arc<Store>) -> RangeMachine {
-    let (engine, state) = (engine(dir.path()), born(me(11, 1)));
+/// Creates such a range and opens its state machine.
+async fn bootstrap(dir: &TempDir, host: Arc<MockHost>) -> RangeStateMachine {
+    let (engine, state) = (engine(dir.path()), initial_state(identity(11, 1)));
     let membership = StoredMembership::new(
-        Some(birth_log_id()),
+        Some(initial_log_id()),
         range_row::membership_of(&state.descriptor.replicas),
     );
-    let mut batch = Batch::default();
+    let mut batch = WriteBatch::default();
     batch.put(
         keys::range_row(RANGE),
-        range_row::encode(&state, Some(birth_log_id()), &membership),
+        range_row::encode(&state, Some(initial_log_id()), &membership),
     );
     engine.write(batch);
-    RangeMachine::open(me(11, 1), engine, host).await.unwrap()
+    RangeStateMachine::open(identity(11, 1), engine, host)
+        .await
+        .unwrap()
 }
 
-async fn apply_all(machine: &mut RangeMachine, entries: impl IntoIterator<Item = Entry>) {
+async fn apply_all(machine: &mut RangeStateMachine, entries: impl IntoIterator<Item = Entry>) {
     try_apply(machine, entries).await.unwrap();
 }
 
-async fn try_apply(machine: &mut RangeMachine, entries: impl IntoIterator<Item = Entry>) -> io::Result<()> {
+async fn try_apply(
+    machine: &mut RangeStateMachine,
+    entries: impl IntoIterator<Item = Entry>,
+) -> io::Result<()> {
     let entries: Vec<_> = entries.into_iter().map(|entry| Ok((entry, None))).collect();
     machine.apply(stream::iter(entries)).await
 }
@@ -156,7 +167,10 @@ fn command(index: u64, command: &Command) -> Entry {
 }
 
 fn membership(index: u64, members: &[(u64, u64)]) -> Entry {
-    let voters: BTreeSet<_> = members.iter().map(|(replica, _)| ReplicaId(*replica)).collect();
+    let voters: BTreeSet<_> = members
+        .iter()
+        .map(|(replica, _)| ReplicaId(*replica))
+        .collect();
     let nodes: BTreeMap<_, _> = members
         .iter()
         .map(|(replica, store)| {
@@ -184,7 +198,7 @@ fn write(sequence: u64, key: &str, mutation: Mutation) -> Write {
         key,
         condition: Condition::None,
         mutation,
-        once: None,
+        idempotency_key: None,
     }
 }
 
@@ -196,15 +210,15 @@ fn put(index: u64, key: &str, value: &str) -> Entry {
     command(
         index,
         &Command::Writes {
-            stamp: Revision::at_millis(index),
+            timestamp: Revision::at_millis(index),
             writes: vec![write(index, key, mutation)],
         },
     )
 }
 
-/// A mixture of writes that touches few keys often.
+/// Returns a mix of puts and deletes on a small set of keys.
 fn workload(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
-    let one = |index: u64| {
+    let make_entry = |index: u64| {
         let key = |salt: u64| format!("key/{:02}", (index * 7 + salt * 13) % 40);
         let put = |salt| Mutation::Put {
             value: format!("{index}.{salt}").into(),
@@ -226,17 +240,17 @@ fn workload(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
         command(
             index,
             &Command::Writes {
-                stamp: Revision::at_millis(index / 2),
+                timestamp: Revision::at_millis(index / 2),
                 writes,
             },
         )
     };
-    indexes.map(one).collect()
+    indexes.map(make_entry).collect()
 }
 
 async fn rows(engine: &Engine) -> Vec<(Bytes, Bytes)> {
     engine
-        .view()
+        .snapshot()
         .await
         .unwrap()
         .range(b"\x01", b"\xff")
@@ -247,20 +261,21 @@ async fn rows(engine: &Engine) -> Vec<(Bytes, Bytes)> {
 async fn user_keys(engine: &Engine) -> Vec<String> {
     let rows = rows(engine).await;
     let keys = rows.iter().filter_map(|(key, _)| keys::user_key(key));
-    keys.map(|key| String::from_utf8(key.to_vec()).unwrap()).collect()
+    keys.map(|key| String::from_utf8(key.to_vec()).unwrap())
+        .collect()
 }
 
-/// What a process that is killed now leaves behind.
-async fn killed(engine: &Engine, dir: &Path) -> TempDir {
-    drop(engine.view().await.unwrap());
-    left_behind(dir)
+/// Returns a copy of the data directory as a process killed now would leave it.
+async fn crash_copy(engine: &Engine, dir: &Path) -> TempDir {
+    drop(engine.snapshot().await.unwrap());
+    crash_image(dir)
 }
 
 #[tokio::test]
-async fn entries_move_the_range_and_a_restart_finds_it_there() {
+async fn applied_state_survives_a_restart() {
     let dir = TempDir::new().unwrap();
-    let host = Arc::new(Store::default());
-    let mut machine = first(&dir, host.clone()).await;
+    let host = Arc::new(MockHost::default());
+    let mut machine = bootstrap(&dir, host.clone()).await;
     let shared = machine.shared();
     assert_eq!(
         shared.descriptor().unwrap().replicas,
@@ -279,7 +294,10 @@ async fn entries_move_the_range_and_a_restart_finds_it_there() {
 
     let view = shared.get();
     assert_eq!(view.applied, Some(LogId::new_term_index(1, 10)));
-    assert_eq!((view.last_revision, view.keys), (Revision::at_millis(10), 2));
+    assert_eq!(
+        (view.last_revision, view.keys),
+        (Revision::at_millis(10), 2)
+    );
     let descriptor = view.descriptor.unwrap();
     assert_eq!(
         descriptor.epoch,
@@ -291,30 +309,34 @@ async fn entries_move_the_range_and_a_restart_finds_it_there() {
     assert_eq!(descriptor.replicas.len(), 2);
     assert_eq!(*host.events.lock(), ["changed 5"]);
 
-    let left = killed(&machine.engine, dir.path()).await;
-    let again = RangeMachine::open(me(11, 1), engine(left.path()), host.clone())
+    let crash_dir = crash_copy(&machine.engine, dir.path()).await;
+    let reopened = RangeStateMachine::open(identity(11, 1), engine(crash_dir.path()), host.clone())
         .await
         .unwrap();
-    assert_eq!(again.state, machine.state);
+    assert_eq!(reopened.state, machine.state);
     assert_eq!(
-        (again.applied, &again.membership),
+        (reopened.applied, &reopened.membership),
         (machine.applied, &machine.membership)
     );
-    let other = RangeMachine::open(
-        me(99, 1),
-        engine(killed(&machine.engine, dir.path()).await.path()),
+    let other = RangeStateMachine::open(
+        identity(99, 1),
+        engine(crash_copy(&machine.engine, dir.path()).await.path()),
         host,
     )
     .await;
-    assert!(matches!(other, Err(OpenError::OtherReplica { .. })));
+    assert!(matches!(other, Err(OpenError::ReplicaMismatch { .. })));
 }
 
 #[tokio::test]
-async fn an_uninitialised_replica_applies_nothing() {
+async fn uninitialized_replica_applies_nothing() {
     let dir = TempDir::new().unwrap();
-    let mut machine = RangeMachine::open(me(12, 2), engine(dir.path()), Arc::new(Store::default()))
-        .await
-        .unwrap();
+    let mut machine = RangeStateMachine::open(
+        identity(12, 2),
+        engine(dir.path()),
+        Arc::new(MockHost::default()),
+    )
+    .await
+    .unwrap();
     assert_eq!(
         machine.applied_state().await.unwrap(),
         (None, StoredMembership::default())
@@ -325,33 +347,41 @@ async fn an_uninitialised_replica_applies_nothing() {
 }
 
 #[tokio::test]
-async fn an_undecodable_entry_ends_the_group() {
+async fn undecodable_entry_is_a_fatal_error() {
     let dir = TempDir::new().unwrap();
-    let mut machine = first(&dir, Arc::default()).await;
-    let noise = entry(6, Payload::Normal(types::Command(Bytes::from_static(b"noise"))));
+    let mut machine = bootstrap(&dir, Arc::default()).await;
+    let garbage = entry(
+        6,
+        Payload::Normal(types::Command(Bytes::from_static(b"noise"))),
+    );
     assert_eq!(
-        try_apply(&mut machine, [noise]).await.unwrap_err().kind(),
+        try_apply(&mut machine, [garbage]).await.unwrap_err().kind(),
         io::ErrorKind::InvalidData
     );
-    assert_eq!(machine.shared().get().applied, Some(birth_log_id()));
+    assert_eq!(machine.shared().get().applied, Some(initial_log_id()));
 }
 
-/// The data database may lose its tail with a power cut: replaying the log from where it stands must lead to the same.
+/// A power failure can lose the data engine's latest writes. Replaying the log from the surviving
+/// applied index must produce the same state.
 #[tokio::test]
-async fn a_rewound_database_replays_to_the_same_state() {
+async fn log_replay_restores_lost_writes() {
     let dir = TempDir::new().unwrap();
-    let mut machine = first(&dir, Arc::default()).await;
+    let mut machine = bootstrap(&dir, Arc::default()).await;
     apply_all(&mut machine, workload(6..=40)).await;
-    let rewound = killed(&machine.engine, dir.path()).await;
+    let rewound = crash_copy(&machine.engine, dir.path()).await;
     apply_all(&mut machine, workload(41..=100)).await;
 
-    let mut again = RangeMachine::open(me(11, 1), engine(rewound.path()), Arc::new(Store::default()))
-        .await
-        .unwrap();
-    assert_eq!(again.applied, Some(LogId::new_term_index(1, 40)));
-    apply_all(&mut again, workload(41..=100)).await;
-    assert_eq!(again.state, machine.state);
-    assert_eq!(rows(&again.engine).await, rows(&machine.engine).await);
+    let mut reopened = RangeStateMachine::open(
+        identity(11, 1),
+        engine(rewound.path()),
+        Arc::new(MockHost::default()),
+    )
+    .await
+    .unwrap();
+    assert_eq!(reopened.applied, Some(LogId::new_term_index(1, 40)));
+    apply_all(&mut reopened, workload(41..=100)).await;
+    assert_eq!(reopened.state, machine.state);
+    assert_eq!(rows(&reopened.engine).await, rows(&machine.engine).await);
 }
 
 fn split(index: u64, at: &str) -> Entry {
@@ -371,10 +401,10 @@ fn split(index: u64, at: &str) -> Entry {
 }
 
 #[tokio::test]
-async fn a_split_leaves_two_ranges_that_tile_the_old_one() {
+async fn split_produces_two_ranges_covering_the_parent() {
     let dir = TempDir::new().unwrap();
-    let host = Arc::new(Store::default());
-    let mut machine = first(&dir, host.clone()).await;
+    let host = Arc::new(MockHost::default());
+    let mut machine = bootstrap(&dir, host.clone()).await;
     apply_all(
         &mut machine,
         [
@@ -390,22 +420,24 @@ async fn a_split_leaves_two_ranges_that_tile_the_old_one() {
         ["before split 6", "changed 5", "after split 6"]
     );
 
-    let left = killed(&machine.engine, dir.path()).await;
-    let engine = engine(left.path());
-    let parent = RangeMachine::open(me(11, 1), engine.clone(), host.clone())
+    let crash_dir = crash_copy(&machine.engine, dir.path()).await;
+    let engine = engine(crash_dir.path());
+    let parent = RangeStateMachine::open(identity(11, 1), engine.clone(), host.clone())
         .await
         .unwrap();
     assert_eq!(parent.state, machine.state);
-    let identity = Identity {
+    let identity = ReplicaIdentity {
         range: RangeId(6),
         replica: ReplicaId(21),
         store: StoreId(1),
     };
-    let mut child = RangeMachine::open(identity, engine.clone(), host).await.unwrap();
+    let mut child = RangeStateMachine::open(identity, engine.clone(), host)
+        .await
+        .unwrap();
     let (applied, membership) = child.applied_state().await.unwrap();
     assert_eq!(
         (applied, *membership.log_id()),
-        (Some(birth_log_id()), Some(birth_log_id()))
+        (Some(initial_log_id()), Some(initial_log_id()))
     );
     assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [ReplicaId(21)]);
     let (parent, child_range) = (
@@ -419,23 +451,23 @@ async fn a_split_leaves_two_ranges_that_tile_the_old_one() {
     );
     assert_eq!((parent.epoch.bounds, child_range.epoch.bounds), (2, 2));
 
-    // Numbers that the parent has not seen: the child remembers those.
+    // Use new sequence numbers, since the child inherits the parent's sessions.
     apply_all(&mut child, [put(26, "y", "1"), put(27, "z", "1")]).await;
     assert_eq!(user_keys(&engine).await, ["a", "b", "x", "y", "z"]);
-    let again = RangeMachine::open(identity, engine, Arc::new(Store::default()))
+    let reopened = RangeStateMachine::open(identity, engine, Arc::new(MockHost::default()))
         .await
         .unwrap();
-    assert_eq!(again.state, child.state);
+    assert_eq!(reopened.state, child.state);
 }
 
 #[tokio::test]
-async fn a_buried_child_is_not_revived() {
+async fn split_does_not_recreate_a_tombstoned_child() {
     let dir = TempDir::new().unwrap();
-    let host = Arc::new(Store {
-        buried: HashSet::from([ReplicaId(21)]),
-        ..Store::default()
+    let host = Arc::new(MockHost {
+        tombstoned: HashSet::from([ReplicaId(21)]),
+        ..MockHost::default()
     });
-    let mut machine = first(&dir, host.clone()).await;
+    let mut machine = bootstrap(&dir, host.clone()).await;
     apply_all(
         &mut machine,
         [
@@ -448,59 +480,69 @@ async fn a_buried_child_is_not_revived() {
     .await;
     assert_eq!(*host.events.lock(), ["changed 5"]);
     assert_eq!(user_keys(&machine.engine).await, ["a", "b"]);
-    assert_eq!(machine.engine.get(&keys::range_row(RangeId(6))).unwrap(), None);
-    let left = killed(&machine.engine, dir.path()).await;
-    let again = RangeMachine::open(me(11, 1), engine(left.path()), host)
+    assert_eq!(
+        machine.engine.get(&keys::range_row(RangeId(6))).unwrap(),
+        None
+    );
+    let crash_dir = crash_copy(&machine.engine, dir.path()).await;
+    let reopened = RangeStateMachine::open(identity(11, 1), engine(crash_dir.path()), host)
         .await
         .unwrap();
-    assert_eq!(again.state, machine.state);
+    assert_eq!(reopened.state, machine.state);
 }
 
 #[tokio::test]
-async fn a_child_whose_range_has_a_later_replica_here_is_not_born() {
+async fn split_does_not_create_a_superseded_child() {
     let dir = TempDir::new().unwrap();
-    let host = Arc::new(Store {
-        moved_on: HashSet::from([RangeId(6)]),
-        ..Store::default()
+    let host = Arc::new(MockHost {
+        superseded: HashSet::from([RangeId(6)]),
+        ..MockHost::default()
     });
-    let mut machine = first(&dir, host.clone()).await;
-    apply_all(&mut machine, [put(6, "a", "1"), put(7, "x", "1"), split(8, "m")]).await;
+    let mut machine = bootstrap(&dir, host.clone()).await;
+    apply_all(
+        &mut machine,
+        [put(6, "a", "1"), put(7, "x", "1"), split(8, "m")],
+    )
+    .await;
     assert_eq!(*host.events.lock(), ["before split 6", "changed 5"]);
     assert_eq!(user_keys(&machine.engine).await, ["a"]);
-    assert_eq!(machine.engine.get(&keys::range_row(RangeId(6))).unwrap(), None);
+    assert_eq!(
+        machine.engine.get(&keys::range_row(RangeId(6))).unwrap(),
+        None
+    );
 }
 
-/// Whoever asks under the new bounds is told what has changed in either part, and not that nothing has.
+/// A watcher that uses the new bounds must see the changes of both halves, not an empty feed.
 #[tokio::test]
-async fn a_neighbours_feed_is_taken_over_before_its_keys_are_seen() {
+async fn merge_joins_feeds_before_publishing_new_bounds() {
     let dir = TempDir::new().unwrap();
-    let host = Arc::new(Store {
-        moved_on: HashSet::from([RangeId(6)]),
-        ..Store::default()
+    let host = Arc::new(MockHost {
+        superseded: HashSet::from([RangeId(6)]),
+        ..MockHost::default()
     });
-    let mut machine = first(&dir, host.clone()).await;
+    let mut machine = bootstrap(&dir, host.clone()).await;
     apply_all(&mut machine, [split(6, "m")]).await;
-    let mut neighbour = born(Identity {
+    let mut neighbour = initial_state(ReplicaIdentity {
         range: RangeId(6),
-        ..me(21, 1)
+        ..identity(21, 1)
     });
     Arc::make_mut(&mut neighbour.descriptor).span = Span::new("m", "").unwrap();
     *host.neighbour.lock() = Some(neighbour);
-    *host.seen.lock() = Some(machine.shared());
+    *host.applied_state.lock() = Some(machine.shared());
     host.events.lock().clear();
-    let absorb = Command::Absorb(Absorb {
+    let commit = Command::CommitMerge(CommitMerge {
         bounds: 2,
-        membership: BIRTH_INDEX,
+        membership: INITIAL_LOG_INDEX,
         source: RangeId(6),
-        frozen: 9,
+        freeze_index: 9,
     });
-    apply_all(&mut machine, [command(7, &absorb)]).await;
+    apply_all(&mut machine, [command(7, &commit)]).await;
     assert_eq!(
         *host.events.lock(),
         [
-            "take over 6 as of 9",
+            "before merge of 6 frozen at 9",
             "feed of 6, at bounds 2",
-            "taken over 6",
+            "after merge of 6",
             "changed 5"
         ]
     );
@@ -508,12 +550,12 @@ async fn a_neighbours_feed_is_taken_over_before_its_keys_are_seen() {
 }
 
 #[tokio::test]
-async fn the_middle_halves_the_bytes() {
+async fn split_key_halves_the_bytes() {
     let dir = TempDir::new().unwrap();
-    let mut machine = first(&dir, Arc::default()).await;
-    let view = machine.engine.view().await.unwrap();
+    let mut machine = bootstrap(&dir, Arc::default()).await;
+    let view = machine.engine.snapshot().await.unwrap();
     assert_eq!(
-        crate::storage::split_check::middle(&view, &Span::everything()).unwrap(),
+        crate::storage::split_check::find_middle(&view, &Span::everything()).unwrap(),
         None
     );
     let entries = (0..3_000u64).map(|at| {
@@ -524,9 +566,9 @@ async fn the_middle_halves_the_bytes() {
         )
     });
     apply_all(&mut machine, entries).await;
-    let view = machine.engine.view().await.unwrap();
+    let view = machine.engine.snapshot().await.unwrap();
     let state = machine.state.as_ref().unwrap();
-    let middle = crate::storage::split_check::middle(&view, &Span::everything())
+    let middle = crate::storage::split_check::find_middle(&view, &Span::everything())
         .unwrap()
         .unwrap();
     assert_eq!(middle.left_size + middle.right_size, state.size_bytes);
@@ -539,11 +581,11 @@ async fn the_middle_halves_the_bytes() {
         crate::storage::split_check::sizes_at(&view, &Span::everything(), &middle.at).unwrap(),
         Some(middle)
     );
-    let one = Span::new("00007", "00008").unwrap();
+    let single_key = Span::new("00007", "00008").unwrap();
     assert_eq!(
-        crate::storage::split_check::middle(&view, &one).unwrap(),
+        crate::storage::split_check::find_middle(&view, &single_key).unwrap(),
         None,
-        "one row has no middle"
+        "a single row has no split key"
     );
 }
 

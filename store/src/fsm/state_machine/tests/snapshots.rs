@@ -1,18 +1,18 @@
-use holdfast_common::proto::kv::{Act, Action, Txn};
-use holdfast_common::proto::txn::{LockKeys, Prepared, TxnId, TxnStep};
+use holdfast_common::proto::kv::{Action, ActionKind, Txn};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep};
 use openraft::storage::RaftSnapshotBuilder;
 
 use super::*;
 
-/// Spools the machine's present snapshot into a file.
-async fn spooled(
-    machine: &mut RangeMachine,
+/// Writes the state machine's current snapshot to a file.
+async fn spool_snapshot(
+    machine: &mut RangeStateMachine,
     dir: &TempDir,
     name: &str,
 ) -> (SnapshotMeta, std::path::PathBuf) {
     let Snapshot { meta, snapshot } = machine.get_current_snapshot().await.unwrap().unwrap();
     let SnapshotData::Local(spool) = snapshot else {
-        panic!("not local")
+        panic!("expected a local snapshot")
     };
     let path = dir.path().join(name);
     let length = spool.spool(&path).unwrap();
@@ -21,45 +21,47 @@ async fn spooled(
 }
 
 #[tokio::test]
-async fn a_snapshot_makes_a_replica_of_the_range() {
+async fn installed_snapshot_reproduces_the_range() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let mut leader = first(&dirs[0], Arc::default()).await;
+    let mut leader = bootstrap(&dirs[0], Arc::default()).await;
     apply_all(&mut leader, workload(6..=60)).await;
     apply_all(&mut leader, [membership(61, &[(11, 1), (12, 2)])]).await;
-    let (meta, path) = spooled(&mut leader, &dirs[2], "one").await;
+    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
     assert_eq!(meta.last_log_id, Some(LogId::new_term_index(1, 61)));
     assert_eq!(snapshot::read_header(&path).unwrap().range, RANGE);
 
-    let host = Arc::new(Store::default());
-    let mut follower = RangeMachine::open(me(12, 2), engine(dirs[1].path()), host.clone())
-        .await
-        .unwrap();
+    let host = Arc::new(MockHost::default());
+    let mut follower =
+        RangeStateMachine::open(identity(12, 2), engine(dirs[1].path()), host.clone())
+            .await
+            .unwrap();
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path.clone()))
         .await
         .unwrap();
-    assert!(!path.exists(), "an installed file is removed");
+    assert!(!path.exists(), "the file is removed after the install");
     assert_eq!(*host.events.lock(), ["changed 5"]);
-    same_range(&leader, &follower).await;
+    assert_same_range(&leader, &follower).await;
 
-    // Both go on alike, and a second snapshot over older data takes what the range has lost meanwhile.
+    // Both replicas continue identically. A second snapshot over older data removes the keys that
+    // the range no longer owns.
     apply_all(&mut leader, workload(62..=70)).await;
     apply_all(&mut follower, workload(62..=70)).await;
-    same_range(&leader, &follower).await;
+    assert_same_range(&leader, &follower).await;
     apply_all(&mut leader, workload(71..=90)).await;
-    apply_all(&mut leader, [split_of_two(91, "key/20")]).await;
-    let (meta, path) = spooled(&mut leader, &dirs[2], "two").await;
+    apply_all(&mut leader, [split_two_replicas(91, "key/20")]).await;
+    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "two").await;
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
         .unwrap();
-    same_range(&leader, &follower).await;
+    assert_same_range(&leader, &follower).await;
     assert!(
         user_keys(&follower.engine)
             .await
             .iter()
             .all(|key| key.as_str() < "key/20"),
-        "what is beyond is gone"
+        "keys past the new end are deleted"
     );
     assert!(
         user_keys(&leader.engine)
@@ -69,7 +71,7 @@ async fn a_snapshot_makes_a_replica_of_the_range() {
     );
 }
 
-fn split_of_two(index: u64, at: &str) -> Entry {
+fn split_two_replicas(index: u64, at: &str) -> Entry {
     let at = Key::new(at.to_owned()).unwrap();
     let replicas = vec![(StoreId(1), ReplicaId(21)), (StoreId(2), ReplicaId(22))];
     command(
@@ -85,7 +87,7 @@ fn split_of_two(index: u64, at: &str) -> Entry {
     )
 }
 
-async fn same_range(a: &RangeMachine, b: &RangeMachine) {
+async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
     let (one, two) = (a.state.as_ref().unwrap(), b.state.as_ref().unwrap());
     assert_eq!(
         RangeState {
@@ -95,29 +97,36 @@ async fn same_range(a: &RangeMachine, b: &RangeMachine) {
         *two
     );
     assert_eq!((a.applied, &a.membership), (b.applied, &b.membership));
-    let (a_view, b_view) = (a.engine.view().await.unwrap(), b.engine.view().await.unwrap());
-    for interval in [keys::records(&one.descriptor.span), keys::all_outcomes(RANGE)] {
-        let all = |view: &View| view.rows(&interval).collect::<Result<Vec<_>, _>>().unwrap();
+    let (a_view, b_view) = (
+        a.engine.snapshot().await.unwrap(),
+        b.engine.snapshot().await.unwrap(),
+    );
+    for interval in [
+        keys::records(&one.descriptor.span),
+        keys::all_outcomes(RANGE),
+    ] {
+        let all =
+            |view: &EngineSnapshot| view.rows(&interval).collect::<Result<Vec<_>, _>>().unwrap();
         assert_eq!(all(&a_view), all(&b_view));
         for (key, value) in all(&a_view) {
             assert_eq!(
                 b.engine.get(&key).unwrap(),
                 Some(value),
-                "a point read says otherwise"
+                "point read disagrees with the scan"
             );
         }
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_is_of_the_moment_it_was_taken() {
+async fn snapshot_is_a_point_in_time_view() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
-    let mut machine = first(&dirs[0], Arc::default()).await;
+    let mut machine = bootstrap(&dirs[0], Arc::default()).await;
     apply_all(&mut machine, workload(6..=20)).await;
     let Snapshot { meta, snapshot } = machine.get_current_snapshot().await.unwrap().unwrap();
     apply_all(&mut machine, workload(21..=40)).await;
     let SnapshotData::Local(spool) = snapshot else {
-        panic!("not local")
+        panic!("expected a local snapshot")
     };
     let path = dirs[1].path().join("snapshot");
     spool.spool(&path).unwrap();
@@ -132,92 +141,105 @@ async fn a_snapshot_is_of_the_moment_it_was_taken() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_does_not_fit_changes_nothing() {
+async fn rejected_snapshot_changes_nothing() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let mut leader = first(&dirs[0], Arc::default()).await;
+    let mut leader = bootstrap(&dirs[0], Arc::default()).await;
     apply_all(&mut leader, workload(6..=20)).await;
-    let host = Arc::new(Store::default());
-    let mut follower = RangeMachine::open(me(12, 2), engine(dirs[1].path()), host.clone())
-        .await
-        .unwrap();
-    let (meta, path) = spooled(&mut leader, &dirs[2], "good").await;
+    let host = Arc::new(MockHost::default());
+    let mut follower =
+        RangeStateMachine::open(identity(12, 2), engine(dirs[1].path()), host.clone())
+            .await
+            .unwrap();
+    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "good").await;
 
     *host.overlapping.lock() = Some(RangeId(9));
-    let refused = follower
+    let error = follower
         .install_snapshot(&meta, SnapshotData::Staged(path.clone()))
         .await
         .unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::ResourceBusy);
-    assert!(path.exists(), "it may be tried again");
+    assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
+    assert!(path.exists(), "the file is kept for a retry");
     *host.overlapping.lock() = None;
 
     let other = SnapshotMeta {
         last_log_id: Some(LogId::new_term_index(1, 19)),
         ..meta.clone()
     };
-    let refused = follower
+    let error = follower
         .install_snapshot(&other, SnapshotData::Staged(path.clone()))
         .await
         .unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 
-    let mut damaged = std::fs::read(&path).unwrap();
-    let at = damaged.len() - 60;
-    damaged[at] ^= 1;
+    let mut corrupt = std::fs::read(&path).unwrap();
+    let at = corrupt.len() - 60;
+    corrupt[at] ^= 1;
     let bad = dirs[2].path().join("bad");
-    std::fs::write(&bad, damaged).unwrap();
-    let refused = follower
+    std::fs::write(&bad, corrupt).unwrap();
+    let error = follower
         .install_snapshot(&meta, SnapshotData::Staged(bad))
         .await
         .unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 
     assert_eq!(rows(&follower.engine).await, []);
-    // A crash now leaves tables that nobody refers to; opening gets rid of them.
-    let left = killed(&follower.engine, dirs[1].path()).await;
-    assert_eq!(rows(&engine(left.path())).await, []);
+    // A crash now leaves unreferenced SSTs, which the engine removes on open.
+    let crash_dir = crash_copy(&follower.engine, dirs[1].path()).await;
+    assert_eq!(rows(&engine(crash_dir.path())).await, []);
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
         .unwrap();
-    same_range(&leader, &follower).await;
+    assert_same_range(&leader, &follower).await;
 }
 
 #[tokio::test]
-async fn a_crash_after_an_install_finds_it_done() {
+async fn snapshot_install_survives_a_crash() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let mut leader = first(&dirs[0], Arc::default()).await;
+    let mut leader = bootstrap(&dirs[0], Arc::default()).await;
     apply_all(&mut leader, workload(6..=20)).await;
-    let mut follower = RangeMachine::open(me(12, 2), engine(dirs[1].path()), Arc::new(Store::default()))
-        .await
-        .unwrap();
-    let (meta, path) = spooled(&mut leader, &dirs[2], "one").await;
+    let mut follower = RangeStateMachine::open(
+        identity(12, 2),
+        engine(dirs[1].path()),
+        Arc::new(MockHost::default()),
+    )
+    .await
+    .unwrap();
+    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
         .unwrap();
-    // Nothing was synced by the journal since: what is there is there because the install was durable.
-    let left = left_behind(dirs[1].path());
-    for journal in std::fs::read_dir(left.path())
+    // Truncate the WAL, so that only data made durable by the install itself survives.
+    let crash_dir = crash_image(dirs[1].path());
+    for wal_file in std::fs::read_dir(crash_dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
     {
-        if journal.extension().is_some_and(|extension| extension == "jnl") {
-            let empty = std::fs::File::create(&journal).unwrap();
+        if wal_file
+            .extension()
+            .is_some_and(|extension| extension == "jnl")
+        {
+            let empty = std::fs::File::create(&wal_file).unwrap();
             empty.set_len(0).unwrap();
         }
     }
-    let again = RangeMachine::open(me(12, 2), engine(left.path()), Arc::new(Store::default()))
-        .await
-        .unwrap();
-    same_range(&leader, &again).await;
+    let reopened = RangeStateMachine::open(
+        identity(12, 2),
+        engine(crash_dir.path()),
+        Arc::new(MockHost::default()),
+    )
+    .await
+    .unwrap();
+    assert_same_range(&leader, &reopened).await;
 }
 
-/// Locks a key for one transaction, and commits another that has a key to write in another range.
-pub(super) fn transactions(index: u64) -> Entry {
+/// Returns an entry that locks a key for one transaction, and commits another that has a remaining
+/// write in another range.
+pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
     let id = |router| TxnId {
-        begun: Revision(1),
+        started_at: Revision(1),
         router,
     };
     let lock = LockKeys {
@@ -227,14 +249,14 @@ pub(super) fn transactions(index: u64) -> Entry {
         reads: Vec::new(),
         writes: vec![key("m")],
     };
-    let prepared = Prepared {
+    let prepared = PreparedTxn {
         txn: id(2),
-        from: key("z"),
-        held: true,
+        first_locked_key: key("z"),
+        conditions_met: true,
     };
     let delete = |name| Action {
         key: key(name),
-        act: Act::Delete,
+        kind: ActionKind::Delete,
     };
     let txn = Txn {
         conditions: Vec::new(),
@@ -251,11 +273,11 @@ pub(super) fn transactions(index: u64) -> Entry {
             ..write(1, "n", Mutation::Txn(Box::new(txn)))
         },
     ];
-    let stamp = Revision::at_millis(index);
-    command(index, &Command::Writes { stamp, writes })
+    let timestamp = Revision::at_millis(index);
+    command(index, &Command::Writes { timestamp, writes })
 }
 
-async fn locks_and_decisions(engine: &Engine) -> usize {
+async fn count_txn_rows(engine: &Engine) -> usize {
     let rows = rows(engine).await;
     let tags = rows.iter().map(|(key, _)| key[0]);
     tags.filter(|tag| [keys::LOCK, keys::DECISION].contains(tag))
@@ -263,31 +285,43 @@ async fn locks_and_decisions(engine: &Engine) -> usize {
 }
 
 #[tokio::test]
-async fn locks_and_decisions_go_where_the_range_goes() {
+async fn locks_and_decisions_follow_the_range() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let host = Store {
-        moved_on: [RangeId(6)].into(),
-        ..Store::default()
+    let host = MockHost {
+        superseded: [RangeId(6)].into(),
+        ..MockHost::default()
     };
-    let mut leader = first(&dirs[0], Arc::new(host)).await;
-    apply_all(&mut leader, [membership(6, &[(11, 1), (12, 2)]), transactions(7)]).await;
-    assert_eq!(locks_and_decisions(&leader.engine).await, 2);
+    let mut leader = bootstrap(&dirs[0], Arc::new(host)).await;
+    apply_all(
+        &mut leader,
+        [membership(6, &[(11, 1), (12, 2)]), lock_and_commit_entry(7)],
+    )
+    .await;
+    assert_eq!(count_txn_rows(&leader.engine).await, 2);
 
-    let left = killed(&leader.engine, dirs[0].path()).await;
-    let again = RangeMachine::open(me(11, 1), engine(left.path()), Arc::new(Store::default()));
-    assert_eq!(again.await.unwrap().state, leader.state);
+    let crash_dir = crash_copy(&leader.engine, dirs[0].path()).await;
+    let reopened = RangeStateMachine::open(
+        identity(11, 1),
+        engine(crash_dir.path()),
+        Arc::new(MockHost::default()),
+    );
+    assert_eq!(reopened.await.unwrap().state, leader.state);
 
-    let (meta, path) = spooled(&mut leader, &dirs[2], "one").await;
-    let mut follower = RangeMachine::open(me(12, 2), engine(dirs[1].path()), Arc::new(Store::default()))
-        .await
-        .unwrap();
+    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
+    let mut follower = RangeStateMachine::open(
+        identity(12, 2),
+        engine(dirs[1].path()),
+        Arc::new(MockHost::default()),
+    )
+    .await
+    .unwrap();
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
         .unwrap();
-    same_range(&leader, &follower).await;
+    assert_same_range(&leader, &follower).await;
 
-    // The right part has no replica on this store.
-    apply_all(&mut leader, [split_of_two(8, "c")]).await;
-    assert_eq!(locks_and_decisions(&leader.engine).await, 0);
+    // The right half has no replica on this store.
+    apply_all(&mut leader, [split_two_replicas(8, "c")]).await;
+    assert_eq!(count_txn_rows(&leader.engine).await, 0);
 }

@@ -10,37 +10,37 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// Keys, and whether each is put or removed.
+    /// Keys to put (true) or delete (false).
     Write(Vec<(u8, bool)>),
-    WriteOut,
-    /// What lies between two keys makes way for another row, in a table of its own.
-    Replace(u8, u8),
+    Flush,
+    /// Ingests an SST that replaces the rows between two keys with a single row.
+    Ingest(u8, u8),
     /// A full compaction.
     Compact,
-    /// A view is opened, and stays open for some events.
-    Look,
+    /// Opens a snapshot that stays open for some later events.
+    Snapshot,
     Reopen,
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => vec((0u8..24, any::<bool>()), 1..12).prop_map(Event::Write),
-        4 => Just(Event::WriteOut),
-        2 => (0u8..24, 1u8..12).prop_map(|(key, many)| Event::Replace(key, key + many)),
+        4 => Just(Event::Flush),
+        2 => (0u8..24, 1u8..12).prop_map(|(key, count)| Event::Ingest(key, key + count)),
         4 => Just(Event::Compact),
-        2 => Just(Event::Look),
+        2 => Just(Event::Snapshot),
         1 => Just(Event::Reopen),
     ]
 }
 
 type Model = BTreeMap<String, String>;
 
-fn holds(view: &View, model: &Model) {
+fn assert_matches_model(snapshot: &EngineSnapshot, model: &Model) {
     let expected: Vec<_> = model.clone().into_iter().collect();
-    assert_eq!(texts(view.range(b"\x01", b"z")), expected);
+    assert_eq!(texts(snapshot.range(b"\x01", b"z")), expected);
     for key in 0..24 {
         let key = name(key);
-        let value = view.get(key.as_bytes()).unwrap();
+        let value = snapshot.get(key.as_bytes()).unwrap();
         assert_eq!(value, model.get(&key).map(|value| bytes(value)), "{key}");
     }
 }
@@ -49,22 +49,22 @@ fn name(key: u8) -> String {
     format!("k{key:02}")
 }
 
-async fn written_out(engine: &Engine) {
+async fn flush(engine: &Engine) {
     engine.persist().await.unwrap();
     assert!(engine.0.shared.db.flush().unwrap());
 }
 
-async fn play(events: Vec<Event>) {
+async fn run_events(events: Vec<Event>) {
     let dir = TempDir::new().unwrap();
     let mut engine = open(&dir);
     let mut model = Model::new();
-    let mut views = Vec::new();
-    for (at, event) in events.into_iter().enumerate() {
+    let mut snapshots = Vec::new();
+    for (step, event) in events.into_iter().enumerate() {
         match event {
             Event::Write(rows) => {
-                let mut batch = Batch::default();
+                let mut batch = WriteBatch::default();
                 for (key, is_put) in rows {
-                    let (key, value) = (name(key), at.to_string());
+                    let (key, value) = (name(key), step.to_string());
                     if is_put {
                         batch.put(bytes(&key), bytes(&value));
                         model.insert(key, value);
@@ -75,72 +75,77 @@ async fn play(events: Vec<Event>) {
                 }
                 engine.write(batch);
             }
-            Event::WriteOut => written_out(&engine).await,
-            Event::Replace(start, end) => {
-                let (start, end, value) = (name(start), name(end), at.to_string());
-                let replacement = Replacement {
+            Event::Flush => flush(&engine).await,
+            Event::Ingest(start, end) => {
+                let (start, end, value) = (name(start), name(end), step.to_string());
+                let request = IngestRequest {
                     intervals: vec![interval(&start, &end)],
                     rows: rows(&[(&start, &value)]),
                 };
-                engine.replace(replacement).await.unwrap();
+                engine.ingest(request).await.unwrap();
                 model.retain(|key, _| *key < start || *key >= end);
                 model.insert(start, value);
             }
             Event::Compact => assert!(engine.reclaim_space().await),
-            Event::Look => {
-                views.push((engine.view().await.unwrap(), model.clone()));
-                if views.len() > 3 {
-                    views.remove(0);
+            Event::Snapshot => {
+                snapshots.push((engine.snapshot().await.unwrap(), model.clone()));
+                if snapshots.len() > 3 {
+                    snapshots.remove(0);
                 }
             }
             Event::Reopen => {
-                views.clear();
+                snapshots.clear();
                 engine.close().await;
                 engine = open(&dir);
             }
         }
-        views.iter().for_each(|(view, then)| holds(view, then));
-        holds(&engine.view().await.unwrap(), &model);
+        snapshots
+            .iter()
+            .for_each(|(snapshot, expected)| assert_matches_model(snapshot, expected));
+        assert_matches_model(&engine.snapshot().await.unwrap(), &model);
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
     #[test]
-    fn no_row_is_lost_and_none_comes_back(events in vec(any_event(), 1..48)) {
+    fn engine_matches_the_model(events in vec(any_event(), 1..48)) {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(play(events));
+        runtime.block_on(run_events(events));
     }
 }
 
-/// The journal still has the first rows, and not that they were replaced.
+/// The WAL still has the original rows and no record of the ingest.
 #[tokio::test]
-async fn what_was_replaced_does_not_come_back_after_a_kill() {
+async fn replaced_rows_do_not_reappear_after_a_crash() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
     engine.write(batch(&[("a", Some("1")), ("b", Some("1"))]));
-    written_out(&engine).await;
-    let replacement = Replacement {
+    flush(&engine).await;
+    let request = IngestRequest {
         intervals: vec![interval("a", "c")],
         rows: rows(&[("b", "2")]),
     };
-    engine.replace(replacement).await.unwrap();
+    engine.ingest(request).await.unwrap();
     assert!(engine.reclaim_space().await);
-    let left = left_behind(dir.path());
-    let view = open(&left).view().await.unwrap();
-    assert_eq!(texts(view.range(b"\x01", b"z")), [("b".into(), "2".into())]);
+    let crashed = crash_image(dir.path());
+    let snapshot = open(&crashed).snapshot().await.unwrap();
+    assert_eq!(
+        texts(snapshot.range(b"\x01", b"z")),
+        [("b".into(), "2".into())]
+    );
 }
 
 #[tokio::test]
-async fn who_has_replaced_rows_has_the_last_handle() {
+async fn ingest_drops_its_engine_handle_before_returning() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
     for _ in 0..24 {
-        let replacement = Replacement {
+        let request = IngestRequest {
             intervals: vec![interval("a", "c")],
             rows: rows(&[("b", "2")]),
         };
-        engine.replace(replacement).await.unwrap();
+        engine.ingest(request).await.unwrap();
         assert_eq!(Arc::strong_count(&engine.0), 1);
     }
 }

@@ -15,11 +15,11 @@ use openraft::raft::{AppendEntriesRequest, AppendResult};
 
 use super::catch_up::{CatchUp, Lag, Permit, SentAppend};
 use super::commit_delay::CommitDelay;
-use super::failure::Failure;
-use super::purge_watermark::Horizon;
+use super::failure::SendFailure;
+use super::purge_watermark::PurgeWatermark;
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::raft::Appended;
+use crate::proto::raft::AppendResponse;
 use crate::raft::network::convert;
 use crate::raft::types::{LogId, TypeConfig};
 
@@ -39,7 +39,7 @@ pub(super) struct Pipeline<'s, T: Transport, S> {
     input_ended: bool,
     commit_delay: CommitDelay,
     catch_up: CatchUp,
-    horizon: Horizon,
+    purge_watermark: PurgeWatermark,
     /// A delayed empty append and its deadline.
     delayed: Option<(Request, Instant)>,
     /// Fires at or before that deadline. Entries usually replace the delayed append, so letting the
@@ -53,14 +53,14 @@ pub(super) struct Pipeline<'s, T: Transport, S> {
 /// The connection to a follower, as the pipeline uses it.
 pub(super) trait Transport {
     /// A pending response.
-    type Call: Future<Output = Result<Appended, Failure>> + Unpin;
+    type Call: Future<Output = Result<AppendResponse, SendFailure>> + Unpin;
 
     /// Sends an append immediately, so that appends arrive in call order. Also returns its encoded
     /// length in bytes.
     fn append(&mut self, rpc: Request) -> (Self::Call, usize);
 
     /// Counts a failed append and converts the failure for openraft.
-    fn failed(&self, failure: Failure) -> RPCError<TypeConfig>;
+    fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig>;
 
     /// The follower's lag, which outlives this stream.
     fn lag(&mut self) -> &mut Lag;
@@ -84,7 +84,7 @@ where
         input: S,
         commit_delay: CommitDelay,
         catch_up: CatchUp,
-        horizon: Horizon,
+        purge_watermark: PurgeWatermark,
     ) -> Self {
         Self {
             transport,
@@ -92,7 +92,7 @@ where
             input_ended: false,
             commit_delay,
             catch_up,
-            horizon,
+            purge_watermark,
             delayed: None,
             timer: Box::pin(clock::sleep_until(clock::now())),
             in_flight: VecDeque::new(),
@@ -130,19 +130,22 @@ where
         self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < MAX_BYTES_IN_FLIGHT
     }
 
-    /// Any append supersedes the delayed one, because it carries the same commit index or a later one.
+    /// Any append supersedes the delayed one, because it carries the same commit index or a later
+    /// one.
     fn send_or_delay(&mut self, rpc: Request) {
         let superseded = self.delayed.take();
         match self.commit_delay.allowed() {
             Some(delay) if rpc.entries.is_empty() => {
-                let deadline = superseded.map_or_else(|| clock::now() + delay, |(_, deadline)| deadline);
+                let deadline =
+                    superseded.map_or_else(|| clock::now() + delay, |(_, deadline)| deadline);
                 self.delayed = Some((rpc, deadline));
             }
             _ => self.send(rpc),
         }
     }
 
-    /// Returns true if the delayed append must be sent now. Otherwise the task is woken when it must.
+    /// Returns true if the delayed append must be sent now. Otherwise the task is woken when it
+    /// must.
     fn delay_expired(&mut self, context: &mut Context<'_>) -> bool {
         let Some((_, deadline)) = self.delayed else {
             return false;
@@ -160,7 +163,10 @@ where
         self.commit_delay.record(&rpc);
         let (prev, entries) = (rpc.prev_log_id, rpc.entries.len());
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
-        let remaining = rpc.leader_commit.next_index().saturating_sub(last.next_index());
+        let remaining = rpc
+            .leader_commit
+            .next_index()
+            .saturating_sub(last.next_index());
         let (call, bytes) = self.transport.append(rpc);
         let sent = SentAppend {
             entries,
@@ -182,16 +188,20 @@ where
     fn blocks_purge(&mut self) -> bool {
         match (self.in_flight.front(), *self.transport.lag()) {
             // A follower that is receiving a snapshot is still sent empty appends.
-            (Some(oldest), _) => oldest.last != oldest.prev && self.horizon.is_past(oldest.prev),
-            (None, Lag::Large(matched)) => self.catch_up.is_waiting() && self.horizon.is_past(matched),
+            (Some(oldest), _) => {
+                oldest.last != oldest.prev && self.purge_watermark.is_past(oldest.prev)
+            }
+            (None, Lag::Large(matched)) => {
+                self.catch_up.is_waiting() && self.purge_watermark.is_past(matched)
+            }
             (None, Lag::Small | Lag::Unknown) => false,
         }
     }
 
-    fn fail(&mut self, failure: Failure) -> RPCError<TypeConfig> {
+    fn fail(&mut self, failure: SendFailure) -> RPCError<TypeConfig> {
         self.failed = true;
         *self.transport.lag() = Lag::Unknown;
-        self.transport.failed(failure)
+        self.transport.record_failure(failure)
     }
 }
 
@@ -214,7 +224,8 @@ where
             let (prev, last, bytes) = (oldest.prev, oldest.last, oldest.bytes);
             this.in_flight.pop_front();
             this.bytes_in_flight -= bytes;
-            let result = response.and_then(|appended| Ok(convert::append_result(appended, prev, last)?));
+            let result =
+                response.and_then(|response| Ok(convert::append_result(response, prev, last)?));
             if let Ok(Err(_)) = result {
                 this.failed = true;
                 this.transport.lag().record_conflict(prev, bytes);
@@ -224,7 +235,7 @@ where
         if this.input_ended && this.in_flight.is_empty() {
             Poll::Ready(None)
         } else if this.blocks_purge() {
-            Poll::Ready(Some(Err(this.fail(Failure::LeftBehind))))
+            Poll::Ready(Some(Err(this.fail(SendFailure::BehindPurgeWatermark))))
         } else {
             Poll::Pending
         }

@@ -1,0 +1,82 @@
+#!/usr/bin/env python3
+"""Prints CPU usage by role and function from a perf recording. Called by profile.sh.
+
+Usage: cpu_breakdown.py PERF.DATA CLUSTER.JSON GENERATOR-PID
+
+`perf report` groups threads by name or ID. Neither works here: all roles run the same binary,
+routers and stores use the same thread names, and the three stores should be reported together.
+"""
+
+import json
+import re
+import subprocess
+import sys
+from collections import Counter, defaultdict
+from pathlib import Path
+
+SAMPLE = re.compile(
+    r"\s*(?P<thread>.+?)\s+(?P<pid>-?\d+)\s+[0-9a-f]+ (?P<function>.*) \((?P<object>.*)\)"
+)
+# Store activity by thread name prefix.
+STORE_THREADS = {
+    "raft-log": "Raft log",
+    "holdfast-data": "memtable writes",
+    "fjall": "flush and compaction",
+    "lsm-": "flush and compaction",
+}
+IDLE = "idle"
+# List the top functions of each role that has at least this share of all samples.
+MIN_SHARE = 0.03
+TOP_FUNCTIONS = 12
+
+
+def classify(process, thread):
+    if process != "store":
+        return process
+    return "stores: " + next(
+        (activity for prefix, activity in STORE_THREADS.items() if thread.startswith(prefix)),
+        "requests, Raft and apply",
+    )
+
+
+def count_samples(recording, processes):
+    """Counts samples by role and function. Kernel functions are prefixed with `[k]`."""
+    script = ["perf", "script", "--input", recording, "--fields", "comm,pid,ip,sym,dso"]
+    roles = defaultdict(Counter)
+    for line in subprocess.run(
+        script, check=True, stdout=subprocess.PIPE, text=True
+    ).stdout.splitlines():
+        sample = SAMPLE.fullmatch(line) or sys.exit(f"unrecognized `perf script` line: {line}")
+        role = classify(
+            processes.get(int(sample["pid"]), "kernel threads and other processes"),
+            sample["thread"],
+        )
+        roles[role][("[k] " if "kernel" in sample["object"] else "") + sample["function"]] += 1
+    return roles
+
+
+def print_report(roles):
+    total = sum(functions.total() for functions in roles.values())
+    busiest = sorted(roles.items(), key=lambda item: -item[1].total())
+    print(f"\nShare of all CPUs by role ({total} samples): total, in kernel")
+    for role, functions in busiest:
+        kernel = sum(count for function, count in functions.items() if function.startswith("[k]"))
+        print(f"{functions.total() / total:7.1%} {kernel / total:7.1%}  {role}")
+    for role, functions in busiest:
+        if role != IDLE and functions.total() >= MIN_SHARE * total:
+            print(f"\nShare of all CPUs by function: {role}")
+            for function, count in functions.most_common(TOP_FUNCTIONS):
+                print(f"{count / total:7.1%}  {function}")
+
+
+def main():
+    if len(sys.argv) != 4:
+        sys.exit(__doc__)
+    recording, cluster, generator = sys.argv[1:]
+    members = json.loads(Path(cluster).read_text(encoding="utf-8"))["members"]
+    processes = {member["pid"]: member["name"].partition("-")[0] for member in members}
+    print_report(count_samples(recording, processes | {0: IDLE, int(generator): "load generator"}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,160 @@
+<script lang="ts">
+  import { untrack } from 'svelte';
+  import uPlot from 'uplot';
+  import { timeOfDay } from '../lib/format';
+  import { themeColor, theme } from '../lib/theme.svelte';
+
+  export interface Series {
+    name: string;
+    /** Name of a theme color. */
+    color: string;
+    values: (number | null)[];
+    /** A dashed series shares the legend entry of the preceding series if their colors match. */
+    dashed?: boolean;
+    filled?: boolean;
+  }
+
+  let {
+    times,
+    lines,
+    formatValue,
+    height = 150,
+    minAxisMax = 1,
+    name,
+  }: {
+    /** Milliseconds since the Unix epoch. */
+    times: number[];
+    lines: Series[];
+    formatValue: (value: number) => string;
+    height?: number;
+    /** Lower bound for the top of the y-axis. */
+    minAxisMax?: number;
+    name: string;
+  } = $props();
+
+  let container = $state<HTMLDivElement>();
+  let plot: uPlot | undefined;
+  let cursorIndex = $state<number | null>(null);
+
+  const data = $derived<uPlot.AlignedData>([
+    times.map((ms) => ms / 1000),
+    ...lines.map((line) => line.values),
+  ]);
+  const seriesKey = $derived(
+    lines.map((line) => `${line.name}/${line.color}/${line.dashed}`).join(),
+  );
+  const legendIndex = $derived(cursorIndex ?? times.length - 1);
+  const cursorTime = $derived(cursorIndex === null ? undefined : times[cursorIndex]);
+
+  function legendValue(line: Series | undefined): string {
+    const value = line?.values[legendIndex];
+    return typeof value === 'number' ? formatValue(value) : '–';
+  }
+
+  $effect(() => {
+    const target = container;
+    void [seriesKey, theme.isDark];
+    if (!target) return;
+    const chart = untrack(() => new uPlot(options(target.clientWidth), data, target));
+    plot = chart;
+    const observer = new ResizeObserver(() => chart.setSize({ width: target.clientWidth, height }));
+    observer.observe(target);
+    return () => {
+      observer.disconnect();
+      chart.destroy();
+      plot = undefined;
+    };
+  });
+
+  $effect(() => {
+    const latest = data;
+    plot?.setData(latest);
+  });
+
+  function options(width: number): uPlot.Options {
+    const [textColor, gridColor] = [themeColor('fg-subtle'), themeColor('line')];
+    const axis = {
+      stroke: textColor,
+      font: '10.5px Inter',
+      ticks: { show: false },
+      grid: { stroke: gridColor, width: 1 },
+    };
+    return {
+      width,
+      height,
+      padding: [10, 18, 0, 0],
+      legend: { show: false },
+      cursor: { y: false, points: { size: 5 }, drag: { x: false, y: false } },
+      hooks: { setCursor: [(self) => (cursorIndex = self.cursor.idx ?? null)] },
+      scales: {
+        x: { time: true },
+        y: { range: (_self, _low, high) => [0, Math.max(high * 1.12, minAxisMax)] },
+      },
+      axes: [
+        {
+          ...axis,
+          size: 22,
+          gap: 4,
+          grid: { show: false },
+          space: 90,
+          values: (_self, splits) => splits.map((s) => timeOfDay(s * 1000)),
+        },
+        {
+          ...axis,
+          size: 54,
+          gap: 6,
+          space: 34,
+          values: (_self, splits) => splits.map((v) => formatValue(v)),
+        },
+      ],
+      series: [
+        {},
+        ...lines.map((line) => ({
+          label: line.name,
+          stroke: themeColor(line.color),
+          width: 1.5,
+          points: { show: false },
+          ...(line.dashed && { dash: [4, 3] }),
+          ...(line.filled && { fill: `${themeColor(line.color)}1c` }),
+        })),
+      ],
+    };
+  }
+</script>
+
+<figure class="min-w-0">
+  <figcaption class="flex flex-wrap items-baseline gap-x-4 gap-y-0.5 px-4 pt-3">
+    <span class="font-semibold">{name}</span>
+    {#each lines as line, i (line.name)}
+      {#if !(line.dashed && lines[i - 1]?.color === line.color)}
+        <span class="flex items-baseline gap-1.5 text-sm text-fg-muted">
+          <svg viewBox="0 0 12 4" class="w-3 self-center" aria-hidden="true">
+            <path
+              d="M0 2h12"
+              stroke="var(--{line.color})"
+              stroke-width="3"
+              stroke-dasharray={line.dashed ? '3 2' : undefined}
+            />
+          </svg>
+          {line.name}
+          <b class="font-semibold text-fg">{legendValue(line)}</b>
+          {#if lines[i + 1]?.dashed && lines[i + 1]?.color === line.color}
+            <span class="text-fg-subtle">
+              / {legendValue(lines[i + 1])}
+            </span>
+          {/if}
+        </span>
+      {/if}
+    {/each}
+    <span class="ml-auto text-xs text-fg-subtle">
+      {cursorTime === undefined ? '' : timeOfDay(cursorTime)}
+    </span>
+  </figcaption>
+  <div
+    bind:this={container}
+    class="mx-2 mb-1"
+    style:height="{height}px"
+    role="img"
+    aria-label="{name}: {lines.map((line) => `${line.name} ${legendValue(line)}`).join(', ')}"
+  ></div>
+</figure>

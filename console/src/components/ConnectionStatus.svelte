@@ -1,0 +1,42 @@
+<script lang="ts">
+  import { duration } from '../lib/format';
+  import { live } from '../lib/live.svelte';
+
+  // Status of the live stream, which shows if the data on the page is current.
+  let { compact = false }: { compact?: boolean } = $props();
+  const otherMembers = $derived(
+    (live.cluster?.members ?? []).filter((member) => member.http !== location.host),
+  );
+</script>
+
+{#if live.connection === 'open'}
+  <p class="flex items-center gap-2 text-sm text-fg-subtle" role="status">
+    <span class="size-2 shrink-0 rounded-full bg-ok"></span>
+    <span>Live{compact ? '' : ` from ${live.cluster?.leader ?? ''}`}</span>
+  </p>
+{:else if live.connection === 'connecting'}
+  <p class="flex items-center gap-2 text-sm text-fg-subtle" role="status">
+    <span class="size-2 shrink-0 animate-pulse rounded-full bg-warn"></span>Connecting…
+  </p>
+{:else}
+  <div class="flex flex-col gap-1.5 text-sm" role="alert">
+    <p class="flex items-center gap-2 font-semibold text-error">
+      <span class="size-2 shrink-0 animate-pulse rounded-[1px] bg-error"></span>Connection lost
+    </p>
+    {#if !compact}
+      <p class="text-fg-subtle">
+        Data is {duration(live.now - live.disconnectedAt)} old. Reconnecting…
+      </p>
+      {#each otherMembers as member (member.id)}
+        <a
+          class="link"
+          href="{location.protocol}//{member.http}{location.pathname}"
+          data-external=""
+        >
+          Open on {member.name}
+        </a>
+      {/each}
+    {/if}
+    <button class="button small self-start" onclick={() => live.reconnect()}>Retry now</button>
+  </div>
+{/if}

@@ -1,0 +1,58 @@
+// Heat map data from the placement driver, and its color scale. Performs no I/O.
+
+export interface HeatMap {
+  metric: string;
+  unit: string;
+  buckets: { start: string; start_base64?: string; end: string; end_base64?: string }[];
+  /** Seconds since the Unix epoch. */
+  times: number[];
+  /** Indexed by time, then by bucket. */
+  values: number[][];
+}
+
+/** Returns the map indexed by time first, transposing it if necessary. */
+export function toTimeMajor(map: HeatMap): HeatMap {
+  const [rows, columns] = [map.values.length, map.values[0]?.length ?? 0];
+  const isTimeMajor = rows === map.times.length && columns === map.buckets.length;
+  if (isTimeMajor || rows !== map.buckets.length) return map;
+  return { ...map, values: map.times.map((_, t) => map.values.map((row) => row[t] ?? 0)) };
+}
+
+/**
+ * Scales a value to 0..1. The scale is logarithmic because a hot range can have thousands of times
+ * the load of the others.
+ */
+export function intensity(value: number, max: number): number {
+  return value <= 0 || max <= 0 ? 0 : Math.log1p(value) / Math.log1p(max);
+}
+
+/** RGB color stops, from cold to hot. */
+const LIGHT: [number, number, number][] = [
+  [236, 234, 226],
+  [200, 219, 205],
+  [122, 178, 160],
+  [214, 170, 78],
+  [192, 92, 46],
+  [128, 28, 22],
+];
+const DARK: [number, number, number][] = [
+  [13, 14, 15],
+  [22, 50, 46],
+  [36, 105, 92],
+  [176, 136, 52],
+  [222, 108, 62],
+  [255, 196, 168],
+];
+
+export function heatColor(intensity: number, isDark: boolean): [number, number, number] {
+  const scale = isDark ? DARK : LIGHT;
+  const position = Math.min(0.9999, Math.max(0, intensity)) * (scale.length - 1);
+  const [low, high] = [
+    scale[Math.floor(position)] ?? [0, 0, 0],
+    scale[Math.floor(position) + 1] ?? [0, 0, 0],
+  ];
+  const fraction = position - Math.floor(position);
+  return [0, 1, 2].map((i) =>
+    Math.round((low[i] ?? 0) + ((high[i] ?? 0) - (low[i] ?? 0)) * fraction),
+  ) as [number, number, number];
+}

@@ -1,6 +1,0 @@
-<script lang="ts">
-  // A sentence in which `names` are set as code.
-  let { text }: { text: string } = $props();
-</script>
-
-{#each text.split('`') as part, i (i)}{#if i % 2 === 1}<code>{part}</code>{:else}{part}{/if}{/each}
