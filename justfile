@@ -128,7 +128,7 @@ fuzz seconds="60" target="":
 # Strings that occur only in builds with failpoints or the simulation.
 test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-unchecked" + \
     "|merge-fence-ignored|forgetting-hidden|locks-ignored|syncs-skipped|applied-apart" + \
-    "|wiped-id-reused|step:log-written|no address of a simulation"
+    "|wiped-id-reused|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
 smoke:

@@ -163,7 +163,7 @@ impl LeaderState {
         self.ended.cancelled().await;
     }
 
-    /// Records a store that was rejected with [`Error::Stranger`].
+    /// Records a store that was rejected with [`Error::UnknownStore`].
     pub fn record_unknown_store(&self, store: StoreId, name: &str, now: Millis) {
         if self.reports.lock().unknown_stores.record(store, name, now) {
             tracing::error!(
