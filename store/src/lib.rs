@@ -8,7 +8,7 @@
 //!   ([`storage::keys`], [`fsm::range_row`], [`storage::record`], [`fsm::snapshot`]), the LSM
 //!   engine ([`storage::engine`]), and the adapter that openraft drives ([`fsm::state_machine`]).
 //! - **Replicas**: one per local range ([`replica`]), with the write and read paths around its Raft
-//!   group, the change feed for watches ([`feed`]), and the host that creates and destroys
+//!   group, the change feed for watches ([`fsm::change_feed`]), and the host that creates and destroys
 //!   replicas.
 //! - **Process**: configuration, identity, RPC and HTTP servers, communication with the placement
 //!   driver, and the startup and shutdown order ([`run`]).
@@ -17,6 +17,7 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod context;
 mod failpoint;
 mod feed;
 pub mod fsm;

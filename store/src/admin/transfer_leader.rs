@@ -17,7 +17,7 @@ use holdfast_common::types::ids::ReplicaId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
-use crate::hibernate::policy;
+use crate::replica::leadership::policy;
 use crate::replica::{PeerProgress, Replica};
 
 /// Maximum lag of the target, in entries. It must receive them before it campaigns, while the range

@@ -31,7 +31,7 @@ const APPLY_WAIT: Duration = Duration::from_secs(1);
 
 /// The result of asking other replicas for the changes after a revision.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum CatchUpResult {
+pub(crate) enum CatchUpResult {
     /// One page of changes from one replica.
     Changes(FeedBatch),
     /// A replica may have the changes, but it timed out or currently has different bounds.
@@ -41,7 +41,7 @@ pub(super) enum CatchUpResult {
 }
 
 /// Requests the changes after `after` from all other replicas.
-pub(super) async fn fetch_from_peers(
+pub(crate) async fn fetch_from_peers(
     replica: &Replica,
     request: &FeedRequest,
     after: Revision,

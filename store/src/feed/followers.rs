@@ -17,7 +17,7 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use tokio_util::sync::CancellationToken;
 
-use super::RETENTION;
+use crate::fsm::change_feed::RETENTION;
 use crate::host::Host;
 use crate::replica::Replica;
 

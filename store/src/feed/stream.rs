@@ -22,12 +22,11 @@ use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
 use super::catch_up::{CatchUpResult, fetch_from_peers};
-use super::history::HistoryPage;
-use super::{ChangeFeed, FeedReadError, RETENTION};
+use crate::fsm::change_feed::{ChangeFeed, FeedReadError, HistoryPage, RETENTION};
 use crate::metrics::{self, WakeCause};
 use crate::replica::Replica;
 use crate::replica::read::lease::LeaseState;
-use crate::replica::writes::stopping_error;
+use crate::replica::write::stopping_error;
 
 /// Timeout for confirming leadership with a quorum.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,7 +2,9 @@
 
 pub mod applied_state;
 pub mod apply;
+pub(crate) mod change_feed;
 pub mod command;
+pub(crate) mod expiry;
 pub mod idempotency;
 pub mod range_row;
 pub mod sessions;

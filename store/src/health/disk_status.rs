@@ -1,4 +1,4 @@
-//! Disk usage status: a store whose disk is almost full [notifies](crate::health::peer_status) its
+//! Disk usage status: a store whose disk is almost full [notifies](crate::context::peer_status) its
 //! peers. Their leaders then stop replicating to it unless the quorum needs it (see
 //! `Replica::check_disk_full_peers`).
 
@@ -8,7 +8,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::StoreId;
 
-use super::peer_status;
+use crate::context::peer_status;
 use crate::host::Host;
 
 /// Disk status as of the previous tick.

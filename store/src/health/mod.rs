@@ -1,6 +1,4 @@
 //! Detection of full and slow disks, and the exchange of that status between stores.
 
-pub(crate) mod disk_guard;
 pub(crate) mod disk_status;
-pub(crate) mod peer_status;
 pub(crate) mod slow_disk;

@@ -3,7 +3,7 @@
 //!
 //! Two followers can commit without the leader's disk, so clients don't notice a slow leader at
 //! first. But its unwritten log entries accumulate, and once that buffer is full, every range it
-//! leads stalls. So a store whose Raft log falls behind [notifies](crate::health::peer_status) its
+//! leads stalls. So a store whose Raft log falls behind [notifies](crate::context::peer_status) its
 //! peers. Shortly afterwards it transfers each range that has a quorum of other replicas on stores
 //! that did not report a slow disk. If all disks are slow, no leader moves ([ADR
 //! 18](../../docs/adr/0018-slow-disk-leader-eviction.md)).
@@ -16,8 +16,8 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::StoreId;
 
-use super::peer_status;
-use super::peer_status::PeerStatus;
+use crate::context::peer_status;
+use crate::context::peer_status::PeerStatus;
 use crate::host::Host;
 use crate::replica::Replica;
 

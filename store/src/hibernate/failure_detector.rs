@@ -21,9 +21,10 @@ use holdfast_common::rpc;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
-use super::liveness::LivenessStatus;
 use super::stall_guard::StallGuard;
-use super::{store_support, wake_queue};
+use super::wake_queue;
+use crate::context::hibernation::liveness::LivenessStatus;
+use crate::context::hibernation::store_support;
 use crate::host::Host;
 
 /// Interval between passes over all replicas while nothing changes.

@@ -11,29 +11,23 @@
 //!   skipped.
 //! - Hibernated replicas handle reads, writes and their own leader's messages without waking. Any
 //!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no
-//!   progress ([`activity`]).
+//!   progress ([`crate::replica::leadership::activity`]).
 //! - Hibernated leaders serve lease reads based on support from their followers' stores
-//!   ([fortification](store_support)).
+//!   ([fortification](crate::context::hibernation::store_support)).
 //! - Each store pings the stores that its hibernated replicas depend on, and wakes those whose
-//!   leader's store failed or restarted ([failure detector](failure_detector), [`liveness`], [wake
+//!   leader's store failed or restarted ([failure detector](failure_detector), [`crate::context::hibernation::liveness`], [wake
 //!   queue](wake_queue)), unless this store itself may be stalled ([stall guard](stall_guard)). The
 //!   same detector triggers fast failover for active replicas.
 //! - With too many active replicas, these rules change to reduce their number
-//!   ([overload](overload)).
+//!   ([overload](crate::context::hibernation::overload)).
 //!
-//! The decisions are pure functions ([policy](policy)). Only [fortification](store_support) affects
+//! The decisions are pure functions ([policy](crate::replica::leadership::policy)). Only [fortification](crate::context::hibernation::store_support) affects
 //! safety: hibernation changes no term, log or lease, and leases expire by the clock whether or not
 //! a replica hibernates.
 
-pub(crate) mod activity;
 mod failure_detector;
-pub(crate) mod liveness;
-pub(crate) mod overload;
-pub(crate) mod pause_detector;
-pub(crate) mod policy;
 mod quiesce;
 mod stall_guard;
-pub(crate) mod store_support;
 pub(crate) mod wake_queue;
 
 use std::sync::Arc;
@@ -52,10 +46,10 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::{proto, rpc};
 use tokio_util::sync::CancellationToken;
 
-use self::liveness::StoreLiveness;
-use self::overload::ActiveReplicas;
-use self::pause_detector::PauseDetector;
-use self::store_support::StoreSupport;
+use crate::context::hibernation::liveness::StoreLiveness;
+use crate::context::hibernation::overload::ActiveReplicas;
+use crate::context::hibernation::pause_detector::PauseDetector;
+use crate::context::hibernation::store_support::StoreSupport;
 use crate::host::Host;
 use crate::metrics::WakeCause;
 

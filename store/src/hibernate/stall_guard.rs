@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock::Instant;
 
-use super::liveness::StoreLiveness;
+use crate::context::hibernation::liveness::StoreLiveness;
 
 /// Discounts local stalls from the time that peer stores have been silent.
 pub(super) struct StallGuard {
@@ -88,8 +88,8 @@ mod tests {
     use holdfast_common::types::ids::StoreId;
     use tokio::sync::oneshot;
 
-    use super::super::liveness::LivenessStatus;
     use super::*;
+    use crate::context::hibernation::liveness::LivenessStatus;
 
     #[test]
     fn process_and_log_stalls_are_discounted() {

@@ -12,10 +12,10 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::RangeId;
 
-use super::policy;
 use crate::host::Host;
 use crate::metrics::WakeCause;
 use crate::replica::Replica;
+use crate::replica::leadership::policy;
 
 /// Maximum number of replicas processed per pass.
 const MAX_WAKES_PER_PASS: usize = 128;

@@ -12,6 +12,7 @@
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
 
+pub(crate) mod checksum;
 mod create_replica;
 mod groups;
 mod range_host;
@@ -40,13 +41,13 @@ pub(crate) use self::create_replica::CreatedReplicas;
 use self::range_host::HostHandle;
 use self::replica_map::ReplicaMap;
 use self::subsume::SubsumedReplica;
+use crate::context::StoreContext;
 use crate::fsm::command;
 use crate::fsm::state::ReplicaIdentity;
 use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine, initial_log_id};
 use crate::lifecycle::destroy;
 use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::startup::LocalReplicas;
-use crate::replica::context::StoreContext;
 use crate::replica::read::lease::VoterStatus;
 use crate::replica::{RaftGroup, Replica, log_retention};
 

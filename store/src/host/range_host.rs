@@ -14,9 +14,9 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{Host, RangeGuard};
-use crate::feed::FeedBuffer;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::apply::SplitChild;
+use crate::fsm::change_feed::FeedBuffer;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use metrics::{Counter, Gauge, counter, gauge};
 
-use crate::feed::FeedManager;
+use crate::fsm::change_feed::FeedManager;
 
 struct Handles {
     bytes: Gauge,

@@ -3,34 +3,21 @@
 //!
 //! The request paths use a replica for three things: the applied state of the range
 //! ([`SharedAppliedState`]), leadership checks (`leader_status`, `read_index`) and
-//! [redirects](dispatch) to the leader. Writes go through the Raft log ([write path](writes));
+//! [redirects](dispatch) to the leader. Writes go through the Raft log ([write path](write));
 //! reads bypass it ([read path](crate::replica::read)).
 
-pub(crate) mod addresses;
 pub(crate) mod admission;
-mod campaign_gate;
-mod check_quorum;
-pub(crate) mod context;
 mod disk_full_peers;
 mod dispatch;
 mod epoch_check;
-mod failover;
-pub(crate) mod flow;
-mod fortification;
-mod hibernate_state;
+pub(crate) mod leadership;
 pub(crate) mod load;
-pub(crate) mod lock_conflicts;
 pub(crate) mod log_retention;
 mod log_truncation;
 mod monitor;
-pub(crate) mod proposal_queue;
-pub(crate) mod range_index;
 pub(crate) mod read;
 pub(crate) mod split_fence;
-pub(crate) mod stale_read;
-mod timers;
-pub(crate) mod write_barrier;
-pub(crate) mod writes;
+pub(crate) mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,21 +40,21 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::campaign_gate::CampaignGate;
-use self::context::StoreContext;
-use self::failover::FailoverState;
-use self::fortification::Fortifiers;
-use self::hibernate_state::ReplicaHibernation;
+use self::leadership::campaign_gate::CampaignGate;
+use self::leadership::failover::FailoverState;
+use self::leadership::fortification::Fortifiers;
+use self::leadership::hibernate_state::ReplicaHibernation;
+use self::leadership::timers::TimerState;
 use self::load::LoadMeter;
 use self::log_retention::LogRetention;
 use self::read::lease;
 use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
 use self::read::read_index::ReadIndexQueue;
+use self::read::stale::StalenessCache;
 use self::split_fence::SplitFence;
-use self::stale_read::StalenessCache;
-use self::timers::TimerState;
-use self::write_barrier::WriteQueue;
-use self::writes::stopping_error;
+use self::write::barrier::WriteQueue;
+use self::write::stopping_error;
+use crate::context::StoreContext;
 use crate::failpoint;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::state_machine::RangeStateMachine;

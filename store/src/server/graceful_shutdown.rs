@@ -3,7 +3,7 @@
 //! During the drain, the store must keep responding to clients of the ranges it still leads, to the
 //! new leaders (which is how it learns that a transfer succeeded), and to liveness probes
 //! (otherwise all its ranges would hold elections at the same time). It
-//! [broadcasts](crate::health::peer_status) that it is stopping so that other stores do not
+//! [broadcasts](crate::context::peer_status) that it is stopping so that other stores do not
 //! transfer leaders to it. Without that, stores that stop together would pass leaders back and
 //! forth.
 
@@ -14,7 +14,7 @@ use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::proto::method;
 
-use crate::health::peer_status;
+use crate::context::peer_status;
 use crate::host::Host;
 use crate::replica::Replica;
 

@@ -5,7 +5,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Error;
 
 use super::{Cluster, eventually, key};
-use crate::replica::flow::WriteLimit;
+use crate::context::flow::WriteLimit;
 
 /// Sends a burst of writes to a store limited to ten per second, and checks that exactly the
 /// acknowledged ones are applied. Returns true if any was rejected, which means that half a

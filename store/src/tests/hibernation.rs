@@ -11,7 +11,7 @@ use holdfast_common::types::ids::StoreId;
 
 use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
-use crate::hibernate::liveness::LivenessStatus;
+use crate::context::hibernation::liveness::LivenessStatus;
 use crate::metrics::WakeCause;
 use crate::replica::Replica;
 use crate::replica::read::lease;

@@ -14,7 +14,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
 use super::{Cluster, FIRST, Timers, deadline, eventually, key, text};
-use crate::replica::flow::WriteLimit;
+use crate::context::flow::WriteLimit;
 use crate::replica::read::{point, scan};
 
 const TXN: TxnId = TxnId {

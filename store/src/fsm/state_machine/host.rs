@@ -6,8 +6,8 @@ use futures::future::BoxFuture;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 
-use crate::feed::FeedBuffer;
 use crate::fsm::apply::SplitChild;
+use crate::fsm::change_feed::FeedBuffer;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};

@@ -19,6 +19,7 @@ pub(crate) mod page;
 pub(crate) mod point;
 pub(crate) mod read_index;
 pub(crate) mod scan;
+pub(crate) mod stale;
 
 use holdfast_common::proto::kv::{Consistency, Error};
 

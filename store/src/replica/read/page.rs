@@ -5,9 +5,9 @@ use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 
+use super::stale::UNKNOWN_STALENESS_MS;
 use crate::failpoint;
 use crate::fsm::transactions::Lock;
-use crate::replica::stale_read::UNKNOWN_STALENESS_MS;
 use crate::storage::corruption::Corruption;
 use crate::storage::record;
 

@@ -11,13 +11,13 @@ use holdfast_common::proto::kv::{
 use holdfast_common::rpc::Reply;
 
 use super::check_still_leader;
+use super::stale::UNKNOWN_STALENESS_MS;
+use crate::context::StoreContext;
 use crate::failpoint;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::admission::AdmittedKey;
-use crate::replica::context::StoreContext;
-use crate::replica::stale_read::UNKNOWN_STALENESS_MS;
-use crate::replica::writes::stopping_error;
+use crate::replica::write::stopping_error;
 use crate::storage::keys::RecordKey;
 use crate::storage::record;
 

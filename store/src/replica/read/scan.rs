@@ -19,12 +19,12 @@ use holdfast_common::types::key::Key;
 
 use super::check_still_leader;
 use super::page::{ScanPage, VisibleSpan};
+use crate::context::StoreContext;
 use crate::fsm::transactions::format::read_lock;
 use crate::fsm::transactions::{Lock, LockTable};
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::context::StoreContext;
-use crate::replica::writes::stopping_error;
+use crate::replica::write::stopping_error;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{EngineSnapshot, RowIter};
 use crate::storage::keys;

@@ -35,10 +35,10 @@ use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use self::reads::{serve_linearizable, serve_stale};
+use crate::context::peer_status::PeerStatus;
 use crate::feed;
 use crate::fsm::command::Write;
 use crate::fsm::state_machine::RangeStateMachine;
-use crate::health::peer_status::PeerStatus;
 use crate::host::Host;
 use crate::replica::Replica;
 use crate::replica::read::read_index::PendingRead;

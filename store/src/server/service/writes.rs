@@ -9,13 +9,13 @@ use holdfast_common::proto::kv::{Error, TargetRange, WriteOutcome};
 use holdfast_common::rpc::{Reply, Request};
 
 use super::range_not_found;
+use crate::context::flow::WriteAdmission;
 use crate::fsm::command::{Write, validation};
 use crate::host::Host;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::flow::WriteAdmission;
 use crate::replica::read::lease::LeaseState;
-use crate::replica::writes::PendingWrite;
+use crate::replica::write::PendingWrite;
 use crate::server::memory::MemoryPermit;
 
 /// Error for a write that exceeds the memory budget or is rejected by flow control.

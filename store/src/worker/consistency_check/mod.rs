@@ -8,21 +8,17 @@
 //!
 //! The leader proposes [`Command::Check`](crate::fsm::command::Command::Check), which changes no
 //! data. A replica that applies it takes an engine snapshot before applying anything else, so the
-//! snapshot reflects exactly the entries up to that one. The checksum ([`checksum`]) is computed in
+//! snapshot reflects exactly the entries up to that one. The checksum ([`crate::host::checksum::hasher`]) is computed in
 //! the background, one range at a time and under a rate limit, and kept in memory until the leader
 //! requests it. A missing checksum proves nothing: the replica may have been down, skipped the
 //! entry through a Raft snapshot, or had too many checksums queued. Replicas that return different
 //! checksums have diverged ([`verdict`]).
 //!
-//! A divergence is reported for as long as it lasts ([`divergence`]) and never repaired
+//! A divergence is reported for as long as it lasts ([`crate::context::consistency_check::divergence`]) and never repaired
 //! automatically. An operator has to decide which replica is right and what clients have seen
 //! (`docs/operations/runbook.md`).
 
-mod checksum;
-mod compute;
 mod coordinator;
-mod divergence;
-mod results;
 pub(crate) mod scheduler;
 mod verdict;
 
@@ -34,9 +30,9 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::compute::{mark_pending, start_checksum};
-use self::divergence::Divergences;
-use self::results::ChecksumResults;
+use crate::context::consistency_check::divergence::Divergences;
+use crate::context::consistency_check::results::ChecksumResults;
+pub(crate) use crate::host::checksum::{mark_pending, start_checksum};
 
 /// Maximum number of engine snapshots held for checksumming, including the one being hashed. Each
 /// pins memtables and SSTs.

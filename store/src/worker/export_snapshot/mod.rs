@@ -47,9 +47,9 @@ use tokio_util::task::TaskTracker;
 use self::pause::PausedRanges;
 use self::reader::CapturedSnapshot;
 use self::registry::{ExportRegistry, ExportStage};
+use crate::context::StoreContext;
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::replica::context::StoreContext;
 use crate::server::service::decode;
 
 /// Interval between checks for whether an export snapshot must be released.

@@ -12,10 +12,10 @@ use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::key::Span;
 
 use super::reader::{CapturedSnapshot, ExportRange};
+use crate::context::StoreContext;
 use crate::replica::Replica;
-use crate::replica::context::StoreContext;
 use crate::replica::read::lease::{LeaderStatus, LeaseState};
-use crate::replica::write_barrier::WriteBarrier;
+use crate::replica::write::barrier::WriteBarrier;
 use crate::storage::engine::Engine;
 
 /// Timeout for confirming leadership with a quorum, and for applying in-flight writes. The rest of

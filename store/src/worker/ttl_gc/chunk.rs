@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use holdfast_common::types::key::Key;
 
-use super::earliest::NEVER;
+use crate::fsm::expiry::NEVER;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::Error;
 use crate::storage::keys;

@@ -18,7 +18,6 @@
 //! range, TTL GC proposes empty entries for that purpose.
 
 mod chunk;
-mod earliest;
 mod scan;
 mod scheduler;
 
@@ -29,11 +28,11 @@ use holdfast_common::env::clock;
 use holdfast_common::types::ids::RangeId;
 use tokio_util::sync::CancellationToken;
 
-use self::earliest::NEVER;
-pub(crate) use self::earliest::{EarliestExpiry, UNKNOWN, shortest_ttl};
 use self::scan::TtlGcScan;
 pub(crate) use self::scan::is_ttl_gc_command;
 use self::scheduler::{GcCandidate, TtlGcScheduler};
+use crate::fsm::expiry::NEVER;
+pub(crate) use crate::fsm::expiry::{EarliestExpiry, UNKNOWN, shortest_ttl};
 use crate::host::Host;
 
 /// Time that a record must have been expired before it is deleted. A clock that is ahead by less

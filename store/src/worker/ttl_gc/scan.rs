@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::TtlGcConfig;
 use super::chunk::ScanChunk;
-use super::earliest::{NEVER, UNKNOWN};
 use crate::fsm::command::{Command, Write, encode_writes};
+use crate::fsm::expiry::{NEVER, UNKNOWN};
 use crate::fsm::state::MergeState;
 use crate::metrics;
 use crate::replica::Replica;

@@ -133,8 +133,8 @@ impl TtlGcScheduler {
 mod tests {
     use holdfast_common::env::clock;
 
-    use super::super::earliest::{NEVER, UNKNOWN};
     use super::*;
+    use crate::fsm::expiry::{NEVER, UNKNOWN};
 
     const INTERVAL: Duration = Duration::from_secs(600);
 

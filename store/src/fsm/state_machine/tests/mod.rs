@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::*;
-use crate::feed::FeedBuffer;
 use crate::fsm::apply::SplitChild;
+use crate::fsm::change_feed::FeedBuffer;
 use crate::fsm::command::{Command, CommitMerge, Split, Write};
 use crate::storage::engine::Options;
 use crate::tests::kill::crash_image;

@@ -6,7 +6,7 @@
 //! staleness slightly.
 //!
 //! Messages received just after a process pause may be old and are not counted ([pause
-//! detector](crate::hibernate::pause_detector)).
+//! detector](crate::context::hibernation::pause_detector)).
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::Replica;
-use super::read::lease::{LeaderStatus, VoterStatus};
+use super::lease::{LeaderStatus, VoterStatus};
+use crate::replica::Replica;
 
 /// Time for which a result from the core is reused.
 const CACHE_TTL: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ pub(crate) const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
 /// Cached result of the last query to the core.
 #[derive(Debug, Default)]
-pub(super) struct StalenessCache(Mutex<CachedStaleness>);
+pub(crate) struct StalenessCache(Mutex<CachedStaleness>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedStaleness {

@@ -28,17 +28,15 @@ use openraft::vote::RaftLeaderId;
 use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
 
-use super::read::lease::VoterStatus;
-use super::{Replica, voter_status};
+use super::activity::{ActivitySample, ActivityTracker, LeaderAction};
+use super::policy;
+use super::policy::{FollowerView, HibernatePlan, HibernateState, LeaderView, MemberView};
+use crate::context::hibernation::liveness::LivenessStatus;
+use crate::context::hibernation::overload::{ActiveGuard, ActiveReplicas};
 use crate::fsm::state::MergeState;
-use crate::hibernate::activity::{ActivitySample, ActivityTracker, LeaderAction};
-use crate::hibernate::liveness::LivenessStatus;
-use crate::hibernate::overload::{ActiveGuard, ActiveReplicas};
-use crate::hibernate::policy;
-use crate::hibernate::policy::{
-    FollowerView, HibernatePlan, HibernateState, LeaderView, MemberView,
-};
 use crate::metrics::{self, WakeCause};
+use crate::replica::read::lease::VoterStatus;
+use crate::replica::{Replica, voter_status};
 
 /// Maximum backoff after a failed attempt to hibernate. Jitter adds up to the same amount again.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -47,7 +45,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const WAKE_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-replica hibernation state.
-pub(super) struct ReplicaHibernation {
+pub(crate) struct ReplicaHibernation {
     /// True while the replica is hibernated.
     hibernated: AtomicBool,
     /// True if the replica might need periodic work, as of the last tick.
@@ -83,7 +81,7 @@ impl HibernatePhase {
 
 impl ReplicaHibernation {
     /// Creates the state of a replica that has just started.
-    pub(super) fn active(active_replicas: &ActiveReplicas) -> Self {
+    pub(crate) fn active(active_replicas: &ActiveReplicas) -> Self {
         let now = clock::now();
         Self {
             hibernated: AtomicBool::new(false),
@@ -397,7 +395,7 @@ impl Replica {
 
     /// Runs `then` under the lock if the replica is still hibernated in the given state, and
     /// returns its result. Otherwise returns false.
-    pub(super) fn if_still_hibernated(
+    pub(crate) fn if_still_hibernated(
         &self,
         hibernate_state: &Arc<HibernateState>,
         then: impl FnOnce() -> bool,
@@ -410,7 +408,7 @@ impl Replica {
     }
 
     /// Wakes the replica if its term or leader has changed since it hibernated.
-    pub(super) fn wake_if_changed(&self) {
+    pub(crate) fn wake_if_changed(&self) {
         if self.is_hibernated() {
             let current = (self.term(), self.leader());
             self.wake_unless(WakeCause::LeaderChanged, |state| {
@@ -420,12 +418,12 @@ impl Replica {
     }
 
     /// Resets the active time, since a quorum has just elected this replica.
-    pub(super) fn on_became_leader(&self) {
+    pub(crate) fn on_became_leader(&self) {
         self.hibernation.inner.lock().active_since = clock::now();
     }
 
     /// Returns the time since the replica last woke, became leader or started.
-    pub(super) fn active_for(&self, now: Instant) -> Duration {
+    pub(crate) fn active_for(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.hibernation.inner.lock().active_since)
     }
 
@@ -480,7 +478,7 @@ impl Replica {
     }
 
     /// Returns true if the failure detector considers `store` alive.
-    pub(super) fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
+    pub(crate) fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
         matches!(
             self.ctx.hibernation.liveness.status(store, now),
             LivenessStatus::Alive(_)
@@ -495,7 +493,7 @@ impl Replica {
             .map(|node| node.store)
     }
 
-    pub(super) fn failover_rank(&self, leader: ReplicaId) -> u32 {
+    pub(crate) fn failover_rank(&self, leader: ReplicaId) -> u32 {
         let voters: Vec<_> = self.membership().voter_ids().collect();
         policy::failover_rank(self.range, self.id, leader, &voters)
     }

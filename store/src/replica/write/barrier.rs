@@ -7,12 +7,12 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::Replica;
+use super::PendingWrite;
 use super::proposal_queue::{ProposalQueue, QueueLimits};
-use super::writes::PendingWrite;
+use crate::replica::Replica;
 
 /// A replica's proposal queue, with a notification for when it has drained.
-pub(super) struct WriteQueue {
+pub(crate) struct WriteQueue {
     queue: Mutex<ProposalQueue<PendingWrite>>,
     /// Notified when a queue paused by a barrier has [drained](ProposalQueue::is_drained).
     drained: Notify,
@@ -20,7 +20,7 @@ pub(super) struct WriteQueue {
 
 impl WriteQueue {
     /// Creates an empty queue.
-    pub(super) fn new(limits: QueueLimits) -> Self {
+    pub(crate) fn new(limits: QueueLimits) -> Self {
         Self {
             queue: Mutex::new(ProposalQueue::new(limits)),
             drained: Notify::new(),
@@ -28,12 +28,12 @@ impl WriteQueue {
     }
 
     /// Locks the queue. Hold the guard only briefly.
-    pub(super) fn lock(&self) -> MutexGuard<'_, ProposalQueue<PendingWrite>> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ProposalQueue<PendingWrite>> {
         self.queue.lock()
     }
 
     /// Records that an in-flight entry completed or was never appended.
-    pub(super) fn finish_entry(&self) {
+    pub(crate) fn finish_entry(&self) {
         let is_drained = {
             let mut queue = self.queue.lock();
             queue.finish_entry();

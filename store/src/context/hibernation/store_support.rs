@@ -141,7 +141,7 @@ impl Host {
 }
 
 /// Renews the support that is in use and sends the pending fortification requests.
-pub(super) fn renew(host: &Arc<Host>, now: Instant) {
+pub(crate) fn renew(host: &Arc<Host>, now: Instant) {
     let supports = &host.ctx.hibernation.support;
     let in_use = supports.in_use(now).into_iter();
     let mut requests: HashMap<StoreId, Vec<ExpectedLeader>> =

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
-use super::Replica;
-use super::read::lease::{LeaderStatus, VoterStatus};
+use crate::replica::Replica;
+use crate::replica::read::lease::{LeaderStatus, VoterStatus};
 
 impl Replica {
     /// Suppresses or allows heartbeats. Call a few times per lease. A hibernated leader only sends
@@ -41,7 +41,7 @@ impl Replica {
 
     /// Returns true if this leader rejects writes so that another replica takes over, because its
     /// log was stalled at the last check.
-    pub(super) fn rejects_writes_for_log_stall(&self) -> bool {
+    pub(crate) fn rejects_writes_for_log_stall(&self) -> bool {
         self.ctx.hibernation.log_stalled.load(Ordering::Relaxed)
             && is_replaceable(&self.leader_status())
     }

@@ -5,7 +5,7 @@ use holdfast_common::types::revision::Revision;
 
 use super::EntryChanges;
 use super::history::ChangeHistory;
-use super::manager::FeedMemoryShare;
+use super::shared::FeedMemoryShare;
 
 /// All watchers get a progress notification each time the buffer size divided by this has been
 /// appended. Without it, a watcher of cold keys in a busy range could not resume on another

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::proto::kv::{ActionKind, Mutation};
 
-use crate::fsm::command::{Command, Write};
+use super::command::{Command, Write};
 
 /// A scan is needed: records may have expired long ago.
 pub(crate) const UNKNOWN: u64 = 0;
 
 /// No record expires.
-pub(super) const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 
 /// Lower bound for the earliest expiry among a range's records, in milliseconds since the Unix
 /// epoch. It is kept only in memory, so it is unknown after a restart or a Raft snapshot.

@@ -18,19 +18,19 @@ pub(crate) struct DirtySet {
 
 /// The ranges that changed since the last heartbeat.
 #[derive(Debug, Default)]
-pub(super) struct DirtyRanges {
+pub(crate) struct DirtyRanges {
     all: bool,
     ranges: HashSet<RangeId, IdHash>,
 }
 
 impl DirtyRanges {
     /// Returns true if all replicas must be scanned. Only a full scan detects removed replicas.
-    pub(super) fn is_all(&self) -> bool {
+    pub(crate) fn is_all(&self) -> bool {
         self.all
     }
 
     /// Returns true if `range` was marked individually.
-    pub(super) fn contains(&self, range: RangeId) -> bool {
+    pub(crate) fn contains(&self, range: RangeId) -> bool {
         self.ranges.contains(&range)
     }
 }
@@ -49,12 +49,12 @@ impl DirtySet {
     }
 
     /// Waits until something has been marked since this method last returned.
-    pub(super) async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }
 
     /// Returns and clears the set. Call this before scanning the replicas.
-    pub(super) fn take(&self) -> DirtyRanges {
+    pub(crate) fn take(&self) -> DirtyRanges {
         std::mem::take(&mut self.dirty.lock())
     }
 }

@@ -1,5 +1,15 @@
 //! Store context: state shared by all replicas of a store (like TiKV's `PollContext`).
 
+pub(crate) mod addresses;
+pub(crate) mod consistency_check;
+pub(crate) mod dirty_set;
+pub(crate) mod disk_guard;
+pub(crate) mod flow;
+pub(crate) mod hibernation;
+pub(crate) mod lock_conflicts;
+pub(crate) mod peer_status;
+pub(crate) mod range_index;
+
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,18 +20,18 @@ use holdfast_common::rpc::{Client, PeerLeases};
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
-use super::addresses::StoreAddresses;
-use super::flow::FlowControl;
-use super::lock_conflicts::LockConflictCache;
-use super::proposal_queue::QueueLimits;
-use super::range_index::RangeIndex;
-use super::read::lease::LeaseConfig;
-use crate::feed::FeedManager;
-use crate::health::disk_guard::DiskGuard;
-use crate::health::peer_status::PeerStatus;
+use self::addresses::StoreAddresses;
+use self::dirty_set::DirtySet;
+use self::disk_guard::DiskGuard;
+use self::flow::FlowControl;
+use self::lock_conflicts::LockConflictCache;
+use self::peer_status::PeerStatus;
+use self::range_index::RangeIndex;
+use crate::fsm::change_feed::FeedManager;
 use crate::health::slow_disk::SlowDisks;
 use crate::hibernate::HibernateContext;
-use crate::placement::heartbeat::dirty_set::DirtySet;
+use crate::replica::read::lease::LeaseConfig;
+use crate::replica::write::proposal_queue::QueueLimits;
 use crate::server::memory::MemoryQuota;
 use crate::storage::engine::Engine;
 use crate::worker::consistency_check::ConsistencyChecker;

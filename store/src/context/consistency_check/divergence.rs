@@ -15,13 +15,13 @@ use holdfast_common::types::range::Descriptor;
 /// The latest divergence report of each range. Holds at most [`MAX_DIVERGED_RANGES`]; the highest
 /// range ids are dropped first.
 #[derive(Debug, Default)]
-pub(super) struct Divergences {
+pub(crate) struct Divergences {
     reports: BTreeMap<RangeId, CheckReport>,
 }
 
 impl Divergences {
     /// Records a check's report. Returns true if it is a divergence report not seen before.
-    pub(super) fn record(&mut self, report: &CheckReport) -> bool {
+    pub(crate) fn record(&mut self, report: &CheckReport) -> bool {
         let previous = self.reports.get(&report.range);
         if previous.is_some_and(|previous| previous.index > report.index) {
             return false;
@@ -44,13 +44,13 @@ impl Divergences {
     }
 
     /// Returns true if the range is recorded as diverged.
-    pub(super) fn contains(&self, range: RangeId) -> bool {
+    pub(crate) fn contains(&self, range: RangeId) -> bool {
         self.reports.contains_key(&range)
     }
 
     /// Drops obsolete reports. `descriptor_of` returns the current descriptor of a range that has a
     /// local replica.
-    pub(super) fn retain(
+    pub(crate) fn retain(
         &mut self,
         descriptor_of: impl Fn(RangeId) -> Option<std::sync::Arc<Descriptor>>,
     ) {
@@ -60,11 +60,11 @@ impl Divergences {
     }
 
     /// Returns all reports.
-    pub(super) fn to_vec(&self) -> Vec<CheckReport> {
+    pub(crate) fn to_vec(&self) -> Vec<CheckReport> {
         self.reports.values().cloned().collect()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.reports.len()
     }
 }

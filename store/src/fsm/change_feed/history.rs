@@ -39,14 +39,14 @@ pub(super) struct ChangeHistory {
 
 /// The watcher's revision is below the compact revision of its span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct HistoryCompacted;
+pub(crate) struct HistoryCompacted;
 
 /// One page of changes for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct HistoryPage {
-    pub(super) item: FeedBatch,
+pub(crate) struct HistoryPage {
+    pub(crate) item: FeedBatch,
     /// No further changes are buffered.
-    pub(super) is_last: bool,
+    pub(crate) is_last: bool,
 }
 
 impl ChangeHistory {

@@ -12,6 +12,9 @@
 //!   have committed it, so the outcome is unknown.
 //! - No result, because the core stopped: the outcome is also unknown.
 
+pub(crate) mod barrier;
+pub(crate) mod proposal_queue;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +34,7 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::task::unconstrained;
 
 use super::Replica;
-use super::proposal_queue::QueueFull;
+use super::write::proposal_queue::QueueFull;
 use crate::failpoint;
 use crate::fsm::command::{Write, encode_writes};
 use crate::metrics::{self, Op, OpResult, ProposalResult};

@@ -21,18 +21,18 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::Replica;
-use super::read::lease::VoterStatus;
+use super::policy;
 use crate::hibernate;
-use crate::hibernate::policy;
+use crate::replica::Replica;
+use crate::replica::read::lease::VoterStatus;
 
 /// The leader that a replica knows, if any, and its current term.
-pub(super) type LeaderAndTerm = (Option<ReplicaId>, u64);
+pub(crate) type LeaderAndTerm = (Option<ReplicaId>, u64);
 
 /// Failover state of a replica under one leader, or under none. Reset when the leader or term
 /// changes.
 #[derive(Debug)]
-pub(super) struct FailoverState {
+pub(crate) struct FailoverState {
     /// The leader and term. `None` until first observed.
     leader_and_term: Option<LeaderAndTerm>,
     /// Time at which this leader and term were first observed.
@@ -48,7 +48,7 @@ pub(super) struct FailoverState {
 
 impl FailoverState {
     /// Creates the state for a new leader or term.
-    pub(super) fn new(since: Instant) -> Self {
+    pub(crate) fn new(since: Instant) -> Self {
         Self {
             leader_and_term: None,
             since,
@@ -84,7 +84,7 @@ impl Replica {
     }
 
     /// Records the current leader and term, and resets the failover state if either has changed.
-    pub(super) fn observe_leader(&self, leader_and_term: LeaderAndTerm) {
+    pub(crate) fn observe_leader(&self, leader_and_term: LeaderAndTerm) {
         let mut failover = self.failover.lock();
         if failover
             .leader_and_term
@@ -97,7 +97,7 @@ impl Replica {
 
     /// Returns true if this replica is one of several voters, is not the leader and knows of none.
     /// Either it was the leader before a restart, or an election is in progress.
-    pub(super) fn is_leaderless(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         let status = self.leader_status();
         status.voter_status == VoterStatus::OneOfMany
             && !status.is_leader

@@ -74,7 +74,7 @@ impl FeedManager {
     }
 
     /// Waits until the store stops.
-    pub(super) async fn stopped(&self) {
+    pub(crate) async fn stopped(&self) {
         self.stopped.cancelled().await;
     }
 
@@ -94,18 +94,18 @@ impl FeedManager {
     }
 
     /// Spawns the task of a watch stream.
-    pub(super) fn spawn_stream(&self, stream: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_stream(&self, stream: impl Future<Output = ()> + Send + 'static) {
         self.streams.spawn(stream);
     }
 
     /// Schedules an immediate request to a range's followers to buffer its changes.
-    pub(super) fn announce(&self, range: RangeId) {
+    pub(crate) fn announce(&self, range: RangeId) {
         self.to_announce.lock().push(range);
         self.announce_notify.notify_one();
     }
 
     /// Waits for ranges to announce and returns them.
-    pub(super) async fn next_announcements(&self) -> Vec<RangeId> {
+    pub(crate) async fn next_announcements(&self) -> Vec<RangeId> {
         self.announce_notify.notified().await;
         std::mem::take(&mut *self.to_announce.lock())
     }

@@ -2,14 +2,14 @@
 //!
 //! A hibernated replica runs neither timer, so thousands of idle ranges cause no wake-ups.
 
-use super::Replica;
+use crate::replica::Replica;
 
 /// The conditions that determine which timers run. Both are initially off.
 #[derive(Debug, Default)]
-pub(super) struct TimerState {
+pub(crate) struct TimerState {
     /// True while the replica is [hibernated](super::hibernate_state).
     pub is_hibernated: bool,
-    /// True if the replica is the leader, as last seen by its [monitor task](super::monitor).
+    /// True if the replica is the leader, as last seen by its [monitor task](crate::replica::monitor).
     pub is_leader: bool,
     /// True if the [campaign gate](super::campaign_gate) lets the election timer fire.
     pub can_campaign: bool,
@@ -28,7 +28,7 @@ impl TimerState {
 impl Replica {
     /// Applies `change` and reconfigures openraft under one lock, so that updates reach it in
     /// order.
-    pub(super) fn update_timers(&self, change: impl FnOnce(&mut TimerState)) {
+    pub(crate) fn update_timers(&self, change: impl FnOnce(&mut TimerState)) {
         let mut timers = self.timers.lock();
         change(&mut timers);
         let config = self.raft.runtime_config();

@@ -1,6 +1,8 @@
 //! The replica's side of a consistency check: takes an engine snapshot at the check entry and
 //! hashes it.
 
+pub(crate) mod hasher;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +12,12 @@ use holdfast_common::proto::consistency_check::{ChecksumStatus, ReplicaChecksum}
 use holdfast_common::types::ids::RangeId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::checksum::{ChecksumError, RangeHasher};
-use super::{ConsistencyChecker, stopping_reason};
+use super::checksum::hasher::{ChecksumError, RangeHasher};
+use crate::context::StoreContext;
 use crate::fsm::state::ReplicaIdentity;
 use crate::metrics;
-use crate::replica::context::StoreContext;
 use crate::storage::engine::EngineSnapshot;
+use crate::worker::consistency_check::{ConsistencyChecker, stopping_reason};
 
 /// Maximum time that the apply loop waits for an engine snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);

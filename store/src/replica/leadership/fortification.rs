@@ -2,7 +2,7 @@
 //! fortified it and their stores renew their support.
 //!
 //! See [fortification](holdfast_common::raft::fortification) for the safety argument and [store
-//! support](crate::hibernate::store_support) for the messages between stores.
+//! support](crate::context::hibernation::store_support) for the messages between stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use holdfast_common::raft::fortification::Support;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use parking_lot::Mutex;
 
-use super::Replica;
-use super::read::lease::LeaderStatus;
-use crate::hibernate::policy::HibernateState;
+use super::policy::HibernateState;
+use crate::replica::Replica;
+use crate::replica::read::lease::LeaderStatus;
 
 /// The followers that have fortified a hibernated leader.
 #[derive(Debug, Default)]
-pub(super) struct Fortifiers(Mutex<FortifiersInner>);
+pub(crate) struct Fortifiers(Mutex<FortifiersInner>);
 
 #[derive(Debug, Default)]
 struct FortifiersInner {
@@ -34,7 +34,7 @@ struct FortifiersInner {
 impl Replica {
     /// Returns the age of the latest quorum support for this hibernated leader in the term of
     /// `status`. If there is no valid support, queues a fortification request and returns `None`.
-    pub(super) fn fortified_ack_age(&self, status: &LeaderStatus) -> Option<Duration> {
+    pub(crate) fn fortified_ack_age(&self, status: &LeaderStatus) -> Option<Duration> {
         if !self.is_hibernated() {
             return None;
         }
@@ -158,7 +158,7 @@ impl Replica {
 
     /// Withdraws the fortification that this replica gave and discards those it received. Called
     /// when it wakes or stops.
-    pub(super) fn withdraw_fortification(&self) {
+    pub(crate) fn withdraw_fortification(&self) {
         self.fortification.withdraw();
         self.fortifiers.0.lock().followers.clear();
     }

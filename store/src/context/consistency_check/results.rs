@@ -11,7 +11,7 @@ const MAX_RESULTS: usize = 1_024;
 
 /// The id and status of each replica's latest check.
 #[derive(Debug, Default)]
-pub(super) struct ChecksumResults {
+pub(crate) struct ChecksumResults {
     last: HashMap<ReplicaId, (u64, ChecksumStatus)>,
     /// Replicas in order of first insertion, for eviction.
     order: VecDeque<ReplicaId>,
@@ -19,7 +19,7 @@ pub(super) struct ChecksumResults {
 
 impl ChecksumResults {
     /// Sets a replica's status for a check, replacing the result of any earlier check.
-    pub(super) fn insert(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
+    pub(crate) fn insert(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
         if self.last.insert(replica, (check, status)).is_some() {
             return;
         }
@@ -32,14 +32,14 @@ impl ChecksumResults {
     }
 
     /// Records the final status of a check, unless another check has started since.
-    pub(super) fn finish(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
+    pub(crate) fn finish(&mut self, replica: ReplicaId, check: u64, status: ChecksumStatus) {
         if let Some(entry) = self.last.get_mut(&replica).filter(|entry| entry.0 == check) {
             entry.1 = status;
         }
     }
 
     /// Returns a replica's status for a check, if it is still cached.
-    pub(super) fn get(&self, replica: ReplicaId, check: u64) -> Option<ChecksumStatus> {
+    pub(crate) fn get(&self, replica: ReplicaId, check: u64) -> Option<ChecksumStatus> {
         let (last_check, status) = self.last.get(&replica)?;
         (*last_check == check).then(|| status.clone())
     }

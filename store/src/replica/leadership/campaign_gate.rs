@@ -11,12 +11,12 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use parking_lot::Mutex;
 
-use super::Replica;
-use crate::hibernate::overload;
+use crate::context::hibernation::overload;
+use crate::replica::Replica;
 
 /// Suppresses a replica's election timer under overload.
 #[derive(Default)]
-pub(super) struct CampaignGate {
+pub(crate) struct CampaignGate {
     /// True if a message from a leader arrived since the last update.
     leader_contact: AtomicBool,
     state: Mutex<CampaignGateState>,
@@ -31,7 +31,7 @@ struct CampaignGateState {
 
 impl CampaignGate {
     /// Records an append or heartbeat from a leader.
-    pub(super) fn on_leader_contact(&self) {
+    pub(crate) fn on_leader_contact(&self) {
         self.leader_contact.store(true, Ordering::Relaxed);
     }
 }
