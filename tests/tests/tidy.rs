@@ -66,6 +66,65 @@ fn every_crate_forbids_unsafe_code() {
     }
 }
 
+/// The store's top-level modules from the bottom layer up, as described in `store/src/lib.rs`.
+const STORE_LAYERS: [&[&str]; 12] = [
+    &["metrics", "failpoint"],
+    &["storage"],
+    &["fsm"],
+    &["lifecycle"],
+    &["context"],
+    &["replica"],
+    &["host"],
+    &["admin"],
+    &["feed", "health", "hibernate"],
+    &["worker"],
+    &["placement"],
+    &["server"],
+];
+
+#[test]
+fn store_modules_import_only_lower_layers() {
+    let layer = |name: &str| STORE_LAYERS.iter().position(|names| names.contains(&name));
+    let root = Path::new(ROOT).join("store/src");
+    for path in sources() {
+        let Ok(file) = path.strip_prefix(&root) else {
+            continue;
+        };
+        let file = file.with_extension("");
+        let modules: Vec<_> = file.iter().filter_map(|name| name.to_str()).collect();
+        if modules == ["lib"] || modules.contains(&"tests") {
+            continue;
+        }
+        let own = layer(modules[0]).expect("every top-level module is in STORE_LAYERS");
+        let text = fs::read_to_string(&path).expect("read source file");
+        let code: String = text
+            .lines()
+            .take_while(|line| *line != "mod tests {")
+            .filter(|line| !line.trim_start().starts_with("//"))
+            .collect();
+        for rest in code.split("crate::").skip(1) {
+            // Either `crate::a::B` or `crate::{a, b}`.
+            let names = match rest.strip_prefix('{') {
+                Some(list) => list.split('}').next(),
+                None => rest
+                    .split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .next(),
+            };
+            for name in names
+                .unwrap_or_default()
+                .split_terminator(',')
+                .map(str::trim)
+            {
+                assert!(
+                    name == modules[0] || layer(name).is_some_and(|other| other < own),
+                    "{} imports `{name}`, which is not in a lower layer",
+                    path.display()
+                );
+            }
+        }
+    }
+}
+
 #[test]
 fn router_has_no_raft_or_storage_dependency() {
     let output = Command::new(env!("CARGO"))

@@ -22,7 +22,7 @@ use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::raft::types::TypeConfig;
 use holdfast_common::types::ids::RangeId;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
-pub(crate) use split::{MAX_AUTO_SPLIT_KEY_BYTES, SplitOrder, shortest_separator};
+pub(crate) use split::SplitOrder;
 
 use crate::host::Host;
 use crate::metrics::WakeCause;

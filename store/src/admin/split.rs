@@ -14,16 +14,8 @@ use crate::fsm::command::{Command, Split};
 use crate::metrics;
 use crate::replica::Replica;
 use crate::storage::engine::EngineSnapshot;
-use crate::storage::split_check::SplitPoint;
+use crate::storage::split_check::{MAX_AUTO_SPLIT_KEY_BYTES, SplitPoint, shortest_separator};
 use crate::storage::{engine, keys, split_check};
-
-/// Length in bytes above which an automatically chosen split key is shortened.
-///
-/// A split may have to write idempotency state for tens of thousands of clients, each row prefixed
-/// with the new range's full start key
-/// ([`IdempotencyTable::split_off`](crate::fsm::idempotency::IdempotencyTable::split_off)). With 4
-/// KiB keys that would exceed 100 MB in one entry.
-pub(crate) const MAX_AUTO_SPLIT_KEY_BYTES: usize = 256;
 
 /// Parameters of a requested split.
 #[derive(Clone, Debug)]
@@ -173,18 +165,6 @@ fn split_point(
     Ok(Some(point))
 }
 
-/// Returns the shortest prefix of `key` that is greater than `before`. `before` must be less than
-/// `key`.
-pub(crate) fn shortest_separator(before: &[u8], key: &Key) -> Key {
-    let bytes = key.as_bytes();
-    let shared = before
-        .iter()
-        .zip(bytes)
-        .take_while(|(one, other)| one == other);
-    let length = bytes.len().min(shared.count() + 1);
-    Key::new(bytes.slice(..length)).unwrap_or_else(|_| key.clone())
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -212,14 +192,5 @@ mod tests {
             Some(point),
             "the shortened key splits the rows in the same place"
         );
-    }
-
-    #[test]
-    fn separator_is_greater_than_previous_key() {
-        for (before, key, short) in [("", "k", "k"), ("k", "kkk", "kk"), ("k1", "k2x", "k2")] {
-            let separator = shortest_separator(before.as_bytes(), &Key::new(key).unwrap());
-            assert_eq!(separator, Key::new(short).unwrap());
-            assert!(separator.as_bytes()[..] > *before.as_bytes());
-        }
     }
 }

@@ -1,4 +1,7 @@
 //! Store context: state shared by all replicas of a store (like TiKV's `PollContext`).
+//!
+//! The types here know nothing of replicas or the host. The loops and RPC handlers that update them
+//! are in higher layers.
 
 pub(crate) mod addresses;
 pub(crate) mod consistency_check;
@@ -6,9 +9,11 @@ pub(crate) mod dirty_set;
 pub(crate) mod disk_guard;
 pub(crate) mod flow;
 pub(crate) mod hibernation;
+pub(crate) mod lease_config;
 pub(crate) mod lock_conflicts;
 pub(crate) mod peer_status;
 pub(crate) mod range_index;
+pub(crate) mod write_limits;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,21 +26,18 @@ use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
 use self::addresses::StoreAddresses;
+use self::consistency_check::ConsistencyChecker;
 use self::dirty_set::DirtySet;
 use self::disk_guard::DiskGuard;
 use self::flow::FlowControl;
+use self::hibernation::HibernateContext;
+use self::lease_config::LeaseConfig;
 use self::lock_conflicts::LockConflictCache;
-use self::peer_status::PeerStatus;
+use self::peer_status::{PeerStatus, SlowDisks};
 use self::range_index::RangeIndex;
+use self::write_limits::{MemoryQuota, QueueLimits};
 use crate::fsm::change_feed::FeedManager;
-use crate::health::slow_disk::SlowDisks;
-use crate::hibernate::HibernateContext;
-use crate::replica::read::lease::LeaseConfig;
-use crate::replica::write::proposal_queue::QueueLimits;
-use crate::server::memory::MemoryQuota;
 use crate::storage::engine::Engine;
-use crate::worker::consistency_check::ConsistencyChecker;
-use crate::worker::export_snapshot::ExportSnapshots;
 
 /// Store-wide state and services that every replica can access.
 pub(crate) struct StoreContext {
@@ -84,8 +86,6 @@ pub(crate) struct StoreContext {
     pub hibernation: HibernateContext,
     /// State of replica consistency checks.
     pub consistency_checks: ConsistencyChecker,
-    /// Engine snapshots held for consistent exports.
-    pub export_snapshots: ExportSnapshots,
     /// Change feeds that serve watches.
     pub feeds: FeedManager,
     /// Start time of the process.

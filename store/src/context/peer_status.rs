@@ -6,23 +6,15 @@
 //! Entries expire if they are not refreshed; a store with no entry is assumed healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
-use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto;
-use holdfast_common::rpc::{Lane, Peer};
 use holdfast_common::types::ids::StoreId;
 use parking_lot::Mutex;
 
-use crate::host::Host;
-
 /// Time after which a status that was not refreshed expires.
 pub(crate) const STATUS_TTL: Duration = Duration::from_secs(10);
-
-/// Timeout for delivering a status. The next broadcast is in flight by then.
-const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The peer stores that report one particular condition, with the time of each one's last report.
 #[derive(Debug, Default)]
@@ -47,43 +39,29 @@ impl PeerStatus {
     }
 }
 
-/// Sends this store's status for the condition identified by `method` to every store that shares a
-/// range with it. Stores that don't support the method are unaffected.
-pub(crate) fn broadcast(host: &Host, method: u16, is_affected: bool, now: Instant) {
-    for peer in peer_stores(host) {
-        peer.call_with(
-            method,
-            proto::encode(&is_affected),
-            now + BROADCAST_TIMEOUT,
-            drop,
-        );
+/// Slow-disk status of this store and its peers.
+#[derive(Debug, Default)]
+pub(crate) struct SlowDisks {
+    local: AtomicBool,
+    /// Status reported by peer stores.
+    pub peers: PeerStatus,
+}
+
+impl SlowDisks {
+    /// Returns true if this store's disk is slow.
+    pub(crate) fn is_local_slow(&self) -> bool {
+        self.local.load(Ordering::Relaxed)
     }
-}
 
-/// Like [`broadcast`], but waits up to one heartbeat interval for the responses.
-pub(crate) async fn broadcast_and_wait(host: &Host, method: u16, is_affected: bool) {
-    let (peers, deadline) = (
-        peer_stores(host),
-        clock::now() + host.ctx.hibernation.heartbeat_interval,
-    );
-    let calls = peers
-        .iter()
-        .map(|peer| peer.call(method, proto::encode(&is_affected), deadline));
-    join_all(calls).await;
-}
+    /// Sets the status of this store's disk and returns the previous one.
+    pub(crate) fn set_local_slow(&self, is_slow: bool) -> bool {
+        self.local.swap(is_slow, Ordering::Relaxed)
+    }
 
-fn peer_stores(host: &Host) -> Vec<Peer> {
-    let (ctx, replicas) = (&host.ctx, host.replicas());
-    let stores: BTreeSet<_> = replicas
-        .iter()
-        .flat_map(|replica| replica.peer_stores())
-        .collect();
-    let addresses = stores
-        .into_iter()
-        .filter_map(|store| ctx.addresses.get(store));
-    addresses
-        .map(|address| ctx.client.peer(&address, Lane::Fast))
-        .collect()
+    /// Returns true if `store` reports a slow disk.
+    pub(crate) fn is_peer_slow(&self, store: StoreId, now: Instant) -> bool {
+        self.peers.affected_stores(now).contains(&store)
+    }
 }
 
 #[cfg(test)]
@@ -97,9 +75,9 @@ mod tests {
         let (peer_status, start) = (PeerStatus::default(), clock::now());
         let (one, other) = (StoreId(1), StoreId(2));
         peer_status.record(one, true, start);
-        peer_status.record(other, true, start + BROADCAST_TIMEOUT);
+        peer_status.record(other, true, start + Duration::from_secs(1));
         assert_eq!(
-            peer_status.affected_stores(start + BROADCAST_TIMEOUT),
+            peer_status.affected_stores(start + Duration::from_secs(1)),
             BTreeSet::from([one, other])
         );
         assert_eq!(

@@ -89,15 +89,6 @@ fn send_retentions(host: &Host, store: StoreId, ranges: RangeRetentions, now: In
 }
 
 impl Host {
-    /// Asks new replicas to buffer changes too, after a watched range's bounds or membership
-    /// changed.
-    pub(crate) fn announce_feed(&self, range: RangeId) {
-        let replica = self.replica(range);
-        if replica.is_some_and(|replica| replica.shared.feed().is_enabled()) {
-            self.ctx.feeds.announce(range);
-        }
-    }
-
     /// Enables the feeds of the ranges in a leader's request that have a local replica.
     pub(crate) fn enable_feeds(&self, request: &FeedRetainRequest) {
         let now = clock::now();

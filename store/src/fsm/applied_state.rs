@@ -13,9 +13,9 @@ use holdfast_common::types::revision::Revision;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::change_feed::ChangeFeed;
+use super::expiry::{EarliestExpiry, UNKNOWN};
 use super::state::{MergeState, RangeState};
 use super::transactions::LockTable;
-use crate::worker::ttl_gc::{EarliestExpiry, UNKNOWN};
 
 /// Shared handle to a replica's [`AppliedState`]. Cheap to clone; all clones see the same state.
 #[derive(Clone, Default)]

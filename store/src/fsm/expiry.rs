@@ -1,8 +1,10 @@
-//! Tracks the earliest expiry time among a range's records.
+//! The state machine's part of [TTL GC](crate::worker::ttl_gc): tracks the earliest expiry time
+//! among a range's records and recognizes TTL GC entries.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_common::proto::kv::{ActionKind, Mutation};
+use holdfast_common::proto::kv::{ActionKind, Condition, Mutation};
+use holdfast_common::types::ids::SessionId;
 
 use super::command::{Command, Write};
 
@@ -56,6 +58,20 @@ fn ttl(write: &Write) -> Option<u64> {
             put.min()
         }
     }
+}
+
+/// Returns true if a command looks like a TTL GC entry. An ordinary command is ruled out by its
+/// first write.
+pub(crate) fn is_ttl_gc_command(command: &Command) -> bool {
+    let Command::Writes { writes, .. } = command else {
+        return false;
+    };
+    let is_gc_delete = |write: &Write| {
+        write.session == SessionId::NONE
+            && write.condition == Condition::Absent
+            && write.mutation == Mutation::Delete
+    };
+    !writes.is_empty() && writes.iter().all(is_gc_delete)
 }
 
 #[cfg(test)]

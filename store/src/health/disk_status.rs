@@ -8,7 +8,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::StoreId;
 
-use crate::context::peer_status;
+use super::broadcast;
 use crate::host::Host;
 
 /// Disk status as of the previous tick.
@@ -25,7 +25,7 @@ pub(crate) struct DiskStatusState {
 pub(crate) fn tick(host: &Host, last: &mut DiskStatusState, now: Instant) {
     let local_almost_full = host.ctx.disk.is_almost_full();
     if local_almost_full || last.local_almost_full {
-        peer_status::broadcast(host, method::STORE_DISK_ALMOST_FULL, local_almost_full, now);
+        broadcast::send(host, method::STORE_DISK_ALMOST_FULL, local_almost_full, now);
     }
     last.local_almost_full = local_almost_full;
     let almost_full_peers = host.ctx.almost_full_stores.affected_stores(now);

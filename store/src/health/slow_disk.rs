@@ -6,18 +6,15 @@
 //! leads stalls. So a store whose Raft log falls behind [notifies](crate::context::peer_status) its
 //! peers. Shortly afterwards it transfers each range that has a quorum of other replicas on stores
 //! that did not report a slow disk. If all disks are slow, no leader moves ([ADR
-//! 18](../../docs/adr/0018-slow-disk-leader-eviction.md)).
+//! 18](../../../docs/adr/0018-slow-disk-leader-eviction.md)).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::method;
-use holdfast_common::types::ids::StoreId;
 
-use crate::context::peer_status;
-use crate::context::peer_status::PeerStatus;
+use super::broadcast;
 use crate::host::Host;
 use crate::replica::Replica;
 
@@ -40,26 +37,6 @@ const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of leadership transfers started per tick.
 const MAX_TRANSFERS_PER_TICK: usize = 16;
-
-/// Slow-disk status of this store and its peers.
-#[derive(Debug, Default)]
-pub(crate) struct SlowDisks {
-    local: AtomicBool,
-    /// Status reported by peer stores.
-    pub peers: PeerStatus,
-}
-
-impl SlowDisks {
-    /// Returns true if this store's disk is slow.
-    pub(crate) fn is_local_slow(&self) -> bool {
-        self.local.load(Ordering::Relaxed)
-    }
-
-    /// Returns true if `store` reports a slow disk.
-    pub(crate) fn is_peer_slow(&self, store: StoreId, now: Instant) -> bool {
-        self.peers.affected_stores(now).contains(&store)
-    }
-}
 
 /// Actions to take after one check of the log.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -129,11 +106,8 @@ pub(crate) fn tick(
     let log_delay = host.ctx.hibernation.log_progress.oldest_append_age(now);
     let action = detector.tick(log_delay, now);
     if let Some(is_slow) = action.broadcast {
-        peer_status::broadcast(host, method::STORE_DISK_SLOW, is_slow, now);
-        match (
-            host.ctx.slow_disks.local.swap(is_slow, Ordering::Relaxed),
-            is_slow,
-        ) {
+        broadcast::send(host, method::STORE_DISK_SLOW, is_slow, now);
+        match (host.ctx.slow_disks.set_local_slow(is_slow), is_slow) {
             (false, true) => tracing::warn!(
                 ?log_delay,
                 "slow disk: Raft log writes are falling behind, moving leaders to other stores"

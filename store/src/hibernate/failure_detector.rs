@@ -15,16 +15,16 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::PingRequest;
-use holdfast_common::proto::{self, method};
+use holdfast_common::proto::method;
 use holdfast_common::raft::log::LogEngine;
-use holdfast_common::rpc;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::{proto, rpc};
 
 use super::stall_guard::StallGuard;
-use super::wake_queue;
+use super::{store_support, wake_queue};
+use crate::context::hibernation::decode_incarnation;
 use crate::context::hibernation::liveness::LivenessStatus;
-use crate::context::hibernation::store_support;
 use crate::host::Host;
 
 /// Interval between passes over all replicas while nothing changes.
@@ -173,7 +173,7 @@ fn ping(host: &Arc<Host>, store: StoreId, now: Instant) {
         if matches!(response, Ok(_) | Err(rpc::Error::Remote { .. })) {
             host.ctx.hibernation.liveness.record_reachable(store, now);
         }
-        if let Some(incarnation) = super::decode_incarnation(store, response) {
+        if let Some(incarnation) = decode_incarnation(store, response) {
             host.ctx
                 .hibernation
                 .liveness

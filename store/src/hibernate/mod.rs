@@ -11,90 +11,39 @@
 //!   skipped.
 //! - Hibernated replicas handle reads, writes and their own leader's messages without waking. Any
 //!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no
-//!   progress ([`crate::replica::leadership::activity`]).
+//!   progress ([`activity`](crate::replica::leadership::activity)).
 //! - Hibernated leaders serve lease reads based on support from their followers' stores
-//!   ([fortification](crate::context::hibernation::store_support)).
+//!   ([fortification](store_support)).
 //! - Each store pings the stores that its hibernated replicas depend on, and wakes those whose
-//!   leader's store failed or restarted ([failure detector](failure_detector), [`crate::context::hibernation::liveness`], [wake
-//!   queue](wake_queue)), unless this store itself may be stalled ([stall guard](stall_guard)). The
-//!   same detector triggers fast failover for active replicas.
+//!   leader's store failed or restarted ([failure detector](failure_detector),
+//!   [`liveness`](crate::context::hibernation::liveness), [wake queue](wake_queue)), unless this
+//!   store itself may be stalled ([stall guard](stall_guard)). The same detector triggers fast
+//!   failover for active replicas.
 //! - With too many active replicas, these rules change to reduce their number
 //!   ([overload](crate::context::hibernation::overload)).
 //!
-//! The decisions are pure functions ([policy](crate::replica::leadership::policy)). Only [fortification](crate::context::hibernation::store_support) affects
-//! safety: hibernation changes no term, log or lease, and leases expire by the clock whether or not
-//! a replica hibernates.
+//! The decisions are pure functions ([policy](crate::replica::leadership::policy)). Only
+//! [fortification](store_support) affects safety: hibernation changes no term, log or lease, and
+//! leases expire by the clock whether or not a replica hibernates.
 
 mod failure_detector;
 mod quiesce;
 mod stall_guard;
-pub(crate) mod wake_queue;
+mod store_support;
+mod wake_queue;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::{
     HibernateRequest, HibernateResponse, MAX_REPLICAS, PingResponse, WakeRequest,
 };
-use holdfast_common::raft::log::DiskStallMonitor;
 use holdfast_common::rpc::{PeerInfo, Role};
 use holdfast_common::types::ids::StoreId;
-use holdfast_common::{proto, rpc};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::hibernation::liveness::StoreLiveness;
-use crate::context::hibernation::overload::ActiveReplicas;
-use crate::context::hibernation::pause_detector::PauseDetector;
-use crate::context::hibernation::store_support::StoreSupport;
 use crate::host::Host;
 use crate::metrics::WakeCause;
-
-/// Maximum time the Raft log may stall before this store counts as failed. Stalls of a few seconds
-/// are common, and cost less than thousands of elections. Ranges with writes [move away
-/// sooner](crate::health::slow_disk).
-const MAX_LOG_STALL: Duration = Duration::from_secs(10);
-
-/// Store-wide hibernation and failure detection state.
-pub(crate) struct HibernateContext {
-    /// Random ID chosen at each process start.
-    pub incarnation: u64,
-    /// Time a leader must be stable before it hibernates. `None` disables hibernation.
-    pub hibernate_after: Option<Duration>,
-    /// Interval between Raft heartbeats, and between pings to a store.
-    pub heartbeat_interval: Duration,
-    /// Minimum election timeout.
-    pub election_min: Duration,
-    /// Count of replicas that are not hibernated.
-    pub active_replicas: ActiveReplicas,
-    /// Liveness of the other stores.
-    pub liveness: StoreLiveness,
-    /// Detects pauses of this process, after which received messages may be old.
-    pub pause_detector: PauseDetector,
-    /// Lease support given to and received from other stores.
-    pub support: StoreSupport,
-    /// Write progress of the local Raft log.
-    pub log_progress: DiskStallMonitor,
-    /// Result of [`is_log_stalled`](Self::is_log_stalled) at most one heartbeat interval ago,
-    /// cached for hot paths.
-    pub log_stalled: AtomicBool,
-}
-
-impl HibernateContext {
-    /// Returns true if the Raft log's disk appears stalled. Other stores should then not rely on
-    /// this store's leaders, even though the process is alive.
-    pub(crate) fn is_log_stalled(&self, now: Instant) -> bool {
-        self.log_stalled_for(now).is_some()
-    }
-
-    /// Returns the duration of the stall, if the log is stalled.
-    pub(crate) fn log_stalled_for(&self, now: Instant) -> Option<Duration> {
-        Some(self.log_progress.batch_duration(now)).filter(|stall| *stall >= MAX_LOG_STALL)
-    }
-}
 
 /// Runs the quiesce loop and the failure detector until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
@@ -105,15 +54,6 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     };
     let both = async { tokio::join!(quiesce, failure_detector::run(&host)) };
     shutdown.run_until_cancelled(both).await;
-}
-
-/// Returns the incarnation in a ping response, if the ping succeeded and `store` is the responder.
-pub(crate) fn decode_incarnation(
-    store: StoreId,
-    response: Result<Bytes, rpc::Error>,
-) -> Option<u64> {
-    let pong = proto::decode::<PingResponse>(&response.ok()?).ok()?;
-    (pong.store == store).then_some(pong.incarnation)
 }
 
 impl Host {

@@ -1,21 +1,18 @@
-//! Wake queue: selects the replicas that must wake or campaign, given current store liveness, and
-//! orders them by priority.
+//! Wake queue: runs the [tasks](crate::replica::leadership::wake) of the replicas that must wake or
+//! campaign, in order of priority.
 //!
 //! A failed store may have led thousands of ranges, and electing new leaders for all of them takes
 //! seconds. The same holds after a full cluster restart. So the [failure
 //! detector](super::failure_detector) processes a limited number per pass, and a range that a
-//! client is waiting for [skips the queue](expedite).
+//! client is waiting for [skips the queue](crate::replica::leadership::wake::expedite).
 
 use std::sync::Arc;
 
-use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::ids::RangeId;
 
 use crate::host::Host;
-use crate::metrics::WakeCause;
 use crate::replica::Replica;
-use crate::replica::leadership::policy;
+use crate::replica::leadership::wake::{execute, wake_task};
 
 /// Maximum number of replicas processed per pass.
 const MAX_WAKES_PER_PASS: usize = 128;
@@ -23,53 +20,6 @@ const MAX_WAKES_PER_PASS: usize = 128;
 /// Maximum number of those that have no leader. Elections expedited for clients are additional and
 /// need time too.
 const MAX_CAMPAIGNS_PER_PASS: usize = 64;
-
-/// A pending wake-up or campaign of one replica.
-#[derive(Clone, Copy)]
-struct WakeTask {
-    rank: u32,
-    /// Reason to wake a hibernated replica. `None` for an active replica that should campaign.
-    cause: Option<WakeCause>,
-    priority: WakePriority,
-}
-
-/// State of the range while the task waits, most urgent first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum WakePriority {
-    /// The leader's store has failed.
-    LeaderLost,
-    /// This replica knows of no leader, though others may.
-    Leaderless,
-    /// The leader has long been silent, but its store is alive. It may have stepped down and be
-    /// waiting in its own store's queue.
-    LeaderSilent,
-    /// The range is serving. This replica is its leader, and a follower's store has returned.
-    Serving,
-}
-
-impl WakeTask {
-    fn can_wait(self) -> bool {
-        self.priority == WakePriority::Serving
-    }
-
-    /// Returns the queue order. Replicas with failed `attempts`, perhaps for lack of a quorum,
-    /// never delay a first attempt. Even and odd ranks go through the ranges in opposite
-    /// directions, so that two stores don't campaign for the same ranges at the same time.
-    fn sort_key(self, range: RangeId, attempts: u32) -> impl Ord + use<> {
-        let range_order = if self.rank.is_multiple_of(2) {
-            range.0
-        } else {
-            !range.0
-        };
-        (
-            self.can_wait(),
-            attempts,
-            self.priority,
-            self.rank,
-            range_order,
-        )
-    }
-}
 
 /// Wakes or starts campaigns on the most urgent replicas and returns their number.
 pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
@@ -96,117 +46,4 @@ pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
         .iter()
         .for_each(|(replica, tasks)| execute(replica, *tasks, now));
     tasks.len()
-}
-
-/// Called when a client needs the leader and reached `replica` instead. If the range has no leader,
-/// wakes the replica or starts its campaign ahead of the queue.
-pub(crate) fn expedite(replica: &Replica) {
-    let now = clock::now();
-    if let Some(task) = wake_task(replica, now).filter(|task| !task.can_wait())
-        && replica.try_expedite(task.rank, now)
-    {
-        execute(replica, task, now);
-    }
-}
-
-fn execute(replica: &Replica, task: WakeTask, now: Instant) {
-    task.cause.iter().for_each(|cause| replica.wake(*cause));
-    if matches!(task.cause, None | Some(WakeCause::LeaderLost)) && !replica.in_vote_embargo(now) {
-        replica.campaign();
-    }
-}
-
-/// Returns the pending task of `replica`, if any. Also keeps the stores that it depends on watched.
-fn wake_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
-    let hibernation = &replica.ctx.hibernation;
-    let status = |store| hibernation.liveness.status(store, now);
-    let Some(state) = replica.hibernate_state() else {
-        return campaign_task(replica, now);
-    };
-    let depends_on = state.depends_on.iter().map(|(store, _)| *store);
-    depends_on
-        .chain(state.unreachable.iter().copied())
-        .for_each(|store| hibernation.liveness.watch(store, now));
-    if let Some(updated) = policy::without_suspected(&state, status) {
-        replica.replace_hibernate_state(updated, &state);
-    }
-    let cause = policy::wake_cause(&state, status, hibernation.heartbeat_interval)?;
-    Some(WakeTask {
-        rank: state.rank,
-        cause: Some(cause),
-        priority: if state.is_leader {
-            WakePriority::Serving
-        } else {
-            WakePriority::LeaderLost
-        },
-    })
-}
-
-/// Like [`wake_task`] for an active replica: returns a task if it should campaign.
-fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
-    let hibernation = &replica.ctx.hibernation;
-    for store in replica.peer_stores() {
-        hibernation.liveness.watch(store, now);
-    }
-    let is_overloaded = hibernation.active_replicas.is_overloaded();
-    let (priority, rank) = match replica.leader_store_and_rank() {
-        Some((store, rank)) => {
-            let lost_for = hibernation
-                .liveness
-                .leader_lost_for(store, replica.leader_since(), now);
-            let lost_for =
-                lost_for.filter(|since| policy::in_fast_failover_window(*since, is_overloaded));
-            if policy::should_campaign(lost_for, rank, hibernation.heartbeat_interval) {
-                (WakePriority::LeaderLost, rank)
-            } else {
-                // Rank after the silent leader itself.
-                replica
-                    .is_leader_silent_too_long(now)
-                    .then_some((WakePriority::LeaderSilent, rank + 1))?
-            }
-        }
-        None => {
-            let (leaderless_for, lease) = (
-                replica.leaderless_for(now)?,
-                replica.ctx.lease_config.duration,
-            );
-            policy::should_campaign_leaderless(leaderless_for, lease, is_overloaded)
-                .then_some((WakePriority::Leaderless, 0))?
-        }
-    };
-    (!replica.in_vote_embargo(now) && replica.can_campaign_again(now)).then_some(WakeTask {
-        rank,
-        cause: None,
-        priority,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn first_attempts_come_first_and_ranks_alternate_direction() {
-        use WakePriority::{LeaderLost, LeaderSilent, Leaderless, Serving};
-        let ordered = [
-            (LeaderLost, 1, 0, 0),
-            (LeaderLost, 2, 0, 0),
-            (LeaderLost, 2, 1, 0),
-            (LeaderLost, 1, 1, 0),
-            (Leaderless, 0, 0, 0),
-            (LeaderSilent, 0, 1, 0),
-            (LeaderLost, 0, 0, 1),
-            (Serving, 0, 0, 0),
-        ];
-        let keys = ordered.map(|(priority, range, rank, attempts)| {
-            let cause = None;
-            WakeTask {
-                rank,
-                cause,
-                priority,
-            }
-            .sort_key(RangeId(range), attempts)
-        });
-        assert!(keys.is_sorted_by(|one, next| one < next));
-    }
 }

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::recovery::RecoverRequest;
-use holdfast_common::raft::log::{self, LocalWrite, LogEngine};
 use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
@@ -22,62 +20,6 @@ use crate::fsm::transactions::TxnTable;
 use crate::replica::Replica;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
-
-/// Key prefix of the [`CreatedReplicas`] records.
-const CREATED: &[u8] = b"created/";
-
-/// Durable record, in the Raft log engine, of replicas that were created uninitialized. It lets a
-/// replica survive a restart even if it has not received any message yet.
-pub(crate) struct CreatedReplicas(LogEngine);
-
-impl CreatedReplicas {
-    pub(crate) fn new(log: LogEngine) -> Self {
-        Self(log)
-    }
-
-    /// Returns all recorded replicas. Skips undecodable records, because the placement driver
-    /// recreates those replicas.
-    pub(super) fn all(&self) -> Result<Vec<(RangeId, ReplicaId)>, log::Error> {
-        let id = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
-        let read = |(key, value): (Bytes, Bytes)| {
-            Some((RangeId(id(&value)?), ReplicaId(id(&key[CREATED.len()..])?)))
-        };
-        Ok(self
-            .0
-            .local_scan(CREATED)?
-            .into_iter()
-            .filter_map(read)
-            .collect())
-    }
-
-    /// Returns true if this store created an uninitialized replica of `range` that is newer than
-    /// `replica`. IDs increase, and a split's IDs were allocated before those of any replica added
-    /// later.
-    ///
-    /// # Errors
-    /// Fails if the Raft log engine fails.
-    pub(crate) fn has_newer(&self, range: RangeId, replica: ReplicaId) -> Result<bool, log::Error> {
-        let mut all = self.all()?.into_iter();
-        Ok(all.any(|(created_range, created)| created_range == range && created > replica))
-    }
-
-    async fn record(&self, range: RangeId, replica: ReplicaId) -> Result<(), log::Error> {
-        let value = Bytes::copy_from_slice(&range.0.to_be_bytes());
-        self.0
-            .local_commit(vec![LocalWrite::Put(key(replica), value)])
-            .await
-    }
-
-    pub(super) async fn remove(&self, replica: ReplicaId) -> Result<(), log::Error> {
-        self.0
-            .local_commit(vec![LocalWrite::Delete(key(replica))])
-            .await
-    }
-}
-
-fn key(replica: ReplicaId) -> Bytes {
-    [CREATED, &replica.0.to_be_bytes()].concat().into()
-}
 
 impl Host {
     /// Creates the cluster's first range, covering the whole key space, with this store as its only

@@ -12,7 +12,7 @@
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
 
-pub(crate) mod checksum;
+mod checksum;
 mod create_replica;
 mod groups;
 mod range_host;
@@ -37,7 +37,6 @@ use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::create_replica::CreatedReplicas;
 use self::range_host::HostHandle;
 use self::replica_map::ReplicaMap;
 use self::subsume::SubsumedReplica;
@@ -45,6 +44,7 @@ use crate::context::StoreContext;
 use crate::fsm::command;
 use crate::fsm::state::ReplicaIdentity;
 use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine, initial_log_id};
+use crate::lifecycle::created_replicas::CreatedReplicas;
 use crate::lifecycle::destroy;
 use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::startup::LocalReplicas;

@@ -13,7 +13,7 @@ use holdfast_common::types::key::Span;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::{Host, RangeGuard};
+use super::{Host, RangeGuard, checksum};
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::apply::SplitChild;
 use crate::fsm::change_feed::FeedBuffer;
@@ -21,7 +21,6 @@ use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::RangeHost;
-use crate::worker::consistency_check;
 
 /// A state machine's handle to the host. The reference is weak because the host owns the state
 /// machine.
@@ -124,7 +123,7 @@ impl RangeHost for HostHandle {
 
     fn before_consistency_check(&self, this: ReplicaIdentity, check: u64) {
         if let Some(host) = self.host.upgrade() {
-            consistency_check::mark_pending(&host.ctx, this, check);
+            checksum::mark_pending(&host.ctx, this, check);
         }
     }
 
@@ -134,7 +133,7 @@ impl RangeHost for HostHandle {
             // host waits for apply.
             let ctx = self.host.upgrade().map(|host| host.ctx.clone());
             if let Some(ctx) = ctx {
-                consistency_check::start_checksum(&ctx, this, check).await;
+                checksum::start_checksum(&ctx, this, check).await;
             }
         }
         .boxed()
@@ -152,6 +151,15 @@ impl RangeHost for HostHandle {
 }
 
 impl Host {
+    /// Asks new replicas to buffer changes too, after a watched range's bounds or membership
+    /// changed.
+    fn announce_feed(&self, range: RangeId) {
+        let replica = self.replica(range);
+        if replica.is_some_and(|replica| replica.shared.feed().is_enabled()) {
+            self.ctx.feeds.announce(range);
+        }
+    }
+
     /// Acquires the child's range lock, which [`after_split`](Self::after_split) passes on to start
     /// the child, and stops any uninitialized replica of the child range. Returns false if the
     /// store has a newer replica of that range, which the child must not replace.

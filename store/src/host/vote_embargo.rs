@@ -13,12 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::raft::log::{self, LocalWrite, LogEngine};
+use holdfast_common::raft::log;
+use holdfast_common::raft::log::{LocalWrite, LogEngine};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 
 use super::Host;
+use crate::context::lease_config::LeaseConfig;
 use crate::replica::Replica;
-use crate::replica::read::lease::LeaseConfig;
 
 /// Key of the persisted lease duration in the Raft log engine. The value is in milliseconds, 8
 /// bytes, big endian.

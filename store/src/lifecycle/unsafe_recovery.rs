@@ -30,6 +30,7 @@ use holdfast_common::types::revision::Revision;
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 
+use super::created_replicas::CreatedReplicas;
 use super::local_state::{LocalState, RecoveryIntent};
 use super::subsume::SubsumeContext;
 use super::{local_state, subsume};
@@ -40,7 +41,6 @@ use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine};
 use crate::fsm::transactions::TxnWatermarks;
-use crate::host::CreatedReplicas;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, IngestRequest, WriteBatch};
 use crate::storage::{engine, keys, split_check};

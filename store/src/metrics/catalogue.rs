@@ -3,10 +3,9 @@
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
-use super::consistency_check::CHECK_RESULTS;
-use super::hibernation::{HIBERNATION_ROLES, WAKE_CAUSES};
 use super::{
-    CACHES, ELECTIONS, MERGES, OP_RESULTS, OPS, PATHS, PROPOSALS, ROLES, SPLITS, STALLS, STATES,
+    CACHES, CHECK_RESULTS, ELECTIONS, HIBERNATION_ROLES, MERGES, OP_RESULTS, OPS, PATHS, PROPOSALS,
+    ROLES, SPLITS, STALLS, STATES, WAKE_CAUSES,
 };
 
 const PEER: Label = Label::dynamic(

@@ -5,25 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use holdfast_common::proto::consistency_check::CheckOutcome;
 use holdfast_common::proto::placement::Capacity;
 use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue::describe;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 
-use crate::storage::engine::EnginePressure;
-
 mod catalogue;
-mod consistency_check;
-mod feed;
-mod hibernation;
 
 pub use catalogue::METRICS;
-pub(crate) use consistency_check::{
-    record_checksum_bytes, record_consistency_check, record_divergence, set_divergent_ranges,
-};
-pub(crate) use feed::{record_feed_events, record_watch_compacted, set_feed_usage};
-pub(crate) use hibernation::{WakeCause, record_hibernation, record_wake, set_hibernating};
 
 /// The `result` label of `holdfast_store_ops_total`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +106,29 @@ pub(crate) enum Cache {
     Blocks,
 }
 
+/// Reason that a hibernated replica woke.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WakeCause {
+    /// A request is making no progress.
+    StalledRequest,
+    /// The replica is the leader and received a stale read.
+    Read,
+    /// A Raft message arrived from a replica other than the leader that it hibernated under.
+    Message,
+    /// An operator step is about to change the range.
+    Step,
+    /// Another replica of the group woke or is serving a read.
+    PeerRequest,
+    /// The leader's store stopped responding.
+    LeaderLost,
+    /// A store that the replica relied on restarted, or an unreachable store came back.
+    StoreBack,
+    /// The group's leader or term changed.
+    LeaderChanged,
+    /// The group failed to hibernate.
+    HibernateRejected,
+}
+
 /// Number of local replicas in each Raft state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupCounts {
@@ -140,6 +154,19 @@ const CACHES: [&str; 2] = ["rows", "blocks"];
 /// Outcomes of a range merge.
 const MERGES: [&str; 2] = ["committed", "rolled_back"];
 const SPLITS: [&str; 2] = ["placement", "emergency"];
+const WAKE_CAUSES: [&str; 9] = [
+    "stalled_request",
+    "read",
+    "message",
+    "step",
+    "peer_request",
+    "leader_lost",
+    "store_back",
+    "leader_changed",
+    "hibernate_rejected",
+];
+const HIBERNATION_ROLES: [&str; 2] = ["leader", "follower"];
+const CHECK_RESULTS: [&str; 4] = ["agree", "open", "differ", "failed"];
 
 struct Handles {
     ops: [[Counter; 4]; 3],
@@ -170,6 +197,17 @@ struct Handles {
     range_size: Histogram,
     expired: Counter,
     unknown_to_placement: Counter,
+    hibernating: [Gauge; 2],
+    hibernations: [Counter; 2],
+    wakes: [Counter; 9],
+    checks: [Counter; 4],
+    check_bytes: Counter,
+    divergence: Counter,
+    divergent: Gauge,
+    feed_bytes: Gauge,
+    feed_streams: Gauge,
+    feed_changes: Counter,
+    watch_compacted: Counter,
 }
 
 static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
@@ -207,6 +245,18 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
     range_size: histogram!("holdfast_range_size_bytes"),
     expired: counter!("holdfast_store_expired_records_total"),
     unknown_to_placement: counter!("holdfast_store_unknown_to_placement_total"),
+    hibernating: HIBERNATION_ROLES.map(|role| gauge!("holdfast_raft_hibernating", "role" => role)),
+    hibernations: HIBERNATION_ROLES
+        .map(|role| counter!("holdfast_raft_hibernations_total", "role" => role)),
+    wakes: WAKE_CAUSES.map(|cause| counter!("holdfast_raft_wakes_total", "cause" => cause)),
+    checks: CHECK_RESULTS.map(|result| counter!("holdfast_store_checks_total", "result" => result)),
+    check_bytes: counter!("holdfast_store_check_bytes_total"),
+    divergence: counter!("holdfast_store_divergence_total"),
+    divergent: gauge!("holdfast_store_divergent_ranges"),
+    feed_bytes: gauge!("holdfast_store_feed_bytes"),
+    feed_streams: gauge!("holdfast_store_feed_streams"),
+    feed_changes: counter!("holdfast_store_feed_changes_total"),
+    watch_compacted: counter!("holdfast_store_watch_compacted_total"),
 }
 });
 
@@ -215,9 +265,6 @@ pub(crate) fn init() {
     describe(METRICS);
     raft::metrics::init();
     LazyLock::force(&HANDLES);
-    hibernation::init();
-    consistency_check::init();
-    feed::init();
 }
 
 /// Counts `count` completed operations.
@@ -318,11 +365,9 @@ pub(crate) fn record_read_pool_rows(rows: usize) {
 }
 
 /// Sets the pending compaction bytes and the number of L0 runs.
-pub(crate) fn set_compaction_backlog(pressure: &EnginePressure) {
-    HANDLES
-        .pending_compaction
-        .set(pressure.backlog.pending_bytes as f64);
-    HANDLES.l0_runs.set(pressure.l0_runs as f64);
+pub(crate) fn set_compaction_backlog(pending_bytes: u64, l0_runs: usize) {
+    HANDLES.pending_compaction.set(pending_bytes as f64);
+    HANDLES.l0_runs.set(l0_runs as f64);
 }
 
 /// Records how long flow control delays a write.
@@ -377,6 +422,65 @@ pub(crate) fn record_merge_rollback() {
 /// the placement driver.
 pub(crate) fn record_split(is_emergency: bool) {
     HANDLES.splits[usize::from(is_emergency)].increment(1);
+}
+
+/// Sets the number of hibernated leaders and non-leaders.
+pub(crate) fn set_hibernating(leaders: usize, followers: usize) {
+    HANDLES.hibernating[0].set(leaders as f64);
+    HANDLES.hibernating[1].set(followers as f64);
+}
+
+/// Counts a replica entering hibernation.
+pub(crate) fn record_hibernation(is_leader: bool) {
+    HANDLES.hibernations[usize::from(!is_leader)].increment(1);
+}
+
+/// Counts a replica waking.
+pub(crate) fn record_wake(cause: WakeCause) {
+    HANDLES.wakes[cause as usize].increment(1);
+}
+
+/// Counts a consistency check of a range that this store leads. `None` means that the check failed
+/// to run.
+pub(crate) fn record_consistency_check(verdict: Option<&CheckOutcome>) {
+    let result = match verdict {
+        Some(CheckOutcome::Consistent) => 0,
+        Some(CheckOutcome::Inconclusive) => 1,
+        Some(CheckOutcome::Diverged { .. }) => 2,
+        None => 3,
+    };
+    HANDLES.checks[result].increment(1);
+}
+
+/// Counts bytes read to compute a replica's checksum.
+pub(crate) fn record_checksum_bytes(bytes: u64) {
+    HANDLES.check_bytes.increment(bytes);
+}
+
+/// Counts a check that found diverged replicas in a range with a replica on this store.
+pub(crate) fn record_divergence() {
+    HANDLES.divergence.increment(1);
+}
+
+/// Sets the number of local ranges whose replicas have diverged.
+pub(crate) fn set_divergent_ranges(ranges: usize) {
+    HANDLES.divergent.set(ranges as f64);
+}
+
+/// Sets the memory used by change feeds and the number of open streams.
+pub(crate) fn set_feed_usage(bytes: usize, streams: usize) {
+    HANDLES.feed_bytes.set(bytes as f64);
+    HANDLES.feed_streams.set(streams as f64);
+}
+
+/// Counts events sent to a watcher.
+pub(crate) fn record_feed_events(changes: usize) {
+    HANDLES.feed_changes.increment(changes as u64);
+}
+
+/// Counts a request for events that are not, or no longer, buffered.
+pub(crate) fn record_watch_compacted() {
+    HANDLES.watch_compacted.increment(1);
 }
 
 impl OpResult {

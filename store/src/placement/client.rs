@@ -1,6 +1,7 @@
 //! Communication with the placement driver: registration, heartbeats and the cluster map stream. A
 //! registered store keeps working while the placement driver is unavailable.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -14,32 +15,11 @@ use holdfast_common::types::ids::{ClusterId, StoreId};
 use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::Heartbeater;
+use crate::host::Host;
 use crate::metrics;
-use crate::server::config::Config;
-use crate::server::identity::DataDir;
-use crate::server::node::Store;
 
 /// Timeout of one registration call. A timeout is logged and the call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Builds this store's registration request.
-pub(crate) fn register_request(config: &Config, dir: &DataDir) -> RegisterRequest {
-    RegisterRequest {
-        name: config.name.clone(),
-        identity: dir.ids(),
-        directory_id: dir.nonce(),
-        rpc_address: config
-            .advertise
-            .clone()
-            .unwrap_or_else(|| config.rpc.clone()),
-        http_address: config
-            .advertise_http
-            .as_ref()
-            .unwrap_or(&config.http)
-            .clone(),
-        labels: config.labels.clone(),
-    }
-}
 
 /// Registers the store, retrying until the placement leader responds. A store that already belongs
 /// to the cluster also retries while the placement driver does not recognize it.
@@ -79,14 +59,14 @@ pub(crate) async fn register(
 /// # Errors
 /// Fails if the placement driver rejects the store.
 pub(crate) async fn run(
-    store: &Store,
+    host: &Arc<Host>,
     placement: PlacementClient,
     (registration, is_registered): (RegisterRequest, bool),
     emergency_split_after: Duration,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let heartbeater = Heartbeater::new(
-        store.host.clone(),
+        host.clone(),
         placement.clone(),
         registration.clone(),
         emergency_split_after,
@@ -102,26 +82,16 @@ pub(crate) async fn run(
         biased;
         () = shutdown.cancelled() => Ok(()),
         result = heartbeats => result,
-        () = watch_store_addresses(store, &placement) => Ok(()),
+        () = watch_store_addresses(host, &placement) => Ok(()),
     }
 }
 
 /// Updates the addresses of other stores from the cluster map. Never returns.
-async fn watch_store_addresses(store: &Store, placement: &PlacementClient) {
+async fn watch_store_addresses(host: &Host, placement: &PlacementClient) {
     let mut map = placement.watch_map();
     while let Some(event) = map.next().await {
-        if let Err(error) = store
-            .host
-            .ctx
-            .addresses
-            .update(&store.log, event.stores)
-            .await
-        {
-            store
-                .host
-                .ctx
-                .fatal
-                .raise(format!("Raft log engine: {error}"));
+        if let Err(error) = host.ctx.addresses.update(&host.log, event.stores).await {
+            host.ctx.fatal.raise(format!("Raft log engine: {error}"));
         }
     }
 }

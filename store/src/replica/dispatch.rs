@@ -6,15 +6,15 @@ use holdfast_common::types::key::Span;
 
 use super::Replica;
 use super::admission::{self, AdmissionError, AdmittedKey};
+use super::leadership::wake;
 use crate::failpoint;
 use crate::fsm::state::MergeState;
-use crate::hibernate::wake_queue;
 
 impl Replica {
     /// Returns the `NotLeader` error for a client that needs the leader. If the leader has failed,
     /// also moves this range's election ahead of ranges with no waiting clients.
     pub(crate) fn redirect(&self) -> kv::Error {
-        wake_queue::expedite(self);
+        wake::expedite(self);
         self.not_leader()
     }
 

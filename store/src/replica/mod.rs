@@ -1,10 +1,10 @@
 //! Replica: the per-range state that a store keeps alongside each Raft group (like TiKV's
-//! `PeerProgress`).
+//! `Peer`).
 //!
 //! The request paths use a replica for three things: the applied state of the range
 //! ([`SharedAppliedState`]), leadership checks (`leader_status`, `read_index`) and
-//! [redirects](dispatch) to the leader. Writes go through the Raft log ([write path](write));
-//! reads bypass it ([read path](crate::replica::read)).
+//! [redirects](dispatch) to the leader. Writes go through the Raft log ([write
+//! path](crate::replica::write)); reads bypass it ([read path](crate::replica::read)).
 
 pub(crate) mod admission;
 mod disk_full_peers;
@@ -13,7 +13,6 @@ mod epoch_check;
 pub(crate) mod leadership;
 pub(crate) mod load;
 pub(crate) mod log_retention;
-mod log_truncation;
 mod monitor;
 pub(crate) mod read;
 pub(crate) mod split_fence;
@@ -21,14 +20,18 @@ pub(crate) mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv;
+use holdfast_common::proto;
+use holdfast_common::proto::hibernation::PingRequest;
+use holdfast_common::proto::{kv, method};
 use holdfast_common::raft::fortification::Fortification;
 use holdfast_common::raft::network::{HeartbeatGate, PausedFollowers, PurgeWatermark};
 use holdfast_common::raft::types::{Membership, Raft, StoredMembership, TypeConfig};
-use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::rpc::Lane;
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -40,11 +43,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::leadership::campaign_gate::CampaignGate;
 use self::leadership::failover::FailoverState;
 use self::leadership::fortification::Fortifiers;
 use self::leadership::hibernate_state::ReplicaHibernation;
-use self::leadership::timers::TimerState;
+use self::leadership::timers::{CampaignGate, TimerState};
 use self::load::LoadMeter;
 use self::log_retention::LogRetention;
 use self::read::lease;
@@ -55,6 +57,8 @@ use self::split_fence::SplitFence;
 use self::write::barrier::WriteQueue;
 use self::write::stopping_error;
 use crate::context::StoreContext;
+use crate::context::hibernation::decode_incarnation;
+use crate::context::hibernation::liveness::LivenessStatus;
 use crate::failpoint;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::state_machine::RangeStateMachine;
@@ -374,6 +378,120 @@ impl Replica {
                     || (no_recent_heartbeats && is_store_alive(id)),
             })
             .collect()
+    }
+
+    /// Returns true if the store of `other` is known to have restarted so recently that it does not
+    /// vote yet.
+    pub(crate) fn is_recently_restarted(&self, other: ReplicaId) -> bool {
+        let liveness = &self.ctx.hibernation.liveness;
+        let embargo = self.ctx.lease_config.vote_embargo();
+        let now = clock::now();
+        self.store_of(other)
+            .is_some_and(|store| liveness.restarted_within(store, embargo, now))
+    }
+
+    /// Pings the store of `other` and returns true if it responds within `timeout`.
+    pub(crate) async fn ping(&self, other: ReplicaId, timeout: Duration) -> bool {
+        let Some(store) = self.store_of(other) else {
+            return false;
+        };
+        let Some(address) = self.ctx.addresses.get(store) else {
+            return false;
+        };
+        let (sent_at, body) = (clock::now(), proto::encode(&PingRequest {}));
+        let peer = self.ctx.client.peer(&address, Lane::Fast);
+        let response = peer.call(method::STORE_PING, body, sent_at + timeout).await;
+        let incarnation = decode_incarnation(store, response);
+        if let Some(incarnation) = incarnation {
+            let liveness = &self.ctx.hibernation.liveness;
+            liveness.watch(store, sent_at);
+            liveness.record_alive(store, incarnation, sent_at);
+        }
+        incarnation.is_some()
+    }
+
+    /// Waits until `follower` has replicated the current end of the log. Returns false if it has
+    /// not after `timeout`. The range accepts no writes during a leadership transfer, so the target
+    /// should catch up before the transfer starts.
+    pub(crate) async fn wait_until_caught_up(
+        &self,
+        follower: ReplicaId,
+        timeout: Duration,
+    ) -> bool {
+        let mut metrics = self.metrics.clone();
+        let last = metrics.borrow_watched().last_log_index;
+        let caught_up = async {
+            while self.match_index(follower) < last {
+                if metrics.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        clock::timeout(timeout, caught_up).await.is_ok()
+    }
+
+    /// Returns the index of the last entry known to be replicated to `follower`.
+    pub(crate) fn match_index(&self, follower: ReplicaId) -> Option<u64> {
+        let metrics = self.metrics.borrow_watched();
+        let replication = metrics.replication.as_ref()?;
+        replication
+            .get(&follower)?
+            .as_ref()
+            .map(|log_id| log_id.index)
+    }
+
+    /// Resets the replication backoff for the replica on `store`, which has returned, so that it
+    /// catches up immediately.
+    pub(crate) fn resume_replication_to(&self, store: StoreId) {
+        let membership = self.stored_membership();
+        let others = membership
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != self.id);
+        let targets: Vec<_> = others
+            .filter(|(_, node)| node.store == store)
+            .map(|(id, _)| *id)
+            .collect();
+        if targets.is_empty() || !self.is_leader() {
+            return;
+        }
+        let raft = self.raft.clone();
+        // Ignore the error if the group has just stopped.
+        tokio::spawn(async move { raft.trigger().reset_backoff(targets).await.ok() });
+    }
+
+    /// Returns the stores of the group's other replicas.
+    pub(crate) fn peer_stores(&self) -> Vec<StoreId> {
+        let membership = self.stored_membership();
+        let others = membership
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != self.id);
+        others.map(|(_, node)| node.store).collect()
+    }
+
+    /// Returns the leader's store, if known.
+    pub(crate) fn leader_store(&self) -> Option<StoreId> {
+        let membership = self.stored_membership();
+        Some(membership.membership().get_node(&self.leader()?)?.store)
+    }
+
+    /// Returns the store of a member of the group.
+    pub(crate) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
+        let membership = self.stored_membership();
+        membership
+            .membership()
+            .get_node(&replica)
+            .map(|node| node.store)
+    }
+
+    /// Returns true if the failure detector considers `store` alive.
+    /// Returns true if `store` is known to be alive.
+    fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
+        matches!(
+            self.ctx.hibernation.liveness.status(store, now),
+            LivenessStatus::Alive(_)
+        )
     }
 
     /// Reports an engine failure as fatal, which stops the process, and returns the error for the

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::memory;
 use super::memory::{MIN_BYTES, MemoryBudget};
-use crate::worker::consistency_check::ConsistencyCheckConfig;
+use crate::context::consistency_check::ConsistencyCheckConfig;
 use crate::worker::ttl_gc;
 
 /// Store settings. Unknown settings are rejected; omitted settings take their defaults.

@@ -15,6 +15,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::method;
 
 use crate::context::peer_status;
+use crate::health::broadcast;
 use crate::host::Host;
 use crate::replica::Replica;
 
@@ -30,7 +31,7 @@ const MAX_CONCURRENT_TRANSFERS: usize = 32;
 /// Announces the shutdown to other stores and transfers as many leaders as possible within
 /// [`DRAIN_TIMEOUT`].
 pub(crate) async fn begin(host: &Host) {
-    peer_status::broadcast_and_wait(host, method::STORE_STOPPING, true).await;
+    broadcast::send_and_wait(host, method::STORE_STOPPING, true).await;
     // The second pass covers ranges that were busy or became led by this store in the meantime.
     let drain = async { transfer_all_leaders(host).await && transfer_all_leaders(host).await };
     if clock::timeout(DRAIN_TIMEOUT, drain).await.ok() != Some(true) {
@@ -41,7 +42,7 @@ pub(crate) async fn begin(host: &Host) {
 /// Clears the stopping status once this store no longer serves requests, so that the status does
 /// not apply to the restarted process.
 pub(crate) async fn end(host: &Host) {
-    peer_status::broadcast_and_wait(host, method::STORE_STOPPING, false).await;
+    broadcast::send_and_wait(host, method::STORE_STOPPING, false).await;
 }
 
 /// Attempts one transfer per leader. Returns false if the attempts stall.

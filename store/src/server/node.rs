@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
-use holdfast_common::raft::log::{self, LogEngine};
+use holdfast_common::raft::log;
+use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{
     Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging,
 };
@@ -22,36 +23,35 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::Config;
-use super::memory::{MemoryBudget, MemoryQuota};
+use super::memory::MemoryBudget;
 use super::quarantine::CorruptionReport;
 use super::service::StoreService;
 use super::{graceful_shutdown, quarantine};
 use crate::context::addresses::StoreAddresses;
+use crate::context::consistency_check::ConsistencyChecker;
 use crate::context::dirty_set::DirtySet;
 use crate::context::disk_guard::{DiskGuard, DiskLimits};
 use crate::context::flow::FlowControl;
+use crate::context::hibernation::HibernateContext;
 use crate::context::hibernation::liveness::StoreLiveness;
 use crate::context::hibernation::overload::ActiveReplicas;
 use crate::context::hibernation::pause_detector::PauseDetector;
 use crate::context::hibernation::store_support::StoreSupport;
+use crate::context::lease_config::LeaseConfig;
 use crate::context::lock_conflicts::LockConflictCache;
-use crate::context::peer_status::PeerStatus;
+use crate::context::peer_status::{PeerStatus, SlowDisks};
 use crate::context::range_index::RangeIndex;
+use crate::context::write_limits::{MemoryQuota, QueueLimits};
 use crate::context::{FatalSignal, StoreContext, disk_guard};
 use crate::fsm::change_feed::FeedManager;
-use crate::health::slow_disk::SlowDisks;
-use crate::hibernate::{self, HibernateContext};
 use crate::host::{Host, vote_embargo};
 use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::{local_state, startup, unsafe_recovery};
-use crate::replica::read::lease::LeaseConfig;
-use crate::replica::write::proposal_queue::QueueLimits;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::consistency_check::ConsistencyChecker;
 use crate::worker::export_snapshot::ExportSnapshots;
 use crate::worker::{consistency_check, manual_compaction, tick, ttl_gc};
-use crate::{feed, host};
+use crate::{feed, hibernate, host};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -134,6 +134,8 @@ pub(crate) struct Store {
     /// Address of the RPC listener.
     pub rpc: SocketAddr,
     engine: Engine,
+    /// Engine snapshots held for consistent exports.
+    export_snapshots: ExportSnapshots,
     /// Stops the RPC server.
     stop_rpc: CancellationToken,
     /// Stops the background tasks.
@@ -196,7 +198,6 @@ impl Store {
             flow: FlowControl::new(engine.memtable_bytes()),
             hibernation: hibernate_context(config, &timings, log.stall_monitor()),
             consistency_checks: ConsistencyChecker::new(config.consistency_check_config()),
-            export_snapshots: ExportSnapshots::default(),
             feeds: FeedManager::new(feeds),
             started: clock::now(),
         });
@@ -208,7 +209,12 @@ impl Store {
         );
         let host = Host::new(ctx, log.clone(), local_state, outbound, &timings)?;
         let inbound = Inbound::new(host.clone(), staging);
-        let service = Arc::new(StoreService::new(host.clone(), inbound));
+        let export_snapshots = ExportSnapshots::default();
+        let service = Arc::new(StoreService::new(
+            host.clone(),
+            export_snapshots.clone(),
+            inbound,
+        ));
         let peer_info = PeerInfo::new(Role::Store, store.0, config.name.clone())
             .with_lease(timings.election_max);
         let server = ServerConfig {
@@ -230,6 +236,7 @@ impl Store {
             log,
             rpc,
             engine,
+            export_snapshots,
             stop_rpc: CancellationToken::new(),
             stop_background: CancellationToken::new(),
             service: TaskTracker::new(),
@@ -281,7 +288,7 @@ impl Store {
         self.stop_background.cancel();
         self.host.stop_all().await;
         self.host.ctx.consistency_checks.stop().await;
-        self.host.ctx.export_snapshots.stop().await;
+        self.export_snapshots.stop().await;
         // Stop any watch streams that were opened since the first call.
         self.host.ctx.feeds.stop().await;
         self.tasks.close();

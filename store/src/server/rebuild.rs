@@ -11,10 +11,10 @@ use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
+use super::Error;
 use super::config::Config;
 use super::identity::DataDir;
 use super::quarantine::QuarantineMarker;
-use crate::Error;
 
 /// Time that an exiting store spends trying to report corruption to the placement driver.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,6 +10,14 @@ use super::keys;
 /// Maximum number of candidate split keys held during the scan.
 const MAX_SAMPLES: usize = 2048;
 
+/// Length in bytes above which an automatically chosen split key is shortened.
+///
+/// A split may have to write idempotency state for tens of thousands of clients, each row prefixed
+/// with the new range's full start key
+/// ([`IdempotencyTable::split_off`](crate::fsm::idempotency::IdempotencyTable::split_off)). With 4
+/// KiB keys that would exceed 100 MB in one entry.
+pub(crate) const MAX_AUTO_SPLIT_KEY_BYTES: usize = 256;
+
 /// A split key and the amount of data on each side. Sizes are key plus record bytes, as in
 /// [`crate::fsm::state::RangeState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,6 +158,18 @@ impl SplitKeySampler {
     }
 }
 
+/// Returns the shortest prefix of `key` that is greater than `before`. `before` must be less than
+/// `key`.
+pub(crate) fn shortest_separator(before: &[u8], key: &Key) -> Key {
+    let bytes = key.as_bytes();
+    let shared = before
+        .iter()
+        .zip(bytes)
+        .take_while(|(one, other)| one == other);
+    let length = bytes.len().min(shared.count() + 1);
+    Key::new(bytes.slice(..length)).unwrap_or_else(|_| key.clone())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,5 +199,14 @@ mod tests {
             split(0, u64::MAX).estimate_right(u64::MAX, 4),
             (u64::MAX, 3)
         );
+    }
+
+    #[test]
+    fn separator_is_greater_than_previous_key() {
+        for (before, key, short) in [("", "k", "k"), ("k", "kkk", "kk"), ("k1", "k2x", "k2")] {
+            let separator = shortest_separator(before.as_bytes(), &Key::new(key).unwrap());
+            assert_eq!(separator, Key::new(short).unwrap());
+            assert!(separator.as_bytes()[..] > *before.as_bytes());
+        }
     }
 }

@@ -55,7 +55,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         }
         if tick.is_multiple_of(METRICS_TICKS) {
             record_group_metrics(&host);
-            metrics::set_feed_usage(&host.ctx.feeds);
+            metrics::set_feed_usage(host.ctx.feeds.bytes(), host.ctx.feeds.streams());
             host.observe_storage();
         }
         if tick.is_multiple_of(RANGE_SIZE_TICKS) {
@@ -108,7 +108,7 @@ fn update_flow_control(host: &Host, now: Instant) {
     host.ctx
         .disk
         .reserve_for_compaction(pressure.backlog.next_compaction_bytes);
-    metrics::set_compaction_backlog(&pressure);
+    metrics::set_compaction_backlog(pressure.backlog.pending_bytes, pressure.l0_runs);
 }
 
 fn record_group_metrics(host: &Host) {

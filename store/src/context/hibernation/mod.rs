@@ -1,7 +1,74 @@
-//! Store-wide state for hibernation and failure detection. [`hibernate`](crate::hibernate) describes
-//! the protocol and runs its loops.
+//! Store-wide state for hibernation and failure detection. [`hibernate`](crate::hibernate)
+//! describes the protocol and runs its loops.
 
 pub(crate) mod liveness;
 pub(crate) mod overload;
 pub(crate) mod pause_detector;
 pub(crate) mod store_support;
+
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::hibernation::PingResponse;
+use holdfast_common::raft::log::DiskStallMonitor;
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::{proto, rpc};
+
+use self::liveness::StoreLiveness;
+use self::overload::ActiveReplicas;
+use self::pause_detector::PauseDetector;
+use self::store_support::StoreSupport;
+
+/// Maximum time the Raft log may stall before this store counts as failed. Stalls of a few seconds
+/// are common, and cost less than thousands of elections. Ranges with writes [move away
+/// sooner](crate::health::slow_disk).
+const MAX_LOG_STALL: Duration = Duration::from_secs(10);
+
+/// Store-wide hibernation and failure detection state.
+pub(crate) struct HibernateContext {
+    /// Random ID chosen at each process start.
+    pub incarnation: u64,
+    /// Time a leader must be stable before it hibernates. `None` disables hibernation.
+    pub hibernate_after: Option<Duration>,
+    /// Interval between Raft heartbeats, and between pings to a store.
+    pub heartbeat_interval: Duration,
+    /// Minimum election timeout.
+    pub election_min: Duration,
+    /// Count of replicas that are not hibernated.
+    pub active_replicas: ActiveReplicas,
+    /// Liveness of the other stores.
+    pub liveness: StoreLiveness,
+    /// Detects pauses of this process, after which received messages may be old.
+    pub pause_detector: PauseDetector,
+    /// Lease support given to and received from other stores.
+    pub support: StoreSupport,
+    /// Write progress of the local Raft log.
+    pub log_progress: DiskStallMonitor,
+    /// Result of [`is_log_stalled`](Self::is_log_stalled) at most one heartbeat interval ago,
+    /// cached for hot paths.
+    pub log_stalled: AtomicBool,
+}
+
+impl HibernateContext {
+    /// Returns true if the Raft log's disk appears stalled. Other stores should then not rely on
+    /// this store's leaders, even though the process is alive.
+    pub(crate) fn is_log_stalled(&self, now: Instant) -> bool {
+        self.log_stalled_for(now).is_some()
+    }
+
+    /// Returns the duration of the stall, if the log is stalled.
+    pub(crate) fn log_stalled_for(&self, now: Instant) -> Option<Duration> {
+        Some(self.log_progress.batch_duration(now)).filter(|stall| *stall >= MAX_LOG_STALL)
+    }
+}
+
+/// Returns the incarnation in a ping response, if the ping succeeded and `store` is the responder.
+pub(crate) fn decode_incarnation(
+    store: StoreId,
+    response: Result<Bytes, rpc::Error>,
+) -> Option<u64> {
+    let pong = proto::decode::<PingResponse>(&response.ok()?).ok()?;
+    (pong.store == store).then_some(pong.incarnation)
+}

@@ -1,5 +1,5 @@
 //! Overload mode: prevents election storms while a store has too many active replicas ([ADR
-//! 20](../../../docs/adr/0020-active-replica-limit.md)).
+//! 20](../../../../docs/adr/0020-active-replica-limit.md)).
 //!
 //! Every active replica's timers cost CPU. With thousands running, heartbeats arrive late,
 //! followers campaign, and each new leader is replaced before it has been stable long enough to

@@ -4,13 +4,11 @@
 mod builder;
 mod format;
 mod install;
-mod spool;
 
-pub use builder::RangeSnapshotBuilder;
 pub(crate) use builder::take;
+pub use builder::{RangeSnapshotBuilder, SnapshotSpooler};
 pub use format::{
     Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, SnapshotWriter,
     read_header, verify,
 };
 pub(crate) use install::install;
-pub use spool::SnapshotSpooler;

@@ -19,7 +19,7 @@ use crate::storage::keys::Interval;
 
 /// A failure to compute a checksum.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ChecksumError {
+pub(super) enum ChecksumError {
     /// The rows could not be read.
     #[error(transparent)]
     Engine(#[from] Error),
@@ -29,7 +29,7 @@ pub(crate) enum ChecksumError {
 }
 
 /// Computes a range's checksum incrementally.
-pub(crate) struct RangeHasher {
+pub(super) struct RangeHasher {
     view: EngineSnapshot,
     sum: ReplicaChecksum,
     hash: Box<Xxh3>,
@@ -39,7 +39,7 @@ pub(crate) struct RangeHasher {
 
 impl RangeHasher {
     /// Starts a checksum by hashing the range row.
-    pub(crate) fn new(snapshot: EngineSnapshot, range: RangeId) -> Result<Self, ChecksumError> {
+    pub(super) fn new(snapshot: EngineSnapshot, range: RangeId) -> Result<Self, ChecksumError> {
         let key = keys::range_row(range);
         let stored = snapshot
             .get(&key)?
@@ -76,12 +76,12 @@ impl RangeHasher {
     }
 
     /// Returns the number of bytes hashed so far.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.sum.bytes
     }
 
     /// Hashes about `bytes` more. Returns the checksum once all rows are hashed.
-    pub(crate) fn advance(&mut self, bytes: u64) -> Result<Option<ReplicaChecksum>, ChecksumError> {
+    pub(super) fn advance(&mut self, bytes: u64) -> Result<Option<ReplicaChecksum>, ChecksumError> {
         let target_bytes = self.sum.bytes.saturating_add(bytes);
         while let Some(interval) = self.remaining.pop() {
             let rows = self.view.rows(&interval);

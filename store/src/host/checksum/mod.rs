@@ -1,7 +1,7 @@
-//! The replica's side of a consistency check: takes an engine snapshot at the check entry and
-//! hashes it.
+//! The replica's side of a [consistency check](crate::worker::consistency_check): takes an engine
+//! snapshot at the check entry and hashes it.
 
-pub(crate) mod hasher;
+mod hasher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use holdfast_common::proto::consistency_check::{ChecksumStatus, ReplicaChecksum}
 use holdfast_common::types::ids::RangeId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::checksum::hasher::{ChecksumError, RangeHasher};
+use self::hasher::{ChecksumError, RangeHasher};
 use crate::context::StoreContext;
+use crate::context::consistency_check::{ConsistencyChecker, stopping_reason};
 use crate::fsm::state::ReplicaIdentity;
 use crate::metrics;
 use crate::storage::engine::EngineSnapshot;
-use crate::worker::consistency_check::{ConsistencyChecker, stopping_reason};
 
 /// Maximum time that the apply loop waits for an engine snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Marks a check as in progress. Must be called before the applied index reaches the check entry,
 /// so that the replica can report that it has seen the check.
-pub(crate) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
+pub(super) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
     ctx.consistency_checks.0.results.lock().insert(
         identity.replica,
         check,
@@ -38,7 +38,7 @@ pub(crate) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check:
 /// Takes an engine snapshot and hashes it in the background. Must be called after applying the
 /// check entry and before applying any later one. A failure affects only the status that this
 /// replica reports; applying continues identically on all replicas.
-pub(crate) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
+pub(super) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
     let checker = ctx.consistency_checks.clone();
     let finish = |status| {
         checker

@@ -7,8 +7,9 @@
 //!
 //! A store may have thousands of replicas, so it scans all of them only every
 //! [`FULL_SCAN_INTERVAL`] and after a replica is removed. A periodic heartbeat skips replicas that
-//! are hibernated and idle. A heartbeat triggered by the dirty set ([`crate::context::dirty_set`]) skips all
-//! hibernated replicas that are not in the set.
+//! are hibernated and idle. A heartbeat triggered by the dirty set
+//! ([`dirty_set`](crate::context::dirty_set)) skips all hibernated replicas that are not in the
+//! set.
 
 mod delta;
 mod emergency_split;

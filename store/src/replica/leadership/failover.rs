@@ -5,7 +5,7 @@
 //! that they rarely campaign together. A store knows more: it pings its peers once for all ranges,
 //! and each range's voters have a fixed order of preferred successors. So the first successor
 //! campaigns when the lease expires and the second shortly after. openraft's timers remain as a
-//! fallback. Under overload they are [suppressed](super::campaign_gate), and replicas with no
+//! fallback. Under overload they are [suppressed](super::timers), and replicas with no
 //! leader or a silent one also campaign this way.
 //!
 //! Campaigning is safe at any time. The candidate runs a PreVote first, and neither it nor any
@@ -15,14 +15,9 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::hibernation::PingRequest;
-use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
-use openraft::async_runtime::watch::WatchReceiver;
 
 use super::policy;
-use crate::hibernate;
 use crate::replica::Replica;
 use crate::replica::read::lease::VoterStatus;
 
@@ -134,102 +129,6 @@ impl Replica {
     pub(crate) fn try_expedite(&self, rank: u32, now: Instant) -> bool {
         let stagger = self.ctx.hibernation.heartbeat_interval;
         self.failover.lock().try_expedite(rank, stagger, now)
-    }
-
-    /// Returns true if the store of `other` is known to have restarted so recently that it does not
-    /// vote yet.
-    pub(crate) fn is_recently_restarted(&self, other: ReplicaId) -> bool {
-        let liveness = &self.ctx.hibernation.liveness;
-        let embargo = self.ctx.lease_config.vote_embargo();
-        let now = clock::now();
-        self.store_of(other)
-            .is_some_and(|store| liveness.restarted_within(store, embargo, now))
-    }
-
-    /// Pings the store of `other` and returns true if it responds within `timeout`.
-    pub(crate) async fn ping(&self, other: ReplicaId, timeout: Duration) -> bool {
-        let Some(store) = self.store_of(other) else {
-            return false;
-        };
-        let Some(address) = self.ctx.addresses.get(store) else {
-            return false;
-        };
-        let (sent_at, body) = (clock::now(), proto::encode(&PingRequest {}));
-        let peer = self.ctx.client.peer(&address, Lane::Fast);
-        let response = peer.call(method::STORE_PING, body, sent_at + timeout).await;
-        let incarnation = hibernate::decode_incarnation(store, response);
-        if let Some(incarnation) = incarnation {
-            let liveness = &self.ctx.hibernation.liveness;
-            liveness.watch(store, sent_at);
-            liveness.record_alive(store, incarnation, sent_at);
-        }
-        incarnation.is_some()
-    }
-
-    /// Waits until `follower` has replicated the current end of the log. Returns false if it has
-    /// not after `timeout`. The range accepts no writes during a leadership transfer, so the target
-    /// should catch up before the transfer starts.
-    pub(crate) async fn wait_until_caught_up(
-        &self,
-        follower: ReplicaId,
-        timeout: Duration,
-    ) -> bool {
-        let mut metrics = self.metrics.clone();
-        let last = metrics.borrow_watched().last_log_index;
-        let caught_up = async {
-            while self.match_index(follower) < last {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        clock::timeout(timeout, caught_up).await.is_ok()
-    }
-
-    /// Returns the index of the last entry known to be replicated to `follower`.
-    pub(crate) fn match_index(&self, follower: ReplicaId) -> Option<u64> {
-        let metrics = self.metrics.borrow_watched();
-        let replication = metrics.replication.as_ref()?;
-        replication
-            .get(&follower)?
-            .as_ref()
-            .map(|log_id| log_id.index)
-    }
-
-    /// Resets the replication backoff for the replica on `store`, which has returned, so that it
-    /// catches up immediately.
-    pub(crate) fn resume_replication_to(&self, store: StoreId) {
-        let membership = self.stored_membership();
-        let others = membership
-            .membership()
-            .nodes()
-            .filter(|(id, _)| **id != self.id);
-        let targets: Vec<_> = others
-            .filter(|(_, node)| node.store == store)
-            .map(|(id, _)| *id)
-            .collect();
-        if targets.is_empty() || !self.is_leader() {
-            return;
-        }
-        let raft = self.raft.clone();
-        // Ignore the error if the group has just stopped.
-        tokio::spawn(async move { raft.trigger().reset_backoff(targets).await.ok() });
-    }
-
-    /// Returns the stores of the group's other replicas.
-    pub(crate) fn peer_stores(&self) -> Vec<StoreId> {
-        let membership = self.stored_membership();
-        let others = membership
-            .membership()
-            .nodes()
-            .filter(|(id, _)| **id != self.id);
-        others.map(|(_, node)| node.store).collect()
-    }
-
-    /// Returns the leader's store, if known.
-    pub(crate) fn leader_store(&self) -> Option<StoreId> {
-        let membership = self.stored_membership();
-        Some(membership.membership().get_node(&self.leader()?)?.store)
     }
 
     /// Starts an election with PreVote. Each call starts a new PreVote round.

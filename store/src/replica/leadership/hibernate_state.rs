@@ -477,22 +477,6 @@ impl Replica {
         );
     }
 
-    /// Returns true if the failure detector considers `store` alive.
-    pub(crate) fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
-        matches!(
-            self.ctx.hibernation.liveness.status(store, now),
-            LivenessStatus::Alive(_)
-        )
-    }
-
-    pub(crate) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
-        let membership = self.stored_membership();
-        membership
-            .membership()
-            .get_node(&replica)
-            .map(|node| node.store)
-    }
-
     pub(crate) fn failover_rank(&self, leader: ReplicaId) -> u32 {
         let voters: Vec<_> = self.membership().voter_ids().collect();
         policy::failover_rank(self.range, self.id, leader, &voters)

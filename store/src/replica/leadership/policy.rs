@@ -227,8 +227,8 @@ pub(crate) fn should_campaign(
 }
 
 /// Returns true if a voter with no known leader should campaign now. This applies only under
-/// overload, where its election timer is [disabled](crate::context::hibernation::overload). An election in progress gets
-/// one `lease` to finish.
+/// overload, where its election timer is [disabled](crate::context::hibernation::overload). An
+/// election in progress gets one `lease` to finish.
 pub(crate) fn should_campaign_leaderless(
     leaderless_for: Duration,
     lease: Duration,

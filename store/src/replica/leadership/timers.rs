@@ -1,7 +1,19 @@
 //! Enables and disables openraft's heartbeat and election timers for one replica.
 //!
 //! A hibernated replica runs neither timer, so thousands of idle ranges cause no wake-ups.
+//!
+//! The *campaign gate* controls whether the election timer may fire. The timer is disabled during
+//! the vote embargo after a restart, when the replica may be bound by a lease that it has
+//! forgotten. It is also suppressed under [overload](overload), where replicas campaign through
+//! [fast failover](super::failover) instead. Only the first rule is needed for safety.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use parking_lot::Mutex;
+
+use crate::context::hibernation::overload;
 use crate::replica::Replica;
 
 /// The conditions that determine which timers run. Both are initially off.
@@ -9,9 +21,10 @@ use crate::replica::Replica;
 pub(crate) struct TimerState {
     /// True while the replica is [hibernated](super::hibernate_state).
     pub is_hibernated: bool,
-    /// True if the replica is the leader, as last seen by its [monitor task](crate::replica::monitor).
+    /// True if the replica is the leader, as last seen by its [monitor
+    /// task](crate::replica::monitor).
     pub is_leader: bool,
-    /// True if the [campaign gate](super::campaign_gate) lets the election timer fire.
+    /// True if the [campaign gate](CampaignGate) lets the election timer fire.
     pub can_campaign: bool,
 }
 
@@ -22,6 +35,28 @@ impl TimerState {
 
     fn election_timer(&self) -> bool {
         !self.is_hibernated && self.can_campaign
+    }
+}
+
+/// Suppresses a replica's election timer under overload.
+#[derive(Default)]
+pub(crate) struct CampaignGate {
+    /// True if a message from a leader arrived since the last update.
+    leader_contact: AtomicBool,
+    state: Mutex<CampaignGateState>,
+}
+
+#[derive(Default)]
+struct CampaignGateState {
+    suppressed: bool,
+    /// Time of the last update under overload that found leader contact.
+    last_contact: Option<Instant>,
+}
+
+impl CampaignGate {
+    /// Records an append or heartbeat from a leader.
+    pub(crate) fn on_leader_contact(&self) {
+        self.leader_contact.store(true, Ordering::Relaxed);
     }
 }
 
@@ -41,5 +76,60 @@ impl Replica {
     pub(crate) fn is_ticking(&self) -> bool {
         let timers = self.timers.lock();
         timers.heartbeat_timer() || timers.election_timer()
+    }
+
+    /// Enables the election timer unless overload suppresses it. The caller guarantees that no vote
+    /// embargo applies.
+    pub(crate) fn allow_elections(&self) {
+        let mut state = self.campaign_gate.state.lock();
+        state.suppressed = self.should_suppress_campaign(&state);
+        self.update_timers(|timers| timers.can_campaign = !state.suppressed);
+    }
+
+    /// Starts or stops suppressing the election timer. Call periodically, and once per heartbeat
+    /// interval under overload.
+    pub(crate) fn update_campaign_gate(&self, now: Instant) {
+        let mut state = self.campaign_gate.state.lock();
+        let suppressed = self.should_suppress_campaign(&state);
+        if suppressed
+            && self
+                .campaign_gate
+                .leader_contact
+                .swap(false, Ordering::Relaxed)
+        {
+            state.last_contact = Some(now);
+        }
+        if std::mem::replace(&mut state.suppressed, suppressed) != suppressed {
+            // Read the clock again, because the embargo may have been lifted since the pass began.
+            let can_campaign = !suppressed && !self.in_vote_embargo(clock::now());
+            self.update_timers(|timers| timers.can_campaign = can_campaign);
+        }
+    }
+
+    /// Returns true if the election timer is suppressed and this active replica has had no leader
+    /// contact for longer than it [tolerates](overload::tolerates_silence).
+    pub(crate) fn is_leader_silent_too_long(&self, now: Instant) -> bool {
+        let state = self.campaign_gate.state.lock();
+        let is_too_long_ago = |last_contact| {
+            !overload::tolerates_silence(now.saturating_duration_since(last_contact))
+        };
+        state.suppressed
+            && !self.campaign_gate.leader_contact.load(Ordering::Relaxed)
+            && state.last_contact.is_none_or(is_too_long_ago)
+            && !overload::tolerates_silence(self.active_for(now))
+    }
+
+    fn should_suppress_campaign(&self, state: &CampaignGateState) -> bool {
+        if !self.ctx.hibernation.active_replicas.is_overloaded() {
+            return false;
+        }
+        // Fast path: nothing changes until the replica wakes, and there may be thousands.
+        if state.suppressed && self.is_hibernated() {
+            return true;
+        }
+        // The wake queue only handles these two cases, so all other replicas keep their timers.
+        self.leader_store()
+            .is_some_and(|store| store != self.ctx.store)
+            || self.is_leaderless()
     }
 }

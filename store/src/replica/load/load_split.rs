@@ -14,7 +14,7 @@ use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit};
 use holdfast_common::types::key::{Key, Span};
 
 use super::meter::KeyBounds;
-use crate::admin::{MAX_AUTO_SPLIT_KEY_BYTES, shortest_separator};
+use crate::storage::split_check::{MAX_AUTO_SPLIT_KEY_BYTES, shortest_separator};
 
 /// Minimum sample size for a conclusion. At this size, each side's share is known to within five
 /// percent.

@@ -25,6 +25,8 @@
 
 use std::time::Duration;
 
+use crate::context::lease_config::LeaseConfig;
+
 /// A replica's voting role in the latest configuration that it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VoterStatus {
@@ -54,16 +56,6 @@ pub(crate) struct LeaderStatus {
     pub revoked_term: u64,
 }
 
-/// Lease duration and safety margin.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaseConfig {
-    /// Time for which a follower rejects votes: openraft's leader lease, which is the maximum
-    /// election timeout.
-    pub duration: Duration,
-    /// Margin subtracted for clock drift.
-    pub margin: Duration,
-}
-
 /// State of the lease, which determines how a linearizable read is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
@@ -73,31 +65,6 @@ pub(crate) enum LeaseState {
     Expired,
     /// Redirect the client.
     NotLeader,
-}
-
-impl LeaseConfig {
-    /// Derives the lease from the maximum election timeout. The margin is 5%, and at least 20 ms.
-    /// Crystal clocks drift by less than 0.1%.
-    pub(crate) fn for_election_timeout(longest: Duration) -> Self {
-        Self {
-            duration: longest,
-            margin: (longest / 20).max(Duration::from_millis(20)),
-        }
-    }
-
-    /// Caps the duration at `shortest`, the shortest lease that any follower grants.
-    pub(crate) fn capped_at(self, shortest: Duration) -> Self {
-        Self {
-            duration: self.duration.min(shortest),
-            ..self
-        }
-    }
-
-    /// Returns how long after process start a replica loaded from disk must neither vote nor
-    /// campaign, so that any lease it granted earlier has expired.
-    pub(crate) fn vote_embargo(&self) -> Duration {
-        self.duration + self.margin
-    }
 }
 
 /// Returns the lease state for a read that arrived no later than `status` was taken.

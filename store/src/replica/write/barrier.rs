@@ -8,7 +8,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::PendingWrite;
-use super::proposal_queue::{ProposalQueue, QueueLimits};
+use super::proposal_queue::ProposalQueue;
+use crate::context::write_limits::QueueLimits;
 use crate::replica::Replica;
 
 /// A replica's proposal queue, with a notification for when it has drained.

@@ -13,7 +13,7 @@
 //! - No result, because the core stopped: the outcome is also unknown.
 
 pub(crate) mod barrier;
-pub(crate) mod proposal_queue;
+mod proposal_queue;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,12 +33,12 @@ use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::task::unconstrained;
 
+use self::proposal_queue::QueueFull;
 use super::Replica;
-use super::write::proposal_queue::QueueFull;
-use crate::failpoint;
+use crate::context::write_limits::MemoryPermit;
 use crate::fsm::command::{Write, encode_writes};
-use crate::metrics::{self, Op, OpResult, ProposalResult};
-use crate::server::memory::MemoryPermit;
+use crate::metrics::{Op, OpResult, ProposalResult};
+use crate::{failpoint, metrics};
 
 /// Retry delay returned to a write that is rejected because the queue is full, in milliseconds.
 const BUSY_RETRY_MS: u32 = 20;

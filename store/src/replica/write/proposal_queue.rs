@@ -9,17 +9,10 @@ use std::collections::VecDeque;
 
 use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 
+use crate::context::write_limits::QueueLimits;
+
 /// Maximum number of proposed but uncompleted entries per range.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
-
-/// Capacity limits of a queue.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct QueueLimits {
-    /// Maximum number of items.
-    pub items: usize,
-    /// Maximum total size in bytes.
-    pub bytes: usize,
-}
 
 /// Error for a full queue. Contains the rejected item.
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 //! socket read. Requests are batched between flushes, so writes to one range share a Raft entry and
 //! reads of one range share a lease check.
 
+mod export;
 mod reads;
 mod writes;
 
@@ -42,7 +43,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::replica::Replica;
 use crate::replica::read::read_index::PendingRead;
-use crate::worker::export_snapshot;
+use crate::worker::export_snapshot::ExportSnapshots;
 
 /// Maximum number of read slots preallocated per connection. A batch is usually about as large as
 /// the previous one.
@@ -59,15 +60,21 @@ struct RequestBatch {
 /// RPC request handler of one store.
 pub(crate) struct StoreService {
     host: Arc<Host>,
+    exports: ExportSnapshots,
     raft: Inbound<RangeStateMachine>,
     batches: DashMap<ConnId, RequestBatch, IdHash>,
 }
 
 impl StoreService {
     /// Creates the service for the replicas of `host`. Raft messages are passed to `raft`.
-    pub(crate) fn new(host: Arc<Host>, raft: Inbound<RangeStateMachine>) -> Self {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        exports: ExportSnapshots,
+        raft: Inbound<RangeStateMachine>,
+    ) -> Self {
         Self {
             host,
+            exports,
             raft,
             batches: DashMap::default(),
         }
@@ -202,9 +209,7 @@ impl StoreService {
             reply.send(proto::encode(&result));
         });
     }
-}
 
-impl StoreService {
     fn survey(&self, request: &Request, reply: Reply) {
         let Some((survey, reply)) = decode::<RecoveryStatusRequest>(request, reply) else {
             return;
@@ -217,9 +222,7 @@ impl StoreService {
             }
         });
     }
-}
 
-impl StoreService {
     fn hibernate(&self, request: &Request, reply: Reply) {
         if let Some((hibernate, reply)) = decode::<HibernateRequest>(request, reply) {
             let host = self.host.clone();
@@ -256,9 +259,7 @@ impl StoreService {
             }
         }
     }
-}
 
-impl StoreService {
     fn check(&self, request: &Request, reply: Reply) {
         let Some((check, reply)) = decode::<ConsistencyCheckRequest>(request, reply) else {
             return;
@@ -283,9 +284,7 @@ impl StoreService {
             reply.send(proto::encode(&()));
         }
     }
-}
 
-impl StoreService {
     fn feed(&self, request: &Request, reply: Reply) {
         let Some((watch, reply)) = decode::<FeedRequest>(request, reply) else {
             return;
@@ -318,9 +317,7 @@ impl StoreService {
             ))),
         }
     }
-}
 
-impl StoreService {
     /// Dispatches infrequent methods. Many of them spawn tasks, whose futures are built on the
     /// stack. If this were inlined, it would add 50 KiB to the stack frame of every read, write and
     /// append.
@@ -331,7 +328,7 @@ impl StoreService {
             method::KV_EXPLAIN_WRITE => self.explain_write(request, reply),
             method::KV_FEED => self.feed(request, reply),
             method::EXPORT_PAUSE_WRITES..=method::EXPORT_TXN_STATUS => {
-                export_snapshot::serve(&self.host, request, reply)
+                export::serve(&self.host, &self.exports, request, reply)
             }
             method::STORE_STEP => self.step(request, reply),
             method::STORE_COMMIT_MERGE => self.commit_merge(request, reply),
@@ -413,7 +410,7 @@ fn range_not_found(host: &Host, target: TargetRange, key: &[u8]) -> Error {
 }
 
 /// Decodes a request body. On failure, responds with `BadRequest` and returns `None`.
-pub(crate) fn decode<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
+fn decode<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
     match proto::decode(&request.body) {
         Ok(message) => Some((message, reply)),
         Err(error) => {

@@ -10,13 +10,14 @@ use holdfast_common::rpc::{Reply, Request};
 
 use super::range_not_found;
 use crate::context::flow::WriteAdmission;
+use crate::context::write_limits::MemoryPermit;
 use crate::fsm::command::{Write, validation};
 use crate::host::Host;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics;
+use crate::metrics::{Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::read::lease::LeaseState;
 use crate::replica::write::PendingWrite;
-use crate::server::memory::MemoryPermit;
 
 /// Error for a write that exceeds the memory budget or is rejected by flow control.
 const BUSY: Error = Error::Busy {

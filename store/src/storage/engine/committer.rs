@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, mem, thread};
 
@@ -22,13 +23,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 use super::batch::WriteBatch;
-use super::data_thread::DataThread;
 use super::error::Error;
 use super::pending::{DrainedBatches, PendingWrites, Sequence};
 use super::read_pool::{ReadLatency, ReadPool};
 use super::snapshot::EngineSnapshot;
 use super::{DATA, Options, Reply};
-use crate::metrics::{self, StallCause};
+use crate::metrics;
+use crate::metrics::StallCause;
 use crate::storage::keys;
 
 /// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU,
@@ -183,9 +184,7 @@ impl Committer {
     pub(super) fn join(&self) {
         self.0.join();
     }
-}
 
-impl Committer {
     /// Notifies the data thread that the last handle was dropped.
     pub(super) fn abandon(&self, shared: &EngineShared) {
         shared.requests.lock().abandoned = true;
@@ -194,7 +193,7 @@ impl Committer {
 }
 
 /// State owned by the data thread.
-pub(super) struct CommitWorker {
+struct CommitWorker {
     shared: Arc<EngineShared>,
     commit_delay: Duration,
     /// Number of batches committed over the life of the directory.
@@ -206,7 +205,7 @@ pub(super) struct CommitWorker {
 }
 
 impl CommitWorker {
-    pub(super) fn run(mut self) {
+    fn run(mut self) {
         let result = self.serve();
         self.finish(result);
     }
@@ -413,7 +412,7 @@ impl CommitWorker {
 #[cfg(feature = "simulation")]
 impl CommitWorker {
     /// Like [`run`](Self::run), but as a task in the simulation.
-    pub(super) async fn run_simulated(mut self, woken: Arc<Notify>) {
+    async fn run_simulated(mut self, woken: Arc<Notify>) {
         let result = self.serve_simulated(&woken).await;
         self.finish(result);
     }
@@ -439,6 +438,63 @@ impl CommitWorker {
             if self.commit_round()? {
                 return Ok(());
             }
+        }
+    }
+}
+
+/// Handle for waking and joining the data thread.
+enum DataThread {
+    /// An OS thread.
+    Thread {
+        thread: thread::Thread,
+        handle: Mutex<Option<JoinHandle<()>>>,
+    },
+    /// A task in the simulation.
+    #[cfg(feature = "simulation")]
+    Task(std::sync::Arc<tokio::sync::Notify>),
+}
+
+impl DataThread {
+    /// Starts the data thread.
+    ///
+    /// # Errors
+    /// Fails if the OS cannot spawn a thread.
+    fn start(worker: CommitWorker) -> io::Result<Self> {
+        #[cfg(feature = "simulation")]
+        if holdfast_common::testing::simulation::is_active() {
+            let woken = std::sync::Arc::<tokio::sync::Notify>::default();
+            tokio::spawn(worker.run_simulated(woken.clone()));
+            return Ok(Self::Task(woken));
+        }
+        let handle = thread::Builder::new()
+            .name("holdfast-data".into())
+            .spawn(move || worker.run())?;
+        Ok(Self::Thread {
+            thread: handle.thread().clone(),
+            handle: Mutex::new(Some(handle)),
+        })
+    }
+
+    /// Wakes the data thread to check for work.
+    fn wake(&self) {
+        match self {
+            Self::Thread { thread, .. } => thread.unpark(),
+            #[cfg(feature = "simulation")]
+            Self::Task(woken) => woken.notify_one(),
+        }
+    }
+
+    /// Waits for the data thread to exit. It must already have been asked to.
+    fn join(&self) {
+        match self {
+            Self::Thread { handle, .. } => {
+                if let Some(handle) = handle.lock().take() {
+                    // The thread has already reported any panic.
+                    let _ = handle.join();
+                }
+            }
+            #[cfg(feature = "simulation")]
+            Self::Task(_) => {}
         }
     }
 }

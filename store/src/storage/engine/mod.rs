@@ -15,7 +15,6 @@
 
 mod batch;
 mod committer;
-mod data_thread;
 mod error;
 mod ingest;
 mod open;

@@ -17,8 +17,8 @@ use holdfast_common::rpc::{Error as NetError, Lane};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::stopping_reason;
 use super::verdict::compare_checksums;
+use crate::context::consistency_check::{MAX_SNAPSHOTS, stopping_reason};
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
 use crate::host::Host;
@@ -42,7 +42,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Number of replicas that each store may have to hash before this range's.
-const MAX_QUEUED_AHEAD: u64 = super::MAX_SNAPSHOTS as u64;
+const MAX_QUEUED_AHEAD: u64 = MAX_SNAPSHOTS as u64;
 
 /// One replica's response to a check.
 struct ChecksumPollResult {

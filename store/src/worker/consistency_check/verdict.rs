@@ -6,7 +6,7 @@ use holdfast_common::proto::consistency_check::{
 use holdfast_common::types::ids::ReplicaId;
 
 /// Compares the checksums of all replicas of a range at one log entry.
-pub(super) fn compare_checksums(replicas: &[ReplicaCheckResult]) -> CheckOutcome {
+pub(crate) fn compare_checksums(replicas: &[ReplicaCheckResult]) -> CheckOutcome {
     let checksums: Vec<(ReplicaId, ReplicaChecksum)> = replicas
         .iter()
         .filter_map(|member| Some((member.replica, *member.checksum.as_ref().ok()?)))

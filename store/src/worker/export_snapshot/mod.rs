@@ -32,13 +32,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
+use holdfast_common::proto;
 use holdfast_common::proto::export_snapshot::{
     ExportScanRequest, ExportSnapshotError, ExportSnapshotId, ExportTxnStatusRequest,
-    PauseWritesRequest, PauseWritesResponse, ReleaseSnapshotRequest, TakeSnapshotRequest,
+    PauseWritesResponse,
 };
 use holdfast_common::proto::placement::Capacity;
-use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{ErrorCode, Reply, Request};
+use holdfast_common::rpc::Reply;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -50,7 +50,6 @@ use self::registry::{ExportRegistry, ExportStage};
 use crate::context::StoreContext;
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::server::service::decode;
 
 /// Interval between checks for whether an export snapshot must be released.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -111,55 +110,16 @@ impl ExportSnapshots {
     }
 }
 
-/// Handles a router's export snapshot RPC.
-pub(crate) fn serve(host: &Host, request: &Request, reply: Reply) {
-    let ctx = &host.ctx;
-    match request.method {
-        method::EXPORT_PAUSE_WRITES => {
-            if let Some((PauseWritesRequest { snapshot_id }, reply)) = decode(request, reply) {
-                start_pause(host, snapshot_id, reply);
-            }
-        }
-        method::EXPORT_TAKE_SNAPSHOT => {
-            if let Some((TakeSnapshotRequest { snapshot_id }, reply)) = decode(request, reply) {
-                start_capture(ctx, snapshot_id, reply);
-            }
-        }
-        method::EXPORT_RELEASE => {
-            if let Some((ReleaseSnapshotRequest { snapshot_id }, reply)) = decode(request, reply) {
-                drop(
-                    ctx.export_snapshots
-                        .with_registry(|registry| registry.release(snapshot_id)),
-                );
-                reply.send(proto::encode(&()));
-            }
-        }
-        method::EXPORT_SCAN => {
-            if let Some((scan, reply)) = decode::<ExportScanRequest>(request, reply) {
-                let page =
-                    move |export: &CapturedSnapshot| export.scan_page(&scan.span, scan.max_bytes);
-                spawn_read(ctx, scan.snapshot_id, reply, page);
-            }
-        }
-        method::EXPORT_TXN_STATUS => {
-            if let Some((request, reply)) = decode::<ExportTxnStatusRequest>(request, reply) {
-                let lookup = move |export: &CapturedSnapshot| {
-                    export.remaining_writes(&request.anchor, request.txn)
-                };
-                spawn_read(ctx, request.snapshot_id, reply, lookup);
-            }
-        }
-        _ => reply.fail(ErrorCode::UnknownMethod, "not an export snapshot method"),
-    }
-}
-
-/// Registers the export snapshot synchronously, so that a release request that follows immediately
-/// finds it.
-fn start_pause(host: &Host, snapshot_id: ExportSnapshotId, reply: Reply) {
-    let ctx = host.ctx.clone();
-    let registered = if has_free_space(ctx.disk.capacity()) {
-        ctx.export_snapshots
-            .with_registry(|registry| registry.register(snapshot_id))
+/// Handles a pause request. Registers the export snapshot synchronously, so that a release request
+/// that follows immediately finds it.
+pub(crate) fn start_pause(
+    exports: &ExportSnapshots,
+    host: &Host,
+    snapshot_id: ExportSnapshotId,
+    reply: Reply,
+) {
+    let registered = if has_free_space(host.ctx.disk.capacity()) {
+        exports.with_registry(|registry| registry.register(snapshot_id))
     } else {
         Err(ExportSnapshotError::Busy(
             "the store is low on disk space".to_owned(),
@@ -168,9 +128,9 @@ fn start_pause(host: &Host, snapshot_id: ExportSnapshotId, reply: Reply) {
     match registered {
         Ok(released) => {
             let replicas = host.replicas().to_vec();
-            let tasks = &host.ctx.export_snapshots.0.tasks;
+            let (tasks, exports) = (&exports.0.tasks, exports.clone());
             tasks.spawn(async move {
-                pause_writes(&ctx, snapshot_id, replicas, &released, reply).await
+                pause_writes(&exports, snapshot_id, replicas, &released, reply).await
             });
         }
         Err(error) => respond::<PauseWritesResponse>(reply, Err(error)),
@@ -178,7 +138,7 @@ fn start_pause(host: &Host, snapshot_id: ExportSnapshotId, reply: Reply) {
 }
 
 async fn pause_writes(
-    ctx: &StoreContext,
+    exports: &ExportSnapshots,
     snapshot_id: ExportSnapshotId,
     replicas: Vec<Arc<Replica>>,
     released: &CancellationToken,
@@ -190,49 +150,43 @@ async fn pause_writes(
     let paused = match paused.unwrap_or(Err(ExportSnapshotError::NotFound)) {
         Ok(paused) => paused,
         Err(error) => {
-            drop(
-                ctx.export_snapshots
-                    .with_registry(|registry| registry.release(snapshot_id)),
-            );
+            drop(exports.with_registry(|registry| registry.release(snapshot_id)));
             return respond::<PauseWritesResponse>(reply, Err(error));
         }
     };
     let (spans, deadline) = (paused.spans(), paused.deadline);
     drop(
-        ctx.export_snapshots
+        exports
             .with_registry(|registry| registry.set_stage(snapshot_id, ExportStage::Paused(paused))),
     );
     respond(reply, Ok(PauseWritesResponse { spans }));
     let end = released.run_until_cancelled(clock::sleep_until(deadline));
     if end.await.is_some() {
-        drop(
-            ctx.export_snapshots
-                .with_registry(|registry| registry.expire_pause(snapshot_id)),
-        );
+        drop(exports.with_registry(|registry| registry.expire_pause(snapshot_id)));
     }
 }
 
-fn start_capture(ctx: &Arc<StoreContext>, snapshot_id: ExportSnapshotId, reply: Reply) {
-    let (paused, released) = match ctx
-        .export_snapshots
-        .with_registry(|registry| registry.take_paused(snapshot_id))
-    {
-        Ok(paused) => paused,
-        Err(error) => return respond::<()>(reply, Err(error)),
-    };
-    let task_ctx = ctx.clone();
-    ctx.export_snapshots.0.tasks.spawn(async move {
+/// Handles a capture request: opens the engine snapshot and resumes writes.
+pub(crate) fn start_capture(
+    exports: &ExportSnapshots,
+    ctx: &Arc<StoreContext>,
+    snapshot_id: ExportSnapshotId,
+    reply: Reply,
+) {
+    let (paused, released) =
+        match exports.with_registry(|registry| registry.take_paused(snapshot_id)) {
+            Ok(paused) => paused,
+            Err(error) => return respond::<()>(reply, Err(error)),
+        };
+    let (tasks, exports, ctx) = (&exports.0.tasks, exports.clone(), ctx.clone());
+    tasks.spawn(async move {
         let export = released
-            .run_until_cancelled(paused.capture(&task_ctx.engine))
+            .run_until_cancelled(paused.capture(&ctx.engine))
             .await;
         let export = match export.unwrap_or(Err(ExportSnapshotError::NotFound)) {
             Ok(export) => Arc::new(export),
             Err(error) => {
-                drop(
-                    task_ctx
-                        .export_snapshots
-                        .with_registry(|registry| registry.release(snapshot_id)),
-                );
+                drop(exports.with_registry(|registry| registry.release(snapshot_id)));
                 return respond::<()>(reply, Err(error));
             }
         };
@@ -241,23 +195,22 @@ fn start_capture(ctx: &Arc<StoreContext>, snapshot_id: ExportSnapshotId, reply: 
             snapshot: export,
             last_read,
         };
-        drop(
-            task_ctx
-                .export_snapshots
-                .with_registry(|registry| registry.set_stage(snapshot_id, stage)),
-        );
+        drop(exports.with_registry(|registry| registry.set_stage(snapshot_id, stage)));
         respond(reply, Ok(()));
-        monitor(&task_ctx, snapshot_id, &released).await;
+        monitor(&exports, &ctx, snapshot_id, &released).await;
     });
 }
 
 /// Releases an export snapshot when it is idle or disk space is low.
-async fn monitor(ctx: &StoreContext, snapshot_id: ExportSnapshotId, released: &CancellationToken) {
+async fn monitor(
+    exports: &ExportSnapshots,
+    ctx: &StoreContext,
+    snapshot_id: ExportSnapshotId,
+    released: &CancellationToken,
+) {
     let mut ticks = clock::every(CHECK_INTERVAL);
     while released.run_until_cancelled(ticks.tick()).await.is_some() {
-        let is_idle = ctx
-            .export_snapshots
-            .with_registry(|registry| registry.is_idle(snapshot_id, clock::now()));
+        let is_idle = exports.with_registry(|registry| registry.is_idle(snapshot_id, clock::now()));
         let has_free_space = has_free_space(ctx.disk.capacity());
         if is_idle || !has_free_space {
             tracing::warn!(
@@ -266,22 +219,38 @@ async fn monitor(ctx: &StoreContext, snapshot_id: ExportSnapshotId, released: &C
                 has_free_space,
                 "released an export snapshot: it is idle or disk space is low"
             );
-            drop(
-                ctx.export_snapshots
-                    .with_registry(|registry| registry.release(snapshot_id)),
-            );
+            drop(exports.with_registry(|registry| registry.release(snapshot_id)));
         }
     }
 }
 
+/// Handles a release request.
+pub(crate) fn release(exports: &ExportSnapshots, snapshot_id: ExportSnapshotId, reply: Reply) {
+    drop(exports.with_registry(|registry| registry.release(snapshot_id)));
+    reply.send(proto::encode(&()));
+}
+
+/// Handles a request for one page of a captured snapshot.
+pub(crate) fn scan(exports: &ExportSnapshots, scan: ExportScanRequest, reply: Reply) {
+    let page = move |export: &CapturedSnapshot| export.scan_page(&scan.span, scan.max_bytes);
+    spawn_read(exports, scan.snapshot_id, reply, page);
+}
+
+/// Handles a request for the status of a transaction in a captured snapshot.
+pub(crate) fn txn_status(exports: &ExportSnapshots, request: ExportTxnStatusRequest, reply: Reply) {
+    let lookup =
+        move |export: &CapturedSnapshot| export.remaining_writes(&request.anchor, request.txn);
+    spawn_read(exports, request.snapshot_id, reply, lookup);
+}
+
 fn spawn_read<T: Serialize + Send + 'static>(
-    ctx: &StoreContext,
+    exports: &ExportSnapshots,
     snapshot_id: ExportSnapshotId,
     reply: Reply,
     read_fn: impl FnOnce(&CapturedSnapshot) -> Result<T, ExportSnapshotError> + Send + 'static,
 ) {
-    let exports = ctx.export_snapshots.clone();
-    ctx.export_snapshots.0.tasks.spawn(async move {
+    let (tasks, exports) = (&exports.0.tasks, exports.clone());
+    tasks.spawn(async move {
         let result = exports.read_blocking(snapshot_id, &reply, read_fn).await;
         respond(reply, result);
     });

@@ -7,9 +7,10 @@
 //! meantime. Like all expiry, it is evaluated at the entry's timestamp, so every replica deletes
 //! the same rows.
 //!
-//! A range is scanned only if it may contain an expired record ([`EarliestExpiry`]), so a range
-//! without TTLs is scanned once per leader. A store scans one range at a time ([`TtlGcScheduler`]),
-//! under a rate limit. Neither the scan nor the deletes wake a hibernated range.
+//! A range is scanned only if it may contain an expired record ([`expiry`](crate::fsm::expiry)), so
+//! a range without TTLs is scanned once per leader. A store scans one range at a time
+//! ([`TtlGcScheduler`]), under a rate limit. Neither the scan nor the deletes wake a hibernated
+//! range.
 //!
 //! Watchers get the expiry event when the record is deleted, so watched ranges are collected
 //! promptly.
@@ -29,10 +30,8 @@ use holdfast_common::types::ids::RangeId;
 use tokio_util::sync::CancellationToken;
 
 use self::scan::TtlGcScan;
-pub(crate) use self::scan::is_ttl_gc_command;
 use self::scheduler::{GcCandidate, TtlGcScheduler};
 use crate::fsm::expiry::NEVER;
-pub(crate) use crate::fsm::expiry::{EarliestExpiry, UNKNOWN, shortest_ttl};
 use crate::host::Host;
 
 /// Time that a record must have been expired before it is deleted. A clock that is ahead by less

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::{blocking, clock};
-use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
+use holdfast_common::proto::kv;
+use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::raft::types::{ApplyResult, Command as Encoded};
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::TtlGcConfig;
 use super::chunk::ScanChunk;
-use crate::fsm::command::{Command, Write, encode_writes};
+use crate::fsm::command::{Write, encode_writes};
 use crate::fsm::expiry::{NEVER, UNKNOWN};
 use crate::fsm::state::MergeState;
 use crate::metrics;
@@ -241,20 +242,6 @@ fn encode_deletes(keys: &[Key], timestamp: Revision) -> Encoded {
     Encoded(encode_writes(timestamp, writes.iter()))
 }
 
-/// Returns true if a command looks like a TTL GC entry. An ordinary command is ruled out by its
-/// first write.
-pub(crate) fn is_ttl_gc_command(command: &Command) -> bool {
-    let Command::Writes { writes, .. } = command else {
-        return false;
-    };
-    let is_gc_delete = |write: &Write| {
-        write.session == SessionId::NONE
-            && write.condition == Condition::Absent
-            && write.mutation == Mutation::Delete
-    };
-    !writes.is_empty() && writes.iter().all(is_gc_delete)
-}
-
 fn error_message(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
@@ -264,6 +251,8 @@ mod tests {
     use holdfast_common::proto::txn::{LockInfo, TxnId};
 
     use super::*;
+    use crate::fsm::command::Command;
+    use crate::fsm::expiry::is_ttl_gc_command;
 
     /// Otherwise a single abandoned lock would cause the range to be scanned repeatedly.
     #[test]

@@ -1,0 +1,38 @@
+//! Duration and safety margin of the [leader lease](crate::replica::read::lease).
+
+use std::time::Duration;
+
+/// Lease duration and safety margin.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaseConfig {
+    /// Time for which a follower rejects votes: openraft's leader lease, which is the maximum
+    /// election timeout.
+    pub duration: Duration,
+    /// Margin subtracted for clock drift.
+    pub margin: Duration,
+}
+
+impl LeaseConfig {
+    /// Derives the lease from the maximum election timeout. The margin is 5%, and at least 20 ms.
+    /// Crystal clocks drift by less than 0.1%.
+    pub(crate) fn for_election_timeout(longest: Duration) -> Self {
+        Self {
+            duration: longest,
+            margin: (longest / 20).max(Duration::from_millis(20)),
+        }
+    }
+
+    /// Caps the duration at `shortest`, the shortest lease that any follower grants.
+    pub(crate) fn capped_at(self, shortest: Duration) -> Self {
+        Self {
+            duration: self.duration.min(shortest),
+            ..self
+        }
+    }
+
+    /// Returns how long after process start a replica loaded from disk must neither vote nor
+    /// campaign, so that any lease it granted earlier has expired.
+    pub(crate) fn vote_embargo(&self) -> Duration {
+        self.duration + self.margin
+    }
+}

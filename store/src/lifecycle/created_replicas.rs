@@ -1,0 +1,66 @@
+//! Durable record of the replicas that were created uninitialized.
+
+use bytes::Bytes;
+use holdfast_common::raft::log;
+use holdfast_common::raft::log::{LocalWrite, LogEngine};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
+
+/// Key prefix of the [`CreatedReplicas`] records.
+const CREATED: &[u8] = b"created/";
+
+/// Durable record, in the Raft log engine, of replicas that were created uninitialized. It lets a
+/// replica survive a restart even if it has not received any message yet.
+pub(crate) struct CreatedReplicas(LogEngine);
+
+impl CreatedReplicas {
+    pub(crate) fn new(log: LogEngine) -> Self {
+        Self(log)
+    }
+
+    /// Returns all recorded replicas. Skips undecodable records, because the placement driver
+    /// recreates those replicas.
+    pub(crate) fn all(&self) -> Result<Vec<(RangeId, ReplicaId)>, log::Error> {
+        let id = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
+        let read = |(key, value): (Bytes, Bytes)| {
+            Some((RangeId(id(&value)?), ReplicaId(id(&key[CREATED.len()..])?)))
+        };
+        Ok(self
+            .0
+            .local_scan(CREATED)?
+            .into_iter()
+            .filter_map(read)
+            .collect())
+    }
+
+    /// Returns true if this store created an uninitialized replica of `range` that is newer than
+    /// `replica`. IDs increase, and a split's IDs were allocated before those of any replica added
+    /// later.
+    ///
+    /// # Errors
+    /// Fails if the Raft log engine fails.
+    pub(crate) fn has_newer(&self, range: RangeId, replica: ReplicaId) -> Result<bool, log::Error> {
+        let mut all = self.all()?.into_iter();
+        Ok(all.any(|(created_range, created)| created_range == range && created > replica))
+    }
+
+    pub(crate) async fn record(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), log::Error> {
+        let value = Bytes::copy_from_slice(&range.0.to_be_bytes());
+        self.0
+            .local_commit(vec![LocalWrite::Put(key(replica), value)])
+            .await
+    }
+
+    pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), log::Error> {
+        self.0
+            .local_commit(vec![LocalWrite::Delete(key(replica))])
+            .await
+    }
+}
+
+fn key(replica: ReplicaId) -> Bytes {
+    [CREATED, &replica.0.to_be_bytes()].concat().into()
+}

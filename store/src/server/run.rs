@@ -1,0 +1,168 @@
+//! The store's entry point: acquires the data directory, registers with the placement driver, and
+//! runs the store until shutdown or a fatal error.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::proto::placement::RegisterRequest;
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::security::tls::Tls;
+use tokio_util::sync::CancellationToken;
+
+use super::config::Config;
+use super::http::{HttpState, Render};
+use super::identity::DataDir;
+use super::node::Store;
+use super::{Error, http, memory, node, quarantine, rebuild};
+use crate::{metrics, placement};
+
+/// Runs a store until `shutdown` is cancelled, then shuts it down gracefully: transfers leaders
+/// away, stops accepting requests, completes those in flight, stops the Raft groups and closes the
+/// databases.
+///
+/// `render` returns the process's metrics as text; install the metrics recorder before calling this
+/// function. Works on both single-threaded and multi-threaded runtimes.
+///
+/// # Errors
+/// Fails if the store cannot start or hits a fatal error. The process should then exit immediately
+/// with a failure status. All acknowledged writes are on disk.
+pub fn run(
+    config: Config,
+    render: Render,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, Result<(), Error>> {
+    // Boxing compiles the future once, in this crate, instead of in every crate that awaits it.
+    Box::pin(serve(config, render, shutdown))
+}
+
+async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
+    config.validate()?;
+    memory::configure_huge_pages(config.total_memory());
+    metrics::init();
+    let tls = Tls::load_for_process(config.tls_files()?, Role::Store, Some(&config.name))?;
+    let Some(mut dir) = rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? else {
+        return Ok(());
+    };
+    let exit = CancellationToken::new();
+    let _http_guard = exit.clone().drop_guard();
+    let http_state = HttpState::new(render, shutdown.clone());
+    let bind_result = http::serve(&config, tls.clone(), http_state.clone(), exit.clone()).await;
+    bind_result.map_err(|error| Error::Http {
+        address: config.http.clone(),
+        error,
+    })?;
+
+    let cluster = ClusterIdCell::default();
+    let node = dir.ids().map_or(0, |(_, store)| store.0);
+    let peer_info = PeerInfo::new(Role::Store, node, config.name.clone());
+    let client_config = ClientConfig {
+        tls: tls.clone(),
+        ..ClientConfig::default()
+    };
+    let client = Client::new(client_config, cluster.clone(), peer_info);
+    let placement = PlacementClient::new(config.placement.clone(), client.clone());
+    let is_new = dir.ids().is_none();
+    if is_new {
+        let registration = register_request(&config, &dir);
+        let registering = placement::client::register(&placement, &registration);
+        let Some(registered) = shutdown.run_until_cancelled(registering).await else {
+            return Ok(());
+        };
+        let (cluster, store) = registered.map_err(Error::Rejected)?;
+        holdfast_common::testing::failpoint::reached(
+            holdfast_common::testing::failpoint::Step::StoreIdAssigned,
+        );
+        dir.record_registration(cluster, store)?;
+    }
+    let Some((cluster_id, store_id)) = dir.ids() else {
+        return Ok(());
+    };
+    // Setting a new cell cannot fail.
+    let _ = cluster.set(cluster_id);
+    tracing::info!(cluster = %cluster_id, store = %store_id, name = config.name, "store identity established");
+
+    let store_client = client.with_node_id(store_id.0);
+    let start_result =
+        Store::start(&config, dir.path(), store_id, cluster, (store_client, tls)).await;
+    let store = match start_result {
+        Ok(store) => store,
+        Err(error) => return Err(handle_start_error(&dir, &placement, error).await),
+    };
+    if let Err(error) = quarantine::clear_verification_request(dir.path()) {
+        tracing::warn!(%error, "failed to remove the DOUBT file; the next start will verify all \
+            SSTs again");
+    }
+    http_state.set_host(store.host.clone());
+    tracing::info!(rpc = %store.rpc, http = config.http, "store started");
+    let registration = register_request(&config, &dir);
+    let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
+    let exit = tokio::select! {
+        reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
+        exit = placement::client::run(&store.host, placement, (registration, is_new), emergency_split_after, shutdown) => exit,
+    };
+    store.stop().await;
+    client.close();
+    exit.map_err(Error::Rejected)
+}
+
+/// Handles a startup error. On corruption, quarantines the data directory and notifies the
+/// placement driver. If the cause is unknown, requests a full verification at the next start.
+async fn handle_start_error(
+    dir: &DataDir,
+    placement: &PlacementClient,
+    error: node::Error,
+) -> Error {
+    let Some(corruption) = error.corruption() else {
+        if error.needs_verification()
+            && let Err(error) = dir.request_verification(&error.to_string())
+        {
+            tracing::error!(%error, "failed to mark the data directory for verification");
+        }
+        return error.into();
+    };
+    let reason = corruption.reason.clone();
+    match dir.quarantine(corruption) {
+        Ok(marker) => rebuild::notify_corruption(placement, &marker).await,
+        Err(error) => tracing::error!(%error, "failed to quarantine the corrupt data directory"),
+    }
+    Error::Corrupt(reason)
+}
+
+/// Handles a fatal error. The store exits without a graceful shutdown because it may still hold
+/// leaderships. Corruption quarantines the data directory; after any other error, the next start
+/// verifies that no corruption was left behind.
+fn handle_fatal_error(dir: &DataDir, store: &Store, reason: String) -> Error {
+    let marked = match store.corruption() {
+        Some(corruption) => dir.quarantine(corruption).map(|_| true),
+        None => dir.request_verification(&reason).map(|()| false),
+    };
+    match marked {
+        Ok(true) => Error::Corrupt(reason),
+        Ok(false) => Error::Failed(reason),
+        Err(error) => {
+            tracing::error!(%error, "failed to mark the data directory for quarantine or \
+                verification");
+            Error::Failed(reason)
+        }
+    }
+}
+
+/// Builds this store's registration request.
+fn register_request(config: &Config, dir: &DataDir) -> RegisterRequest {
+    RegisterRequest {
+        name: config.name.clone(),
+        identity: dir.ids(),
+        directory_id: dir.nonce(),
+        rpc_address: config
+            .advertise
+            .clone()
+            .unwrap_or_else(|| config.rpc.clone()),
+        http_address: config
+            .advertise_http
+            .as_ref()
+            .unwrap_or(&config.http)
+            .clone(),
+        labels: config.labels.clone(),
+    }
+}
