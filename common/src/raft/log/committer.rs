@@ -13,8 +13,10 @@
 //! all later calls fail.
 
 use std::collections::HashMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -67,7 +69,7 @@ pub(super) struct LogCommitter {
 
 impl LogCommitter {
     /// Commits batches until the queue is closed and empty, or an error occurs.
-    pub(super) fn run(mut self) {
+    fn run(mut self) {
         let _panic_guard = PanicGuard {
             queue: Arc::clone(&self.queue),
             health: Arc::clone(&self.health),
@@ -96,7 +98,7 @@ impl LogCommitter {
 
     /// Like [`run`](Self::run), but as a task on a simulated machine, with simulated fsync latency.
     #[cfg(feature = "simulation")]
-    pub(super) async fn run_simulated(mut self) {
+    async fn run_simulated(mut self) {
         let notifier = CompletionNotifier::new(self.runtime.as_ref());
         let mut writes = Vec::new();
         let mut rows = Vec::new();
@@ -263,6 +265,56 @@ impl Drop for PanicGuard {
             let error = Error::Failed("the committer panicked".to_owned());
             self.health.fail(error.clone());
             self.queue.abort(&error);
+        }
+    }
+}
+
+/// Join handle of the running committer.
+pub(super) enum CommitterThread {
+    /// A dedicated thread.
+    Thread(JoinHandle<()>),
+    /// A task on a simulated machine.
+    #[cfg(feature = "simulation")]
+    Task(tokio::task::JoinHandle<()>),
+}
+
+impl CommitterThread {
+    /// Starts the committer.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub(super) fn start(committer: LogCommitter) -> io::Result<Self> {
+        #[cfg(feature = "simulation")]
+        if crate::testing::simulation::is_active() {
+            return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
+        }
+        let thread = thread::Builder::new().name("raft-log".to_owned());
+        Ok(Self::Thread(thread.spawn(move || committer.run())?))
+    }
+
+    /// Waits for the committer to exit. The queue must already be closed. A panic is ignored here,
+    /// because it has been reported as a log failure.
+    pub(super) async fn join_async(self) {
+        match self {
+            Self::Thread(thread) => {
+                let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+            }
+            #[cfg(feature = "simulation")]
+            Self::Task(task) => drop(task.await),
+        }
+    }
+
+    /// Blocking version of [`join_async`](Self::join_async).
+    pub(super) fn join(self) {
+        match self {
+            // A callback may drop the last handle on the committer thread, which cannot join
+            // itself.
+            Self::Thread(thread) if thread.thread().id() != thread::current().id() => {
+                let _ = thread.join();
+            }
+            Self::Thread(_) => {}
+            #[cfg(feature = "simulation")]
+            Self::Task(_) => {}
         }
     }
 }

@@ -24,7 +24,6 @@ mod committer;
 mod compaction_filter;
 mod completions;
 mod database;
-mod disk_stall;
 mod disk_usage;
 mod error;
 mod format;
@@ -38,7 +37,6 @@ pub mod records;
 mod recovery;
 mod state;
 mod term_index;
-mod worker;
 
 #[cfg(test)]
 mod tests;
@@ -54,20 +52,20 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use self::cache::CacheBudget;
+use self::committer::CommitterThread;
 use self::compaction_filter::PurgeFilterUpdate;
 use self::database::{LogDatabase, LogRow};
-pub use self::disk_stall::DiskStallMonitor;
 use self::disk_usage::LogDiskUsage;
 pub use self::error::Error;
 use self::group::GroupInner;
 pub use self::group::GroupLog;
+pub use self::health::DiskStallMonitor;
 use self::health::LogHealth;
 pub use self::keys::GroupId;
 use self::keys::GroupRow;
 use self::metrics::LogMetrics;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
 use self::state::GroupLogState;
-use self::worker::CommitterThread;
 use crate::raft::types::{Entry, LogId, Vote};
 use crate::storage::stats::SstStatsTracker;
 pub use crate::storage::wal::OpenError;

@@ -204,9 +204,7 @@ impl LogShared {
         };
         Ok(groups.filter_map(load).collect())
     }
-}
 
-impl LogShared {
     /// Calls `visit` on every entry of a group, in order.
     pub(super) fn read_entries(
         &self,

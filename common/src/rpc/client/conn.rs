@@ -1,4 +1,5 @@
-//! The lifecycle of one client connection, from dialing to close.
+//! The lifecycle of one client connection, from dialing to close, and the dispatch of incoming
+//! frames to pending calls and streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,9 +15,9 @@ use super::pending::{CallWaiter, NewCall, PendingCall, PendingCalls};
 use super::{ClientShared, Lane};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::rpc::conn::{CloseSignals, FrameReader, Wire};
-use crate::rpc::error::{CloseReason, Error};
-use crate::rpc::frame::{FrameHeader, FrameKind};
+use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire};
+use crate::rpc::error::{CloseReason, Error, ErrorCode};
+use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::PeerInfo;
 use crate::rpc::outbound::PushError;
 use crate::security::tls::socket::SocketReader;
@@ -32,16 +33,16 @@ pub(super) struct ClientConn {
     addr: Arc<str>,
     lane: Lane,
     pub(super) shared: Arc<ClientShared>,
-    pub(super) state: Mutex<ClientConnState>,
+    state: Mutex<ClientConnState>,
     /// Notifies the deadline timer that its wakeup time has moved earlier.
     timer_changed: Notify,
 }
 
 /// The connection's phase and its pending calls.
 #[derive(Debug)]
-pub(super) struct ClientConnState {
-    pub(super) phase: ConnPhase,
-    pub(super) pending: PendingCalls,
+struct ClientConnState {
+    phase: ConnPhase,
+    pending: PendingCalls,
     /// Calls submitted before the connection was established, in order.
     unsent: VecDeque<UnsentCall>,
     unsent_bytes: usize,
@@ -49,7 +50,7 @@ pub(super) struct ClientConnState {
 
 /// The lifecycle phase of a client connection.
 #[derive(Debug)]
-pub(super) enum ConnPhase {
+enum ConnPhase {
     /// Dialing. `failed` is set if the attempt failed.
     Connecting { failed: Option<Error> },
     /// Calls can be sent.
@@ -343,7 +344,7 @@ impl ClientConn {
     }
 
     /// Closes a draining connection once it has no pending calls.
-    pub(super) fn close_if_drained(&self) {
+    fn close_if_drained(&self) {
         let idle = {
             let state = self.state.lock();
             matches!(state.phase, ConnPhase::Draining { .. }) && state.pending.len() == 0
@@ -351,6 +352,105 @@ impl ClientConn {
         if idle {
             self.close(CloseReason::ClosedByPeer);
         }
+    }
+
+    /// Completes a pending call after a response, an error or the end of a stream.
+    fn complete_call(&self, id: u64, notify: impl FnOnce(CallWaiter)) {
+        let (entry, draining) = {
+            let mut table = self.state.lock();
+            (
+                table.pending.remove(id),
+                matches!(table.phase, ConnPhase::Draining { .. }),
+            )
+        };
+        // A call that has timed out has no entry, and its late response is dropped.
+        if let Some(entry) = entry {
+            notify(entry.waiter);
+        }
+        if draining {
+            self.close_if_drained();
+        }
+    }
+
+    fn on_stream_start(&self, id: u64) {
+        let inbox = match self.state.lock().pending.get_mut(id) {
+            Some(PendingCall {
+                waiter: CallWaiter::Stream(inbox),
+                deadline,
+            }) => {
+                *deadline = None;
+                Some(inbox.clone())
+            }
+            _ => None,
+        };
+        match inbox {
+            Some(inbox) => inbox.start(),
+            // Either the stream was cancelled before it started (the server may have ignored the
+            // early cancel), or this is a unary call, which cannot accept a stream.
+            None => {
+                self.wire.push(FrameKind::Cancel, id, Bytes::new());
+                self.complete_call(id, CallWaiter::finish_stream);
+            }
+        }
+    }
+
+    fn on_stream_item(&self, id: u64, body: Bytes) -> Result<(), CloseReason> {
+        let inbox = match self.state.lock().pending.get_mut(id) {
+            Some(PendingCall {
+                waiter: CallWaiter::Stream(inbox),
+                deadline: None,
+            }) => inbox.clone(),
+            Some(_) => {
+                return Err(CloseReason::Unexpected(
+                    "stream item for a request that is not an open stream",
+                ));
+            }
+            // The stream was cancelled, and the peer has not seen the cancel yet.
+            None => return Ok(()),
+        };
+        inbox
+            .push_item(body)
+            .map_err(|_| CloseReason::Unexpected("stream exceeded its flow-control window"))
+    }
+
+    fn remote_error(&self, header: &FrameHeader, body: &[u8]) -> Error {
+        match ErrorCode::decode(body) {
+            (ErrorCode::WrongCluster, _) => Error::WrongCluster {
+                ours: self.shared.cluster.get(),
+                theirs: header.cluster_id,
+            },
+            (code, message) => Error::Remote { code, message },
+        }
+    }
+
+    fn on_goodbye(&self) {
+        {
+            let mut table = self.state.lock();
+            if let ConnPhase::Open { since, .. } = table.phase {
+                table.phase = ConnPhase::Draining { since };
+            }
+        }
+        self.close_if_drained();
+    }
+}
+
+impl FrameHandler for ClientConn {
+    fn handle_frame(&self, frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
+        let Frame { header, body } = &frame;
+        let id = header.request_id;
+        match header.kind {
+            FrameKind::Response => self.complete_call(id, |waiter| waiter.finish(Ok(frame.body))),
+            FrameKind::Error => {
+                let error = self.remote_error(header, body);
+                self.complete_call(id, |waiter| waiter.finish(Err(error)));
+            }
+            FrameKind::StreamStart => self.on_stream_start(id),
+            FrameKind::StreamItem => self.on_stream_item(id, frame.body)?,
+            FrameKind::StreamEnd => self.complete_call(id, CallWaiter::finish_stream),
+            FrameKind::Goodbye => self.on_goodbye(),
+            _ => self.wire.handle_common_frame(&frame)?,
+        }
+        Ok(())
     }
 }
 

@@ -6,7 +6,6 @@ mod dial;
 mod link;
 mod pending;
 mod resolver;
-mod responses;
 mod stream;
 
 use std::collections::HashMap;

@@ -162,9 +162,7 @@ impl RecordingService {
             _ => {}
         }
     }
-}
 
-impl RecordingService {
     fn record_chunk(&self, offset: u64) {
         let mut offsets = self.chunk_offsets.lock();
         offsets.push(offset);

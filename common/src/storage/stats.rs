@@ -4,14 +4,24 @@
 //! difference between two SST listings shows the work done in between: a new SST in level 0 was
 //! flushed, a new SST in a lower level is compaction output, and a removed SST was compaction
 //! input. SSTs that are created and deleted between two listings are missed.
-
-mod backlog;
+//!
+//! [`CompactionBacklog`] estimates the pending compaction bytes, modelled on fjall's leveled
+//! compaction with default settings. Flushes write SSTs to level 0. The other levels fill from the
+//! last one upwards, so their target sizes are counted from the first non-empty level.
 
 use std::collections::HashMap;
 
-pub use self::backlog::CompactionBacklog;
-use super::lsm::KeyspaceStats;
+use super::lsm::{KeyspaceStats, LEVELS};
 use crate::telemetry::disk;
+
+/// Number of SSTs in level 0 that triggers a compaction.
+const L0_COMPACTION_TRIGGER: usize = 4;
+
+/// Target size of the first non-empty level below level 0, and the size ratio between adjacent
+/// levels.
+const LEVEL_BASE_BYTES: u64 = 256 << 20;
+
+const LEVEL_RATIO: u64 = 10;
 
 /// Maps the ID of each SST to its level and its size in bytes.
 type SstMap = HashMap<u64, (usize, u64)>;
@@ -113,6 +123,63 @@ fn diff(before: &SstMap, after: &SstMap) -> IoDelta {
     delta
 }
 
+/// Estimated compaction backlog of a keyspace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactionBacklog {
+    /// Bytes that must move down one level. Excludes the data that they overlap there and any
+    /// follow-up compactions.
+    pub pending_bytes: u64,
+    /// Upper bound for the input of the next level 0 compaction, in bytes, or 0 if none is due. The
+    /// compaction needs as much free space while it runs.
+    pub next_compaction_bytes: u64,
+}
+
+impl CompactionBacklog {
+    /// Estimates the backlog from the current SSTs. It is zero on a simulated disk.
+    #[must_use]
+    pub fn of(stats: &KeyspaceStats) -> Self {
+        let mut levels = [0; LEVELS];
+        for sst in &stats.ssts {
+            levels[sst.level] += sst.bytes;
+        }
+        let l0_ssts = stats.ssts.iter().filter(|sst| sst.level == 0).count();
+        Self::estimate(l0_ssts, &levels)
+    }
+
+    /// Estimates the backlog from the number of SSTs in level 0 and the size of each level in
+    /// bytes.
+    fn estimate(l0_ssts: usize, levels: &[u64]) -> Self {
+        let Some((&l0, lower_levels)) = levels.split_first() else {
+            return Self::default();
+        };
+        let first_used = lower_levels.iter().position(|bytes| *bytes > 0);
+        let used = &lower_levels[first_used.unwrap_or(lower_levels.len())..];
+        let excess_bytes = |base_target: u64| {
+            let targets = std::iter::successors(Some(base_target), |target| {
+                Some(target.saturating_mul(LEVEL_RATIO))
+            });
+            used.iter()
+                .zip(targets)
+                .map(|(bytes, target)| bytes.saturating_sub(target))
+        };
+        // When all used levels exceed their targets, the level above them comes into use, and their
+        // targets grow accordingly.
+        let adds_level =
+            first_used > Some(0) && excess_bytes(LEVEL_BASE_BYTES).all(|bytes| bytes > 0);
+        let (base, base_level_bytes) = match adds_level {
+            true => (LEVEL_BASE_BYTES * LEVEL_RATIO, 0),
+            false => (LEVEL_BASE_BYTES, used.first().copied().unwrap_or(0)),
+        };
+        // The last level has no level to compact into.
+        let lower_level_excess: u64 = excess_bytes(base).take(used.len().saturating_sub(1)).sum();
+        let is_due = l0_ssts >= L0_COMPACTION_TRIGGER;
+        Self {
+            pending_bytes: lower_level_excess + if is_due { l0 } else { 0 },
+            next_compaction_bytes: if is_due { l0 + base_level_bytes } else { 0 },
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,5 +197,34 @@ mod tests {
         };
         assert_eq!(diff(&before, &after), expected);
         assert_eq!(diff(&after, &after), IoDelta::default());
+    }
+
+    /// Returns the pending bytes and the size of the next compaction. All sizes are in MiB.
+    fn estimate(l0_ssts: usize, levels: [u64; 7]) -> (u64, u64) {
+        let backlog = CompactionBacklog::estimate(l0_ssts, &levels.map(|mib| mib << 20));
+        (
+            backlog.pending_bytes >> 20,
+            backlog.next_compaction_bytes >> 20,
+        )
+    }
+
+    #[test]
+    fn four_l0_ssts_compact_into_first_nonempty_level() {
+        assert_eq!(estimate(3, [90, 0, 0, 0, 0, 200, 2_000]), (0, 0));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 200, 2_000]), (90, 290));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 0, 0]), (90, 90));
+    }
+
+    #[test]
+    fn targets_count_from_first_nonempty_level() {
+        assert_eq!(estimate(0, [0, 0, 0, 0, 0, 300, 2_000]), (44, 0));
+        assert_eq!(estimate(0, [0, 0, 0, 0, 300, 2_600, 9_000]), (84, 0));
+        assert_eq!(estimate(0, [0, 0, 0, 0, 0, 256, 9_000]), (0, 0));
+    }
+
+    #[test]
+    fn new_level_is_added_when_all_are_full() {
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 300, 2_600]), (90, 90));
+        assert_eq!(estimate(4, [90, 0, 0, 0, 0, 0, 300]), (90, 90));
     }
 }
