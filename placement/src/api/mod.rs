@@ -131,7 +131,7 @@ fn routes(admin: AdminState) -> Router {
             "/v1/placement/transfer-leader",
             post(v1::cluster::transfer_leader),
         )
-        .route("/v1/placement/add", post(v1::member_add::add))
+        .route("/v1/placement/add", post(v1::cluster::add_members))
         .route("/v1/placement/remove", post(v1::cluster::remove_member))
         .route("/v1/stores", get(v1::stores::list))
         .route("/v1/stores/{id}", get(v1::stores::show))

@@ -1,5 +1,5 @@
-//! Handlers for cluster status, and for transferring leadership between or removing placement
-//! members.
+//! Handlers for cluster status, and for adding and removing placement members and transferring
+//! leadership between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +23,7 @@ use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::membership::reconcile::replica_id;
 use crate::metrics::store_state;
+use crate::server::service::check_text;
 
 /// Time to wait for a leadership transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,6 +173,42 @@ pub(crate) async fn transfer_leader(
         })?;
     }
     Ok(Json(json!({"leader": to, "state": "done"})).into_response())
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddMembersRequest {
+    members: Vec<String>,
+}
+
+/// `POST /v1/placement/add`
+pub(crate) async fn add_members(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
+    bytes: Bytes,
+) -> Result<Response, Problem> {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let AddMembersRequest { members } = query::parse_body(&bytes)?;
+    for member in &members {
+        check_text("NAME=RPC", member)?;
+    }
+    let group = &ctx.member.group;
+    let make_command = || {
+        let reserved = group
+            .member_list()
+            .plan_additions(&members, &group.shared().state());
+        let reserved = reserved.map_err(|error| Problem::conflict(error.to_string()))?;
+        Ok::<_, Problem>(Command::ReserveMembers(reserved))
+    };
+    if group.propose_serialized(make_command).await? != PlacementResult::Applied(true) {
+        return Err(Problem::conflict(
+            "the member list changed concurrently; retry",
+        ));
+    }
+    Ok(
+        Json(json!({"members": group.member_list().to_member_args(), "state": "added"}))
+            .into_response(),
+    )
 }
 
 #[derive(Deserialize)]

@@ -7,7 +7,6 @@ pub(crate) mod decisions;
 pub(crate) mod decommission;
 pub(crate) mod heatmap;
 pub(crate) mod live;
-pub(crate) mod member_add;
 pub(crate) mod operators;
 pub(crate) mod plan;
 pub(crate) mod presplit;
