@@ -4,10 +4,12 @@
 //! scan order. It tracks keys, not ranges, so if a range splits, merges or moves between two pages,
 //! the next page is simply routed to the new owner. Each page is linearizable, but the scan as a
 //! whole is not a snapshot.
-
-mod skip_empty;
+//!
+//! To skip empty ranges, a scan probes several of them concurrently, because each costs a round
+//! trip and may have to wake from hibernation.
 
 use bytes::Bytes;
+use futures::future::join_all;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Consistency, Row, ScanRequest, ScanResponse};
 use holdfast_common::proto::{self, method};
@@ -18,8 +20,11 @@ use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
-use crate::routing::directory::{ReplicaSelector, RouteKey};
+use crate::routing::directory::{ReplicaSelector, RouteKey, remaining_span};
 use crate::routing::range_cache::Route;
+
+/// Maximum number of ranges that one scan probes concurrently.
+const MAX_PROBE_WIDTH: usize = 16;
 
 /// Parameters of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,6 +162,55 @@ impl Scanner {
     /// Returns true if the whole span was read or the row limit was reached.
     pub(crate) fn is_finished(&self) -> bool {
         self.remaining.is_none() || self.rows_left == 0
+    }
+
+    /// Probes the next ranges for rows and skips the leading empty ones. If all are empty, the next
+    /// call probes twice as many. The first range with rows is then read normally.
+    async fn skip_empty(
+        &mut self,
+        sender: &RequestSender,
+        remaining: &Span,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let (reverse, read_consistency) = (self.options.reverse, self.options.read_consistency);
+        let parts = sender.split_by_range(remaining, reverse, self.probe_width);
+        let probes = parts.iter().map(|part| {
+            let mut probe = ScanPageOp {
+                keys_only: true,
+                limit: 1,
+                ..self.page_op(
+                    sender,
+                    part,
+                    read_consistency.consistency,
+                    MAX_SCAN_PAGE_BYTES,
+                )
+            };
+            async move {
+                let response = sender.send(&mut probe, deadline).await?;
+                let is_empty =
+                    response.rows.is_empty() && probe.remaining_after(&response).is_none();
+                Ok((is_empty, response.staleness_ms))
+            }
+        });
+        let mut skipped = 0;
+        for (part, result) in parts.iter().zip(join_all(probes).await) {
+            match result {
+                Ok((true, staleness_ms)) if !read_consistency.is_exceeded_by(staleness_ms) => {
+                    self.staleness_ms = self.staleness_ms.max(staleness_ms);
+                    self.remaining = remaining_span(remaining, part, reverse);
+                    skipped += 1;
+                }
+                Err(error) if skipped == 0 => return Err(error),
+                Ok(_) | Err(_) => break,
+            }
+        }
+        let all_empty = skipped > 0 && skipped == parts.len();
+        self.probe_width = if all_empty {
+            (2 * self.probe_width).min(MAX_PROBE_WIDTH)
+        } else {
+            1
+        };
+        Ok(())
     }
 }
 
