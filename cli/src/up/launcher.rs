@@ -1,23 +1,27 @@
 //! The launcher's main loop: starts the members in order, supervises them and shuts them down in
-//! reverse order.
+//! reverse order. Supervision executes control API requests, restarts members that exited and drops
+//! stores that no longer belong to the cluster.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_store::server::identity::DataDir;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::bootstrap::{is_bootstrapped, is_unregistered};
-use super::cluster_file::ClusterFile;
-use super::control::{self, ControlRequest};
+use super::cluster_file::{ClusterFile, MemberEntry};
+use super::control::{self, ControlAction, ControlError, ControlRequest};
+use super::member::MemberExit;
 use super::members::MemberSet;
-use super::plan::{self, MemberRole};
+use super::plan::{self, MemberRole, MemberSpec};
 use super::ready::ReadinessProbe;
-use super::restarts::RestartQueue;
 use super::{UpArgs, log};
 use crate::exit::{CliError, CliResult, ExitKind};
 
@@ -33,13 +37,25 @@ const MAX_PENDING_REQUESTS: usize = 16;
 
 /// Timeout for checking whether an exited store was removed, while the placement driver is still
 /// starting.
-const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const STARTUP_REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Launcher {
-    pub(super) args: UpArgs,
-    pub(super) members: MemberSet,
-    pub(super) probe: ReadinessProbe,
-    pub(super) restarts: RestartQueue,
+/// Maximum time that an add request waits for the new store's ID.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Delay before an exited member is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Delay before a failed restart is retried. The binary may be in the middle of being replaced.
+const RESTART_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Timeout for checking whether an exited store was removed, before it is restarted.
+const RESTART_REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Launcher {
+    args: UpArgs,
+    members: MemberSet,
+    probe: ReadinessProbe,
+    restarts: RestartQueue,
     requests: mpsc::Receiver<ControlRequest>,
     control: mpsc::Sender<ControlRequest>,
     // Held for the launcher's lifetime: the data directory lock and, with `--ephemeral`, the
@@ -65,7 +81,7 @@ pub(super) async fn run(args: UpArgs) -> CliResult {
 
 impl Launcher {
     /// Locks the data directory and plans the members, each of which runs `program`.
-    pub(super) fn new(mut args: UpArgs, program: PathBuf) -> CliResult<Self> {
+    fn new(mut args: UpArgs, program: PathBuf) -> CliResult<Self> {
         let temporary = args
             .ephemeral
             .then(|| tempfile::Builder::new().prefix("holdfast-").tempdir())
@@ -148,7 +164,10 @@ impl Launcher {
             let Err(error) = self.start_members().await else {
                 return Ok(());
             };
-            if !self.drop_removed_stores(REMOVAL_CHECK_TIMEOUT).await? {
+            if !self
+                .drop_removed_stores(STARTUP_REMOVAL_CHECK_TIMEOUT)
+                .await?
+            {
                 return Err(error);
             }
         }
@@ -199,7 +218,7 @@ impl Launcher {
     }
 
     /// Records the store IDs that the placement driver assigned.
-    pub(super) async fn note_store_ids(&mut self) {
+    async fn note_store_ids(&mut self) {
         let placement = self.members.with_role(MemberRole::Placement)[0]
             .http
             .clone();
@@ -253,6 +272,184 @@ impl Launcher {
         )?;
         writeln!(out, "Ctrl-C stops it.")
     }
+
+    /// Executes a control API action and returns the affected members.
+    async fn execute(&mut self, action: ControlAction) -> Result<Vec<MemberEntry>, ControlError> {
+        let name = match action {
+            ControlAction::List => return Ok(self.members.file().members.clone()),
+            ControlAction::Add(name) => self.add_store(name).await?,
+            ControlAction::Stop(name) => self.stop_member(name).await?,
+            ControlAction::Start(name) => self.start_member(name)?,
+            ControlAction::Remove(name) => return self.remove_store(name).await,
+        };
+        Ok(vec![self.entry(&name)?.clone()])
+    }
+
+    async fn add_store(&mut self, name: String) -> Result<String, ControlError> {
+        let spec = self.plan_store(&name)?;
+        self.members.add(spec.clone());
+        self.members.start(&spec).map_err(internal_error)?;
+        self.wait_for_store_id(&spec).await;
+        Ok(name)
+    }
+
+    async fn stop_member(&mut self, name: String) -> Result<String, ControlError> {
+        let is_running = self.entry(&name)?.pid.is_some();
+        if !is_running && !self.members.has_exited(&name) {
+            return Err(ControlError::Conflict(format!("{name} is not running")));
+        }
+        let stopped = self.members.stop(std::slice::from_ref(&name)).await;
+        stopped.map_err(internal_error)?;
+        // Keep an exited member down, whether its restart is already scheduled or its exit has not
+        // been reported yet.
+        self.restarts.cancel(&name);
+        self.members.mark_stopped(&name);
+        Ok(name)
+    }
+
+    fn start_member(&mut self, name: String) -> Result<String, ControlError> {
+        if self.entry(&name)?.pid.is_some() {
+            return Err(ControlError::Conflict(format!("{name} is already running")));
+        }
+        let spec = self.members.spec(&name).cloned();
+        let spec = spec.ok_or_else(|| ControlError::NotFound(name.clone()))?;
+        self.members.start(&spec).map_err(internal_error)?;
+        Ok(name)
+    }
+
+    /// Stops a store if it is running, then removes it and its data directory. Returns the removed
+    /// entry.
+    async fn remove_store(&mut self, name: String) -> Result<Vec<MemberEntry>, ControlError> {
+        self.entry(&name)?;
+        let stopped = self.members.stop(std::slice::from_ref(&name)).await;
+        stopped.map_err(internal_error)?;
+        let removed = self.members.remove_store(&name).map_err(internal_error)?;
+        Ok(removed.into_iter().collect())
+    }
+
+    /// Plans a store with this name and the lowest free number.
+    fn plan_store(&self, name: &str) -> Result<MemberSpec, ControlError> {
+        control::check_name(name)?;
+        if self.members.spec(name).is_some() {
+            return Err(ControlError::Conflict(format!(
+                "member {name} already exists"
+            )));
+        }
+        let dir = self.members.dir().join(name);
+        if dir.exists() {
+            return Err(ControlError::Conflict(format!(
+                "{} already exists: delete it or choose another name",
+                dir.display()
+            )));
+        }
+        let existing = self.members.file().stores();
+        let number =
+            (1..=plan::MAX_STORES).find(|number| existing.iter().all(|(other, _)| other != number));
+        let number = number.ok_or_else(|| {
+            ControlError::Conflict(format!(
+                "the limit of {} stores has been reached",
+                plan::MAX_STORES
+            ))
+        })?;
+        Ok(plan::store(&self.args, self.members.dir(), number, name))
+    }
+
+    /// Waits for a new store to register and records its ID. On timeout, the store is listed
+    /// without an ID.
+    async fn wait_for_store_id(&mut self, spec: &MemberSpec) {
+        if clock::timeout(REGISTER_TIMEOUT, self.probe.wait_ready(&spec.http))
+            .await
+            .is_ok()
+        {
+            self.note_store_ids().await;
+        }
+    }
+
+    fn entry(&self, name: &str) -> Result<&MemberEntry, ControlError> {
+        self.members
+            .entry(name)
+            .ok_or_else(|| ControlError::NotFound(name.to_owned()))
+    }
+
+    /// Logs a member's exit and, with `--restart`, schedules its restart.
+    fn on_member_exit(&mut self, exit: MemberExit) {
+        let status = match &exit.status {
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
+        log(format_args!("{} exited ({status})", exit.name));
+        // A control request may have started or stopped the member since it exited.
+        if self.args.restart && self.members.has_exited(&exit.name) {
+            self.restarts.schedule(exit.name, RESTART_DELAY);
+        }
+    }
+
+    /// Restarts an exited member. On failure, schedules a retry and leaves the other members
+    /// running.
+    async fn restart(&mut self, name: String) {
+        if let Err(error) = self.try_restart(&name).await {
+            log(format_args!(
+                "failed to restart {name}, retrying in {RESTART_RETRY_DELAY:?}: {error}"
+            ));
+            self.restarts.schedule(name, RESTART_RETRY_DELAY);
+        }
+    }
+
+    async fn try_restart(&mut self, name: &str) -> CliResult {
+        // A control request may have started, stopped or removed the member since it exited.
+        let is_down = self.members.has_exited(name);
+        let Some(spec) = self.members.spec(name).filter(|_| is_down).cloned() else {
+            return Ok(());
+        };
+        // A removed store would refuse to start.
+        if spec.role == MemberRole::Store
+            && self
+                .drop_if_removed(&spec, RESTART_REMOVAL_CHECK_TIMEOUT)
+                .await?
+        {
+            return Ok(());
+        }
+        self.members.start(&spec)?;
+        log(format_args!("restarted {name}"));
+        Ok(())
+    }
+
+    /// Permanently drops every exited store that was removed from the cluster. Returns true if
+    /// there was any. `timeout` applies to each placement driver lookup.
+    ///
+    /// A store that was decommissioned without the launcher, with `holdfast store decommission` or
+    /// in the console, refuses to start again.
+    async fn drop_removed_stores(&mut self, timeout: Duration) -> CliResult<bool> {
+        let mut any_removed = false;
+        for store in self.members.with_role(MemberRole::Store) {
+            any_removed |= self.drop_if_removed(&store, timeout).await?;
+        }
+        Ok(any_removed)
+    }
+
+    /// Drops one store if it has exited and was removed from the cluster. Returns true if it was
+    /// dropped.
+    async fn drop_if_removed(&mut self, store: &MemberSpec, timeout: Duration) -> CliResult<bool> {
+        let has_exited = self.members.has_exited(&store.name);
+        let Some(id) = has_exited.then(|| persisted_store_id(store)).flatten() else {
+            return Ok(false);
+        };
+        let placement = self.members.with_role(MemberRole::Placement)[0]
+            .http
+            .clone();
+        let is_removed = clock::timeout(timeout, self.probe.is_removed(&placement, id)).await;
+        if !is_removed.unwrap_or(false) {
+            return Ok(false);
+        }
+        self.members.drop_store(&store.name)?;
+        log(format_args!(
+            "{0} was removed from the cluster and will not be started again; its data directory \
+             {1}/{0} can be deleted",
+            store.name,
+            self.members.dir().display()
+        ));
+        Ok(true)
+    }
 }
 
 /// Takes an exclusive lock on the data directory.
@@ -281,5 +478,155 @@ fn resolve_placement_count(requested: u16, previous: u16) -> CliResult<u16> {
             "this cluster has {previous} placement members: --placements can increase the number, \
              but not reduce it to {n}"
         ))),
+    }
+}
+
+fn internal_error(error: CliError) -> ControlError {
+    ControlError::Failed(error.to_string())
+}
+
+/// Members that are due for a restart (`--restart`), with their deadlines. The delay does not block
+/// the main loop.
+#[derive(Default)]
+struct RestartQueue(BTreeMap<String, Instant>);
+
+impl RestartQueue {
+    fn schedule(&mut self, name: String, delay: Duration) {
+        self.0.insert(name, clock::now() + delay);
+    }
+
+    /// Cancels a member's restart. Returns false if none was scheduled.
+    fn cancel(&mut self, name: &str) -> bool {
+        self.0.remove(name).is_some()
+    }
+
+    /// Waits until the next restart is due and returns the member's name.
+    async fn next(&mut self) -> String {
+        let first = self.0.iter().min_by_key(|(_, due)| **due);
+        let Some((name, due)) = first.map(|(name, due)| (name.clone(), *due)) else {
+            return std::future::pending().await;
+        };
+        clock::sleep_until(due).await;
+        self.0.remove(&name);
+        name
+    }
+}
+
+/// Returns the store ID in a stopped store's data directory, or `None` if it would join as a new
+/// store.
+fn persisted_store_id(spec: &MemberSpec) -> Option<u64> {
+    let dir = DataDir::acquire(spec.data_dir.as_ref()?, &spec.name).ok()?;
+    dir.ids().map(|(_, store)| store.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::path::Path;
+
+    use holdfast_common::types::ids::{ClusterId, StoreId};
+    use holdfast_store::server::quarantine::CorruptionReport;
+
+    use super::*;
+
+    const ROUTER: &str = "router-1";
+
+    fn launcher(program: &Path) -> Launcher {
+        let args = UpArgs {
+            ephemeral: true,
+            restart: true,
+            ..UpArgs::default()
+        };
+        Launcher::new(args, program.to_owned()).unwrap()
+    }
+
+    /// Starts a router whose binary exits immediately, and returns the exit without reporting it to
+    /// the launcher.
+    async fn with_unreported_router_exit(program: &Path) -> (Launcher, MemberExit) {
+        symlink("/bin/true", program).unwrap();
+        let mut launcher = launcher(program);
+        let router = launcher.members.spec(ROUTER).cloned().unwrap();
+        launcher.members.start(&router).unwrap();
+        let exit = launcher.members.next_exit().await.unwrap();
+        (launcher, exit)
+    }
+
+    async fn with_exited_router(program: &Path) -> Launcher {
+        let (mut launcher, exit) = with_unreported_router_exit(program).await;
+        launcher.on_member_exit(exit);
+        launcher
+    }
+
+    #[tokio::test]
+    async fn restart_is_retried_while_binary_is_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("holdfast");
+        let mut launcher = with_exited_router(&program).await;
+        assert!(launcher.restarts.cancel(ROUTER), "restart is scheduled");
+
+        std::fs::remove_file(&program).unwrap();
+        launcher.restart(ROUTER.to_owned()).await;
+        assert!(!launcher.members.is_running(ROUTER));
+        assert!(launcher.restarts.cancel(ROUTER), "retry is scheduled");
+
+        symlink("/bin/true", &program).unwrap();
+        launcher.restart(ROUTER.to_owned()).await;
+        assert!(launcher.members.is_running(ROUTER));
+    }
+
+    #[tokio::test]
+    async fn stop_cancels_pending_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut launcher = with_exited_router(&dir.path().join("holdfast")).await;
+        let stop = || ControlAction::Stop(ROUTER.to_owned());
+        assert!(launcher.execute(stop()).await.is_ok());
+        assert!(!launcher.restarts.cancel(ROUTER));
+        assert!(
+            launcher.execute(stop()).await.is_err(),
+            "member is already stopped"
+        );
+    }
+
+    #[tokio::test]
+    async fn stop_before_exit_is_reported_prevents_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut launcher, exit) = with_unreported_router_exit(&dir.path().join("holdfast")).await;
+        assert!(
+            launcher
+                .execute(ControlAction::Stop(ROUTER.to_owned()))
+                .await
+                .is_ok()
+        );
+        launcher.on_member_exit(exit);
+        assert!(!launcher.restarts.cancel(ROUTER));
+    }
+
+    #[test]
+    fn store_id_is_read_unless_quarantined() {
+        let root = tempfile::tempdir().unwrap();
+        let spec = plan::store(&UpArgs::default(), root.path(), 4, "store-4");
+        assert_eq!(
+            persisted_store_id(&spec),
+            None,
+            "store has not registered yet"
+        );
+
+        let mut dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
+        dir.record_registration(ClusterId(7), StoreId(9)).unwrap();
+        drop(dir);
+        assert_eq!(persisted_store_id(&spec), Some(9));
+
+        let dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
+        let corruption = CorruptionReport {
+            file: None,
+            reason: "a flipped bit".to_owned(),
+        };
+        dir.quarantine(corruption).unwrap();
+        drop(dir);
+        assert_eq!(
+            persisted_store_id(&spec),
+            None,
+            "a quarantined store joins as a new store"
+        );
     }
 }

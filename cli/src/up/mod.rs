@@ -4,14 +4,11 @@
 //! * [`plan`] assigns names and ports, and [`bootstrap`] decides whether to bootstrap.
 //! * [`member`] spawns one child process. [`members`] tracks all of them and publishes their state
 //!   in [`cluster_file`].
-//! * [`control`] serves the control API. [`commands`] executes its requests, except for the
+//! * [`control`] serves the control API. The launcher executes its requests, except for the
 //!   long-running [`decommission`].
-//! * [`restarts`] restarts members that exited, and [`removed`] drops stores that no longer belong
-//!   to the cluster.
 
 mod bootstrap;
 mod cluster_file;
-mod commands;
 mod control;
 mod decommission;
 mod launcher;
@@ -19,8 +16,6 @@ mod member;
 mod members;
 mod plan;
 mod ready;
-mod removed;
-mod restarts;
 
 use std::fmt::Display;
 use std::io::Write;
