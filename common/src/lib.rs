@@ -1,10 +1,18 @@
 //! Code shared by all Holdfast processes.
 //!
-//! The core types ([`types::ids`], [`types::key`], [`types::range`], [`types::revision`]) and their
-//! [`types::limits`] are plain values that perform no I/O. [`proto`] defines the RPC messages and
-//! [`rpc`] is the transport that carries them. The `raft` feature adds the openraft types, the
-//! on-disk Raft log and the Raft network. Placement members and stores need that feature; routers
-//! must not depend on it.
+//! # Modules
+//! * [`types`] holds IDs, keys, range descriptors, revisions and size limits. Performs no I/O.
+//! * [`proto`] defines the RPC messages, and [`rpc`] is the transport that carries them.
+//! * [`placement_client`] finds and follows the leader of the placement driver.
+//! * [`security`] provides TLS, access control and cross-site request checks.
+//! * [`env`](mod@env) gives access to the clock, blocking threads and data directories.
+//! * [`telemetry`] sets up logging and Prometheus metrics.
+//! * [`testing`] provides failpoints and deterministic simulation.
+//!
+//! The `raft` feature adds two modules. Placement members and stores need it; routers must not
+//! depend on it.
+//! * `raft` holds the openraft types, the on-disk Raft log and the Raft network.
+//! * `storage` wraps the LSM engine and verifies its WAL.
 #![forbid(unsafe_code)]
 
 pub mod env;
