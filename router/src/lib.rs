@@ -4,33 +4,30 @@
 //! Routers are stateless. Any number of them can serve a cluster, and a crash loses only that
 //! router's open connections.
 //!
-//! # Architecture
+//! # Modules
 //! ```text
-//! client ─▶ http ─▶ point │ scan │ txn │ watch ─▶ sender ─▶ store
-//!                                     sessions ───┘ │ ▲
-//! placement driver ─▶ map_feed ─▶ routing ◀─────────┘ └─ retry
+//! client ─▶ http ─▶ kv │ txn │ watch │ export_snapshot ─▶ dispatch ─▶ store
+//!                                                            ↕
+//!                                     placement driver ─▶ routing
 //! ```
-//! * `range_cache` maps keys to ranges, from descriptors of any age received in any order. Performs
-//!   no I/O.
-//! * `retry` is the retry policy, the only place that decides what follows a failed attempt.
-//!   Performs no I/O.
-//! * `sessions` assigns each write a session and a sequence number, so that a resent write is
-//!   applied only once.
-//! * `sender` runs the attempts of one operation and updates `routing` from the stores' rejections.
-//! * `write_batching` batches writes while A/B trials show that this lowers their latency.
-//! * `point` and `scan` implement the operations. A scan reads range after range, one page at a
-//!   time.
-//! * `export_snapshot` takes a consistent snapshot across all stores and reads it.
-//! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
-//! * `watch` streams changes from any number of ranges, with one task and one stream per range.
-//! * [`embedded`] provides all of this without `http`, for programs that route their own requests.
-//! * `workers` are the threads. A connection, its requests and their RPCs to stores stay on one
-//!   thread.
-//! * `authorizer` checks requests against the access rules from the placement driver, and `quota`
-//!   limits the resources of each principal. Their decisions perform no I/O.
+//! * `server` starts and stops the router and its threads. A connection, its requests and their
+//!   RPCs to stores stay on one thread.
 //! * `http` parses requests, writes responses and enforces request limits. Except for cross-range
 //!   transactions, no task is spawned per request: the connection's task polls the request until
 //!   the store responds.
+//! * [`embedded`] provides reads, writes and scans without `http`, for programs that route their
+//!   own requests.
+//! * `kv` implements point reads, point writes and scans.
+//! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
+//! * `watch` streams changes from any number of ranges, with one task and one stream per range.
+//! * `export_snapshot` takes a consistent snapshot across all stores and reads it.
+//! * `dispatch` runs the attempts of one operation. It holds the retry policy, write batching, and
+//!   the write sessions that ensure that a resent write is applied only once.
+//! * [`routing`] maps keys to ranges and stores. The placement driver's range map stream and the
+//!   stores' rejections keep it current.
+//! * `auth` checks requests against the access rules and limits the resources of each principal.
+//! * `memory_budget` limits the memory of all request and response bodies in flight.
+//! * `config` is the startup configuration, and [`metrics`] defines the Prometheus metrics.
 //!
 //! The router keeps serving while the placement driver is unavailable: routes are cached, and
 //! stores return newer ones when they reject a request.
@@ -43,6 +40,7 @@ pub mod embedded;
 mod export_snapshot;
 mod http;
 mod kv;
+mod memory_budget;
 pub mod metrics;
 pub mod routing;
 mod server;
@@ -51,18 +49,13 @@ mod tests;
 mod txn;
 mod watch;
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Limits};
 pub use self::http::fuzzing;
+pub use self::metrics::RenderMetrics;
 pub use self::server::{Error, Router};
-
-/// Renders all metrics of the process in the Prometheus text format.
-pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 /// Runs a router until `shutdown` is cancelled, then finishes in-flight requests and returns.
 ///

@@ -1,15 +1,18 @@
 //! Router metrics. Handles are registered once at startup, so that every series exists from the
 //! start and requests need no registry lookup.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::telemetry::catalogue::{Label, Metric, describe};
 use http::StatusCode;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-use crate::dispatch::retry::AttemptFailure;
+/// Renders all metrics of the process in the Prometheus text format.
+pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 /// Operation type of a request: the `op` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +46,20 @@ pub(crate) enum RejectionReason {
     Scans,
     /// Too many watches.
     Watches,
+}
+
+/// Cause of a retry: the `reason` label, in the order of [`RETRY_REASONS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryReason {
+    NotLeader,
+    StaleEpoch,
+    Unreachable,
+    Busy,
+    NoResponse,
+    NotReady,
+    NoRoute,
+    Locked,
+    Other,
 }
 
 /// Result of a range cache lookup.
@@ -330,21 +347,8 @@ impl RouterMetrics {
     }
 
     /// Records a failed attempt that is retried.
-    pub(crate) fn record_retry(&self, failure: AttemptFailure) {
-        let reason = match failure {
-            AttemptFailure::NotLeader => 0,
-            AttemptFailure::StaleEpoch => 1,
-            AttemptFailure::Unreachable | AttemptFailure::SendTimeout => 2,
-            AttemptFailure::Busy { .. } | AttemptFailure::StoreQueueFull => 3,
-            AttemptFailure::ResponseTimeout
-            | AttemptFailure::ConnectionLost
-            | AttemptFailure::OutcomeUnknown => 4,
-            AttemptFailure::NotReady | AttemptFailure::NoSuchRange => 5,
-            AttemptFailure::NoRoute | AttemptFailure::NoAddress => 6,
-            AttemptFailure::Locked => 7,
-            _ => 8,
-        };
-        self.retries[reason].increment(1);
+    pub(crate) fn record_retry(&self, reason: RetryReason) {
+        self.retries[reason as usize].increment(1);
     }
 
     /// Records a range cache lookup.

@@ -20,6 +20,7 @@ use holdfast_common::rpc;
 use holdfast_common::rpc::ErrorCode;
 use holdfast_common::types::revision::Revision;
 
+use crate::metrics::RetryReason;
 use crate::routing::directory::RouteError;
 
 /// Maximum number of consecutive retries without backoff, as long as each has a new destination.
@@ -144,6 +145,23 @@ pub(crate) enum AttemptFailure {
 }
 
 impl AttemptFailure {
+    /// Returns the metric label under which a retry after this failure is counted.
+    pub(crate) fn retry_reason(self) -> RetryReason {
+        match self {
+            Self::NotLeader => RetryReason::NotLeader,
+            Self::StaleEpoch => RetryReason::StaleEpoch,
+            Self::Unreachable | Self::SendTimeout => RetryReason::Unreachable,
+            Self::Busy { .. } | Self::StoreQueueFull => RetryReason::Busy,
+            Self::ResponseTimeout | Self::ConnectionLost | Self::OutcomeUnknown => {
+                RetryReason::NoResponse
+            }
+            Self::NotReady | Self::NoSuchRange => RetryReason::NotReady,
+            Self::NoRoute | Self::NoAddress => RetryReason::NoRoute,
+            Self::Locked => RetryReason::Locked,
+            _ => RetryReason::Other,
+        }
+    }
+
     /// Returns true if the failure is specific to this store, so that the next attempt should try
     /// another.
     pub(crate) fn should_try_another_store(self) -> bool {

@@ -440,7 +440,7 @@ impl RequestSender {
         match retry::decide(failure, context) {
             RetryDecision::Fail(code) => Err(request_error(code)),
             RetryDecision::Retry { backoff, action } => {
-                self.metrics.record_retry(failure);
+                self.metrics.record_retry(failure.retry_reason());
                 if !backoff.is_zero() {
                     retry_state.attempts_since_backoff = 0;
                 }

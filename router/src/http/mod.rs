@@ -10,7 +10,6 @@ pub(crate) mod codec;
 mod compat;
 pub mod fuzzing;
 mod health;
-pub(crate) mod memory_budget;
 mod openapi;
 mod problem;
 mod resource;
@@ -35,7 +34,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::authorization::AccessGrant;
 use self::codec::request_id::{RequestId, RequestIdGenerator, X_REQUEST_ID};
-use self::memory_budget::BodyBudget;
 use self::problem::{Problem, ProblemCode};
 use self::resource::Resource;
 pub(crate) use self::transport::body::BodyReadLimits;
@@ -44,12 +42,14 @@ use self::transport::incoming_body::IncomingBody;
 use self::transport::timeout_io::ConnState;
 pub(crate) use self::transport::timeout_io::ConnTimeouts;
 use self::v1::page_size::ForegroundLoad;
-use crate::RenderMetrics;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
 use crate::dispatch::sender::RequestSender;
-use crate::metrics::{RejectionReason, RequestMetricsGuard, RequestOp, RouterMetrics};
+use crate::memory_budget::BodyBudget;
+use crate::metrics::{
+    RejectionReason, RenderMetrics, RequestMetricsGuard, RequestOp, RouterMetrics,
+};
 use crate::routing::directory::RoutingTable;
 
 /// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded

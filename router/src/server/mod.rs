@@ -23,14 +23,13 @@ use holdfast_common::security::tls::listener::Listener;
 use tokio_util::sync::CancellationToken;
 
 use self::workers::Workers;
-use crate::RenderMetrics;
 use crate::auth::authorizer::Authorizer;
 use crate::config::{self, Config, Limits};
 use crate::dispatch::sender::RequestSender;
 use crate::http::transport::listener;
 use crate::http::transport::listener::ConnConfig;
 use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
-use crate::metrics::RouterMetrics;
+use crate::metrics::{RenderMetrics, RouterMetrics};
 use crate::routing::cluster_client::ClusterClient;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;

@@ -14,7 +14,7 @@ use super::watches::{
 };
 use super::*;
 use crate::dispatch::sender::RequestSender;
-use crate::http::memory_budget::BodyBudget;
+use crate::memory_budget::BodyBudget;
 use crate::metrics::RouterMetrics;
 use crate::routing::directory::RoutingTable;
 use crate::watch::{Error, Watch, WatchOptions};

@@ -11,7 +11,7 @@ use holdfast_common::env::clock;
 use holdfast_common::rpc::STREAM_WINDOW;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::http::memory_budget::{BodyBudget, Reservation};
+use crate::memory_budget::{BodyBudget, Reservation};
 
 /// Maximum time that a batch is buffered while waiting for a permit. Usually the permit is
 /// available immediately.

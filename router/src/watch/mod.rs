@@ -36,7 +36,7 @@ use self::range_subscriber::{
 use self::subscription::RangeSubscription;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::http::memory_budget::BodyBudget;
+use crate::memory_budget::BodyBudget;
 
 /// Maximum number of ranges in a new watch.
 const MAX_INITIAL_RANGES: usize = 256;

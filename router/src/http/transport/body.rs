@@ -15,8 +15,8 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 use super::incoming_body::{ChunkResult, IncomingBody};
 use crate::auth::quota::QuotaGuard;
-use crate::http::memory_budget::{BodyBudget, Reservation};
 use crate::http::problem::{Problem, ProblemCode};
+use crate::memory_budget::{BodyBudget, Reservation};
 
 /// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
 /// their total.

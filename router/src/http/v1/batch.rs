@@ -23,10 +23,10 @@ use crate::dispatch::sender::RequestSender;
 use crate::http::RequestContext;
 use crate::http::codec::idempotency;
 use crate::http::codec::query::Query;
-use crate::http::memory_budget::Reservation;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::kv::point::{GetOp, WriteOp};
+use crate::memory_budget::Reservation;
 use crate::metrics::RequestOp;
 
 /// Maximum number of in-flight operations per batch.

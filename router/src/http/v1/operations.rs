@@ -17,9 +17,9 @@ use utoipa::ToSchema;
 
 use super::kv::{MAX_TTL_SECONDS, key_from_bytes};
 use crate::http::codec::json;
-use crate::http::memory_budget::Reservation;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::{BodyReadLimits, RequestContext};
+use crate::memory_budget::Reservation;
 use crate::metrics::RequestOp;
 
 /// Maximum body size in bytes: enough for the largest value in base64 plus the surrounding JSON.
