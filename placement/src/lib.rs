@@ -3,25 +3,29 @@
 //! It tracks the ranges and the locations of their replicas, and plans every change to them. Its
 //! state is a Raft-replicated state machine on 1, 3 or 5 members. It is not on the data path.
 //!
-//! - **Decision logic**, which performs no I/O: [`fsm::access`] (access control), [`fsm::state`]
-//!   and [`fsm::command`] (the replicated state and its transitions), [`fsm::range_map`],
-//!   [`operator`] (planned changes), [`cluster::reports`], [`cluster::view`] and [`stats::heatmap`]
-//!   (the leader's view of the cluster), [`schedule`] (schedulers) and
-//!   [`coordinator::replica_checker`] (replica GC and re-creation).
-//! - **The member process**: [`membership::identity`] and [`membership::bootstrap`] (data
-//!   directory, bootstrap and join), [`fsm::state_machine`] and [`fsm::snapshot`] (the Raft state
-//!   machine), [`membership::raft_group`], [`membership::member_list`] and
-//!   [`membership::reconcile`] (the placement Raft group and its membership),
-//!   [`coordinator::leader_state`] and [`coordinator::event_loop`] (the leader's volatile state and
-//!   main loop).
-//! - **Interfaces**: [`server::service`] (RPC), [`server::map_watch`] (the range map stream),
-//!   [`api`] (HTTP), [`metrics`] and [`stats::scrape`] (cluster-wide statistics for the console).
+//! # Modules
+//! State and decisions:
+//! * [`fsm`] holds the replicated state (range map, stores, members, settings and access rules),
+//!   the commands that change it, and the Raft state machine.
+//! * [`cluster`] is the leader's in-memory view of the cluster, built from store heartbeats.
+//! * [`operator`] plans a change to a range and derives its next step.
+//! * [`schedule`] holds the schedulers, which decide which operators to start.
+//! * [`recovery`] handles the loss of a range's quorum or of a store's data.
+//! * [`stats`] keeps the key heatmap and the cluster-wide statistics for the console.
+//!
+//! The member process:
+//! * [`config`] is the startup configuration, and [`metrics`] defines the Prometheus metrics.
+//! * [`membership`] runs the placement Raft group: member identity, bootstrap and joining.
+//! * [`coordinator`] is the leader's main loop and its volatile state.
+//! * [`api`] serves the admin HTTP API and the console.
+//! * [`server`] starts and stops the process and serves the RPCs of stores and routers.
 //!
 //! See `docs/internals/placement.md` for how they work together.
 #![forbid(unsafe_code)]
 
 pub mod api;
 pub mod cluster;
+pub mod config;
 pub mod coordinator;
 pub mod fsm;
 pub mod membership;
@@ -35,5 +39,6 @@ pub mod stats;
 #[cfg(test)]
 mod tests;
 
-pub use self::server::config::Config;
-pub use self::server::process::{Error, RenderMetrics, run};
+pub use self::config::Config;
+pub use self::metrics::RenderMetrics;
+pub use self::server::process::{Error, run};

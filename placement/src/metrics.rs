@@ -2,8 +2,10 @@
 //! network metrics, see [`holdfast_common::raft::metrics`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue;
 use holdfast_common::telemetry::catalogue::{Label, Metric};
@@ -44,6 +46,9 @@ const STORE_STATES: [&str; 7] = [
     "lost",
     "removed",
 ];
+
+/// Renders the process's metrics in the Prometheus text format.
+pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 const TYPE: Label = Label::one_of("type", &OperatorKind::NAMES);
 

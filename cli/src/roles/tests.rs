@@ -189,7 +189,7 @@ fn sections() -> Vec<(&'static str, String)> {
             table(
                 Some(&role_command("placement")),
                 "",
-                &fields_of("placement/src/server/config.rs", "Config"),
+                &fields_of("placement/src/config.rs", "Config"),
                 &placement,
             ),
         ),

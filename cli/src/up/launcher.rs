@@ -51,9 +51,9 @@ const RESTART_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for checking whether an exited store was removed, before it is restarted.
 const RESTART_REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Launcher {
+pub(super) struct Launcher {
     args: UpArgs,
-    members: MemberSet,
+    pub(super) members: MemberSet,
     probe: ReadinessProbe,
     restarts: RestartQueue,
     requests: mpsc::Receiver<ControlRequest>,
@@ -81,7 +81,7 @@ pub(super) async fn run(args: UpArgs) -> CliResult {
 
 impl Launcher {
     /// Locks the data directory and plans the members, each of which runs `program`.
-    fn new(mut args: UpArgs, program: PathBuf) -> CliResult<Self> {
+    pub(super) fn new(mut args: UpArgs, program: PathBuf) -> CliResult<Self> {
         let temporary = args
             .ephemeral
             .then(|| tempfile::Builder::new().prefix("holdfast-").tempdir())

@@ -39,10 +39,10 @@ use self::proxy::relay::Proxied;
 pub(crate) use self::proxy::relay::fetch_text;
 pub use self::proxy::upstream::Upstreams;
 pub(crate) use self::v1::live::LiveStateCache;
+use crate::config::Config;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
-use crate::server::config::Config;
-use crate::server::process::RenderMetrics;
+use crate::metrics::RenderMetrics;
 
 /// Maximum request body size, in bytes.
 const MAX_BODY_BYTES: usize = 64 * 1024;

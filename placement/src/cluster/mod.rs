@@ -3,4 +3,5 @@
 pub(crate) mod heartbeat_chunks;
 pub(crate) mod range_load;
 pub mod reports;
+pub(crate) mod unknown_stores;
 pub mod view;

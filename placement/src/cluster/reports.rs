@@ -17,8 +17,8 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
 
 use super::range_load::RangeLoads;
+use super::unknown_stores::UnknownStores;
 use super::view::Millis;
-use crate::recovery::unknown_stores::UnknownStores;
 
 /// Number of stale bounds entries tolerated before they are pruned.
 const MAX_STALE_BOUNDS: usize = 256;

@@ -23,12 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::leader_state::{LeaderState, is_long_pause};
 use super::member::Member;
-use super::replica_checker;
+use super::reconcile::ConfChangeInFlight;
+use super::{reconcile, replica_checker};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
-use crate::membership::reconcile;
-use crate::membership::reconcile::ConfChangeInFlight;
 use crate::metrics;
 use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::{Operator, OperatorStatus, bootstrap};

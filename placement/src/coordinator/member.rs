@@ -16,8 +16,7 @@ use parking_lot::RwLock;
 use super::leader_state::LeaderState;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::membership::bootstrap;
-use crate::membership::raft_group::PlacementGroup;
-use crate::membership::reconcile::replica_id;
+use crate::membership::raft_group::{PlacementGroup, replica_id};
 
 /// A member that has not acknowledged a Raft heartbeat for this long may be down.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,6 +1,8 @@
-//! The leader's main loop, which processes heartbeats, advances operators and runs the schedulers.
+//! The leader's main loop, which processes heartbeats, advances operators, runs the schedulers and
+//! reconciles the placement group's membership.
 
 pub mod event_loop;
 pub mod leader_state;
 pub mod member;
+pub mod reconcile;
 pub mod replica_checker;

@@ -15,9 +15,9 @@ use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize};
 
 use super::access;
+use super::member_slot::MemberSlot;
 use super::settings::Settings;
 use super::state::{ClusterState, IdCounters, MemberRecord, StoreIntent, StoreRecord};
-pub use crate::membership::member_slot::MemberSlot;
 use crate::operator::plan::{self, IdAllocator};
 use crate::operator::recover::is_irrevocable;
 use crate::operator::{
@@ -26,6 +26,9 @@ use crate::operator::{
 
 /// Maximum number of IDs per allocation.
 pub const MAX_ID_BLOCK: u32 = 10_000;
+
+/// Maximum length of a name, address or label, in bytes.
+const MAX_TEXT_BYTES: usize = 255;
 
 /// A command in the placement driver's Raft log. Commands are the only way to change the state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -549,6 +552,50 @@ impl ClusterState {
         self.settings_version += 1;
         true
     }
+
+    /// Returns the ID for the next member in `slot`.
+    pub(crate) fn next_member_id(&self, slot: MemberSlot) -> Option<MemberId> {
+        let ids = self.members.keys().chain(&self.removed_members);
+        let first_generation = ids
+            .map(|member_id| MemberSlot::generation(*member_id))
+            .min();
+        slot.member_ids(first_generation.unwrap_or_default())
+            .find(|member_id| {
+                !self.removed_members.contains(member_id) && !self.members.contains_key(member_id)
+            })
+    }
+
+    /// Reserves slots for members that have yet to join. Reserves none if any ID or name has been
+    /// taken in the meantime.
+    pub(crate) fn reserve_members(&mut self, reserved: &[(MemberId, MemberRecord)]) -> bool {
+        let is_free = |(member_id, member): &(MemberId, MemberRecord)| {
+            let mut members = self.members.iter();
+            !self.removed_members.contains(member_id)
+                && members.all(|(existing_id, existing)| {
+                    existing_id != member_id && existing.name != member.name
+                })
+        };
+        let are_free = reserved.iter().all(is_free);
+        if are_free {
+            self.members.extend(reserved.iter().cloned());
+        }
+        are_free
+    }
+}
+
+/// Checks the length of a name, address or label before it is proposed.
+pub(crate) fn check_text(field: &str, text: &str) -> Result<(), Error> {
+    match text.len() {
+        1..=MAX_TEXT_BYTES => Ok(()),
+        n => Err(Error::Invalid(format!(
+            "{field} must be 1 to {MAX_TEXT_BYTES} bytes, got {n}"
+        ))),
+    }
+}
+
+/// Returns the error for a result that does not match the proposed command.
+pub(crate) fn unexpected_result(result: &PlacementResult) -> Error {
+    Error::Unavailable(format!("unexpected command result: {result:?}"))
 }
 
 #[cfg(test)]

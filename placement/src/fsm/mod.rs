@@ -1,7 +1,12 @@
-//! The replicated state of the placement driver, its commands and its snapshots.
+//! The replicated state of the placement driver, its commands and its snapshots, and the address
+//! book and range map stream that the state machine updates.
 
 pub mod access;
+pub mod address_book;
+pub(crate) mod adoption;
 pub mod command;
+pub mod map_watch;
+pub mod member_slot;
 pub mod range_map;
 pub mod settings;
 pub mod snapshot;

@@ -21,12 +21,12 @@ use holdfast_common::testing::failpoint::Step;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{RwLock, RwLockReadGuard};
 
+use super::address_book::AddressBook;
 use super::command::{Command, PlacementResult, StateChanges};
+use super::map_watch::WatchHub;
 use super::snapshot;
 use super::snapshot::{SnapshotStore, StateSnapshot};
 use super::state::ClusterState;
-use crate::membership::member_list::AddressBook;
-use crate::server::map_watch::WatchHub;
 
 /// This member's applied state, readable by the whole process.
 #[derive(Clone)]

@@ -33,9 +33,9 @@ use parking_lot::RwLock;
 
 use super::identity;
 use super::identity::{DataDir, JoinPhase};
-use super::member_slot::MemberSlot;
-use crate::recovery::adoption;
-use crate::server::config::{Config, ConfigError, ConfiguredMembers};
+use crate::config::{Config, ConfigError, ConfiguredMembers};
+use crate::fsm::adoption;
+use crate::fsm::member_slot::MemberSlot;
 
 /// Timeout for probing a member's status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

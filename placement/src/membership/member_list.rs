@@ -4,74 +4,12 @@
 //! the replicated state, and before that in the Raft log. Existing members therefore need no
 //! configuration change, and find the new ones even after a restart with their original flags.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use holdfast_common::proto::placement::{Error, JoinRequest};
 use holdfast_common::types::ids::MemberId;
-use parking_lot::RwLock;
 
-use super::member_slot::MemberSlot;
-use crate::fsm::command::Command;
+use crate::config::{ConfigError, ConfiguredMembers};
+use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::state::{ClusterState, MemberRecord};
-use crate::server::config::{ConfigError, ConfiguredMembers};
-
-/// Member addresses learned from the replicated state and the Raft log.
-///
-/// The address of an uncommitted or removed member is harmless, because a process ignores Raft
-/// messages for any member ID but its own.
-#[derive(Debug, Default)]
-pub struct AddressBook(RwLock<BTreeMap<MemberSlot, Arc<str>>>);
-
-impl AddressBook {
-    /// Records the addresses in the replicated state, overwriting earlier ones.
-    pub fn update_from_state(&self, members: &BTreeMap<MemberId, MemberRecord>) {
-        let mut addresses = self.0.write();
-        for (member_id, member) in members {
-            addresses.insert(
-                MemberSlot::of(*member_id),
-                member.rpc_address.as_str().into(),
-            );
-        }
-    }
-
-    /// Records the addresses in a log entry, for slots that have none yet.
-    pub fn update_from_command(&self, command: &Command) {
-        let mut addresses = self.0.write();
-        match command {
-            Command::ReserveMembers(members) => {
-                for (member_id, member) in members {
-                    let address = || member.rpc_address.as_str().into();
-                    addresses
-                        .entry(MemberSlot::of(*member_id))
-                        .or_insert_with(address);
-                }
-            }
-            Command::AdmitMember(join) => {
-                let mut slots = (1..).map(MemberSlot).zip(&join.members);
-                if let Some((slot, _)) = slots.find(|(_, name)| **name == join.name) {
-                    let address = || join.rpc_address.as_str().into();
-                    addresses.entry(slot).or_insert_with(address);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Returns the RPC address of a member's slot.
-    pub fn address(&self, member_id: MemberId) -> Option<Arc<str>> {
-        self.0.read().get(&MemberSlot::of(member_id)).cloned()
-    }
-
-    /// Returns the addresses in the slots after the first `slot_count`.
-    pub fn addresses_after(&self, slot_count: usize) -> Vec<Arc<str>> {
-        let addresses = self.0.read();
-        let later = addresses
-            .iter()
-            .filter(|(slot, _)| slot.position() >= Some(slot_count));
-        later.map(|(_, address)| address.clone()).collect()
-    }
-}
 
 /// Names and RPC addresses of the members, in slot order. The slot of a removed member is vacant
 /// unless `--members` lists it.
@@ -195,43 +133,13 @@ impl MemberList {
     }
 }
 
-impl ClusterState {
-    /// Returns the ID for the next member in `slot`.
-    pub(crate) fn next_member_id(&self, slot: MemberSlot) -> Option<MemberId> {
-        let ids = self.members.keys().chain(&self.removed_members);
-        let first_generation = ids
-            .map(|member_id| MemberSlot::generation(*member_id))
-            .min();
-        slot.member_ids(first_generation.unwrap_or_default())
-            .find(|member_id| {
-                !self.removed_members.contains(member_id) && !self.members.contains_key(member_id)
-            })
-    }
-
-    /// Reserves slots for members that have yet to join. Reserves none if any ID or name has been
-    /// taken in the meantime.
-    pub(crate) fn reserve_members(&mut self, reserved: &[(MemberId, MemberRecord)]) -> bool {
-        let is_free = |(member_id, member): &(MemberId, MemberRecord)| {
-            let mut members = self.members.iter();
-            !self.removed_members.contains(member_id)
-                && members.all(|(existing_id, existing)| {
-                    existing_id != member_id && existing.name != member.name
-                })
-        };
-        let are_free = reserved.iter().all(is_free);
-        if are_free {
-            self.members.extend(reserved.iter().cloned());
-        }
-        are_free
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use holdfast_common::types::ids::ClusterId;
 
     use super::*;
-    use crate::fsm::command::{PlacementResult, StateChanges};
+    use crate::fsm::address_book::AddressBook;
+    use crate::fsm::command::{Command, PlacementResult, StateChanges};
 
     const CLUSTER: ClusterId = ClusterId(7);
 

@@ -1,8 +1,6 @@
-//! The placement driver's own Raft group: member identity, bootstrap, joining and reconfiguration.
+//! The placement driver's own Raft group: member identity, bootstrap, joining and the member list.
 
 pub mod bootstrap;
 pub mod identity;
 pub mod member_list;
-pub mod member_slot;
 pub mod raft_group;
-pub mod reconcile;

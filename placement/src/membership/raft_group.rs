@@ -22,10 +22,10 @@ use openraft::raft::{ClientWriteResponse, ClientWriteResult};
 use tokio::sync::{Mutex, oneshot};
 
 use super::member_list::MemberList;
+use crate::config::ConfiguredMembers;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::snapshot::StateSnapshot;
 use crate::fsm::state_machine::{PlacementStateMachine, SharedState};
-use crate::server::config::ConfiguredMembers;
 
 /// Range ID under which the group's messages and log are stored. No data range uses it.
 pub const PLACEMENT_GROUP_ID: RangeId = RangeId(0);
@@ -269,4 +269,9 @@ impl RaftGroups<PlacementStateMachine> for GroupSlot {
             .map(drop)
             .map_err(|error| error.to_string())
     }
+}
+
+/// Returns a member's replica ID in the group, which equals its member ID.
+pub fn replica_id(member: &MemberId) -> ReplicaId {
+    ReplicaId(member.0)
 }

@@ -1,6 +1,5 @@
-//! Recovery from the loss of a quorum, of a store's data or of the placement driver's state.
+//! Recovery from the loss of a range's quorum or of a store's data. For the loss of the placement
+//! driver's own state, see `cluster::unknown_stores` and `fsm::adoption`.
 
-pub(crate) mod adoption;
 pub(crate) mod store_failure;
-pub(crate) mod unknown_stores;
 pub mod unsafe_recovery;

@@ -12,9 +12,8 @@ use holdfast_common::types::range::{Descriptor, Replica};
 
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
-use crate::fsm::command::{Command, PlacementResult, StateChanges};
+use crate::fsm::command::{Command, PlacementResult, StateChanges, unexpected_result};
 use crate::fsm::state::{ClusterState, StoreIntent};
-use crate::server::service::unexpected_result;
 
 /// Marks the requesting store as lost.
 ///

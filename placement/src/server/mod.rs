@@ -1,7 +1,6 @@
-//! The placement driver process: configuration, startup and shutdown, and the RPC service.
+//! The placement driver process: startup and shutdown, the RPC service and the metrics scraper.
 
 pub(crate) mod access_watch;
-pub mod config;
-pub mod map_watch;
 pub(crate) mod process;
+pub(crate) mod scraper;
 pub mod service;

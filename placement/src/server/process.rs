@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
@@ -23,28 +22,25 @@ use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::config::{Config, ConfigError, ConfiguredMembers};
 use super::service::PlacementService;
 use crate::api::{AdminState, Upstreams};
+use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
 use crate::fsm::command::Command;
+use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::fsm::{snapshot, state};
 use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
 use crate::membership::identity::{DataDir, JoinPhase};
-use crate::membership::member_slot::MemberSlot;
 use crate::membership::raft_group::{
     GroupSlot, MemberResolver, PLACEMENT_GROUP_ID, PlacementGroup, load_addresses_from_log,
+    replica_id,
 };
-use crate::membership::reconcile::replica_id;
 use crate::membership::{bootstrap, identity};
-use crate::stats::scrape;
+use crate::metrics::RenderMetrics;
 use crate::{api, metrics};
-
-/// Renders the process's metrics in the Prometheus text format.
-pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 /// Time that a stopping leader waits for its leadership transfer to complete.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -301,7 +297,7 @@ impl MemberParts<'_> {
             let stop_tasks = shutdown.child_token();
             let _stop_when_dropped = stop_tasks.clone().drop_guard();
             let routers = self.config.routers.clone();
-            let scraper = scrape::scraper::run(
+            let scraper = crate::server::scraper::run(
                 member.clone(),
                 routers,
                 self.tls.clone(),

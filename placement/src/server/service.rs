@@ -28,7 +28,7 @@ use super::access_watch;
 use crate::cluster::view::StoreHealth;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
-use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_result};
 use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
@@ -39,9 +39,6 @@ const MAX_TASKS: usize = 1_024;
 
 /// Maximum number of concurrent watch streams.
 const MAX_WATCHERS: usize = 4_096;
-
-/// Maximum length of a name, address or label, in bytes.
-const MAX_TEXT_BYTES: usize = 255;
 
 /// Maximum number of labels per store.
 const MAX_LABELS: usize = 32;
@@ -421,7 +418,7 @@ fn check_not_running(
 }
 
 /// Rejects new stores while running stores are missing from the state: see
-/// [`crate::recovery::unknown_stores`].
+/// [`crate::cluster::unknown_stores`].
 fn check_no_unknown_stores(
     member: &Member,
     leader: &LeaderState,
@@ -437,15 +434,6 @@ fn check_no_unknown_stores(
         ))),
         None => Ok(()),
     })
-}
-
-pub(crate) fn check_text(field: &str, text: &str) -> Result<(), Error> {
-    match text.len() {
-        1..=MAX_TEXT_BYTES => Ok(()),
-        n => Err(Error::Invalid(format!(
-            "{field} must be 1 to {MAX_TEXT_BYTES} bytes, got {n}"
-        ))),
-    }
 }
 
 async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
@@ -475,10 +463,6 @@ async fn join_member(member: &Member, join: JoinRequest) -> Result<JoinResponse,
         }
         other => Err(unexpected_result(&other)),
     }
-}
-
-pub(crate) fn unexpected_result(result: &PlacementResult) -> Error {
-    Error::Unavailable(format!("unexpected command result: {result:?}"))
 }
 
 /// Streams the whole range map, or the changes since `from`, followed by every later change.

@@ -11,8 +11,7 @@ use openraft::storage::{
 use super::*;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
-use crate::membership::raft_group::PLACEMENT_GROUP_ID;
-use crate::membership::reconcile::replica_id;
+use crate::membership::raft_group::{PLACEMENT_GROUP_ID, replica_id};
 
 /// Recreates the state of a follower that saved a snapshot and was killed before the entries in it
 /// reached its log on disk. The log still ends with an earlier leader's entries at those indexes.

@@ -196,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn every_operation_is_routed() {
-        let render: crate::server::process::RenderMetrics = Arc::new(bytes::Bytes::new);
+        let render: crate::metrics::RenderMetrics = Arc::new(bytes::Bytes::new);
         let admin = AdminState::new(
             Arc::new(OnceLock::new()),
             Upstreams::new(Vec::new(), None, None),

@@ -20,10 +20,9 @@ use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, query};
 use crate::cluster::view::ClusterView;
-use crate::fsm::command::{Command, PlacementResult};
-use crate::membership::reconcile::replica_id;
+use crate::fsm::command::{Command, PlacementResult, check_text};
+use crate::membership::raft_group::replica_id;
 use crate::metrics::store_state;
-use crate::server::service::check_text;
 
 /// Time to wait for a leadership transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use serde::{Deserialize, Serialize};
 
-use crate::fsm::command::MemberSlot;
+use crate::fsm::member_slot::MemberSlot;
 
 /// Configuration of a placement member. Unknown settings are rejected; omitted ones take their
 /// default.

@@ -10,7 +10,8 @@ use holdfast_common::types::ids::{MemberId, ReplicaId, StoreId};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::coordinator::member::Member;
+use super::member::Member;
+use crate::membership::raft_group::replica_id;
 
 /// Maximum lag, in log entries, at which a learner is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 100;
@@ -124,11 +125,6 @@ fn current_membership(member: &Member) -> CurrentMembership {
         responsive: member.responsive_members(),
         is_joint: membership.get_joint_config().len() > 1,
     }
-}
-
-/// Returns a member's replica ID in the group, which equals its member ID.
-pub fn replica_id(member: &MemberId) -> ReplicaId {
-    ReplicaId(member.0)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::types::ids::StoreId;
 
-use crate::cluster::view::Millis;
+use super::view::Millis;
 use crate::fsm::state::{ClusterState, StoreRecord};
 
 /// Time after its last contact for which an unknown store counts as active. The heartbeat interval

@@ -14,9 +14,9 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::command::StateChanges;
+use super::state::ClusterState;
 use crate::cluster::reports::StoreReports;
-use crate::fsm::command::StateChanges;
-use crate::fsm::state::ClusterState;
 
 /// Capacity of the ring buffer.
 const MAX_CHANGES: usize = 16_384;

@@ -12,10 +12,11 @@ use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
-use super::sample::{self, ScrapeTarget, ScrapedMetrics};
 use crate::api::fetch_text;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
+use crate::stats::scrape::sample;
+use crate::stats::scrape::sample::{ScrapeTarget, ScrapedMetrics};
 
 /// Interval between scrapes while a console is connected.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);

@@ -18,11 +18,11 @@
 
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 
-use crate::fsm::access::AccessControl;
-use crate::fsm::command::PlacementResult;
-use crate::fsm::settings::Schedulers;
-use crate::fsm::state::{ClusterState, IdCounters, MemberRecord};
-use crate::membership::member_slot::MemberSlot;
+use super::access::AccessControl;
+use super::command::PlacementResult;
+use super::member_slot::MemberSlot;
+use super::settings::Schedulers;
+use super::state::{ClusterState, IdCounters, MemberRecord};
 
 /// Lower bound for IDs after adoption, in case the wall clock has not been set.
 const MIN_ADOPTED_ID: u64 = 1 << 40;
