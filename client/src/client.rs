@@ -7,11 +7,11 @@ use reqwest::header::HeaderMap;
 use reqwest::redirect::Policy;
 use reqwest::{ClientBuilder, Method};
 
-use crate::encoding::{append_query, key_path};
 use crate::error::Error;
 use crate::idempotency::KeyGenerator;
-use crate::routers::RouterSet;
 use crate::security::{TlsOptions, Token, apply_security};
+use crate::transport::encoding::{append_query, key_path};
+use crate::transport::routers::RouterSet;
 
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::lines::NdjsonStream;
-use crate::retry::StreamBackoff;
 use crate::scan::Scan;
+use crate::transport::lines::NdjsonStream;
+use crate::transport::retry::StreamBackoff;
 
 impl Client {
     /// Deletes every key that `scan` selects and streams the running count of deleted keys. The

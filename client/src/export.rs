@@ -7,12 +7,12 @@ use futures::stream::{self, Stream, TryStreamExt};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::body_stream::{BodyStream, truncated};
 use crate::client::Client;
-use crate::encoding;
 use crate::error::Error;
-use crate::lines::LineBuffer;
 use crate::scan::Scan;
+use crate::transport::body_stream::{BodyStream, truncated};
+use crate::transport::encoding;
+use crate::transport::lines::LineBuffer;
 
 /// A row returned by an export.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -103,24 +103,18 @@
 //! followed.
 #![forbid(unsafe_code)]
 
-mod body_stream;
 mod client;
 mod delete_range;
-mod encoding;
 mod error;
 mod export;
 mod idempotency;
-mod lines;
 #[cfg(test)]
 mod mock_router;
 mod operations;
-mod retry;
-mod routers;
 mod scan;
 mod security;
-mod send;
-mod sse;
 mod transact;
+mod transport;
 mod watch;
 mod write;
 

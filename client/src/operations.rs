@@ -5,8 +5,8 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use crate::client::{Client, Record};
-use crate::encoding;
 use crate::error::{Error, Problem};
+use crate::transport::encoding;
 use crate::write::IdempotencyMode;
 
 /// A precondition on a key.

@@ -6,11 +6,11 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::encoding;
-use crate::encoding::url_encode;
 use crate::error::Error;
-use crate::lines::NdjsonStream;
-use crate::retry::StreamBackoff;
+use crate::transport::encoding;
+use crate::transport::encoding::url_encode;
+use crate::transport::lines::NdjsonStream;
+use crate::transport::retry::StreamBackoff;
 
 /// Maximum number of rows per request. The response is streamed.
 const MAX_ROWS: u64 = 1_000_000;

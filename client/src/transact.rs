@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::client::{Client, Record};
 use crate::error::Error;
 use crate::operations::{Condition, Operation, Txn};
-use crate::retry::{self, AttemptOutcome, BackoffDecision};
+use crate::transport::retry;
+use crate::transport::retry::{AttemptOutcome, BackoffDecision};
 
 /// Maximum number of attempts, regardless of the time remaining.
 const MAX_ATTEMPTS: u32 = 50;

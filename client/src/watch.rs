@@ -14,14 +14,14 @@ use reqwest::Method;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::body_stream::BodyStream;
 use crate::client::Client;
-use crate::encoding;
-use crate::encoding::url_encode;
 use crate::error::{Error, Problem};
-use crate::retry::{self, StreamBackoff};
 use crate::scan::Scan;
-use crate::sse::{SseMessage, SseParser};
+use crate::transport::body_stream::BodyStream;
+use crate::transport::encoding::url_encode;
+use crate::transport::retry::StreamBackoff;
+use crate::transport::sse::{SseMessage, SseParser};
+use crate::transport::{encoding, retry};
 
 /// Idle time after which a connection counts as broken. Routers send a keepalive every five
 /// seconds.

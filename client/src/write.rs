@@ -5,10 +5,10 @@ use reqwest::header::{HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATC
 use reqwest::{Method, StatusCode};
 
 use crate::client::Client;
-use crate::encoding::{append_query, key_path};
 use crate::error::Error;
 use crate::idempotency::KeyGuard;
 use crate::operations::{Condition, Operation, Txn};
+use crate::transport::encoding::{append_query, key_path};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");

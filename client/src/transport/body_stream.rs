@@ -7,8 +7,8 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use reqwest::Response;
 
+use super::routers::RouterSet;
 use crate::error::Error;
-use crate::routers::RouterSet;
 
 /// A response body that is being received.
 pub(crate) struct BodyStream {

@@ -8,10 +8,11 @@ use reqwest::header::{ACCEPT, ETAG, HeaderMap, HeaderName, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use tokio::time::Instant;
 
-use crate::body_stream::BodyStream;
+use super::body_stream::BodyStream;
+use super::retry;
+use super::retry::{AttemptOutcome, BackoffDecision};
 use crate::client::Client;
 use crate::error::{Error, Problem};
-use crate::retry::{self, AttemptOutcome, BackoffDecision};
 
 /// Maximum duration of one attempt.
 const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(60);

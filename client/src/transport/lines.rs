@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::body_stream::{BodyStream, truncated};
+use super::body_stream::{BodyStream, truncated};
 use crate::client::Client;
 use crate::error::Error;
 

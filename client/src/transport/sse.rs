@@ -1,8 +1,8 @@
 //! Parser for the server-sent events (SSE) that `GET /v1/watch` returns. Lines end with LF or CRLF.
 //! The standard also allows a bare CR, but routers never send it.
 
+use super::lines::{LineBuffer, MAX_LINE_BYTES};
 use crate::error::Error;
-use crate::lines::{LineBuffer, MAX_LINE_BYTES};
 
 /// An SSE event, or an ID without data.
 #[derive(Debug, Default, PartialEq, Eq)]
