@@ -25,15 +25,9 @@
 #![forbid(unsafe_code)]
 
 mod args;
-mod connection_handle;
-mod direct;
 #[cfg(feature = "etcd")]
 pub mod etcd;
-mod generator;
-mod holdfast;
 pub mod http;
-mod keys;
-mod library;
 mod pacing;
 mod preload;
 mod recorder;
@@ -41,19 +35,18 @@ mod report;
 mod runner;
 mod session;
 mod workload;
-mod zipf;
 
 pub use args::{LoadArgs, parse_clients_per_connection};
-pub use holdfast::HttpTarget;
 /// Connection settings for a [`Target::Direct`].
 pub use holdfast_router::embedded::Settings as Membership;
 pub use http::Credentials;
-pub use keys::{Key, KeySpace};
-pub use library::LibraryTarget;
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, Report};
 pub use runner::run;
+pub use session::holdfast::HttpTarget;
+pub use session::library::LibraryTarget;
 pub use session::{Failure, Target};
+pub use workload::keys::{Key, KeySpace};
 pub use workload::{Consistency, Distribution, InvalidWorkload, Workload, WorkloadKind, Ycsb};
 
 /// An error that prevents a run from producing a report.

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use tokio::runtime;
 use tokio::time::timeout;
 
-use crate::generator::{OperationGenerator, WorkloadPlan};
-use crate::keys::KeySpace;
 use crate::session::{Session, Target, connect};
 use crate::workload::Workload;
+use crate::workload::generator::{OperationGenerator, WorkloadPlan};
+use crate::workload::keys::KeySpace;
 use crate::{Error, LoadReport};
 
 /// Maximum number of attempts per key.

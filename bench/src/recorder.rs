@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::generator::Operation;
 use crate::session::{Failure, OpOutcome};
+use crate::workload::generator::Operation;
 
 /// Largest trackable latency, in microseconds. Larger latencies are clamped to it.
 const MAX_LATENCY_MICROS: u64 = 600_000_000;

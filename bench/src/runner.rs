@@ -15,12 +15,12 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::time::sleep;
 
-use crate::generator::{Operation, OperationGenerator, WorkloadPlan};
-use crate::keys::KeySpace;
 use crate::pacing::Pacer;
 use crate::recorder::Recorder;
 use crate::session::{Failure, OpOutcome, Session, Target, connect};
 use crate::workload::Workload;
+use crate::workload::generator::{Operation, OperationGenerator, WorkloadPlan};
+use crate::workload::keys::KeySpace;
 use crate::{Error, Report};
 
 /// State shared by all threads of a run.

@@ -9,9 +9,9 @@ use h2::RecvStream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 
-use crate::connection_handle::ConnectionHandle;
 use crate::http::{Http2Sender, RequestError};
 use crate::session::Failure;
+use crate::session::connection_handle::ConnectionHandle;
 
 /// Success, from `google.rpc.Code`.
 const OK: i32 = 0;

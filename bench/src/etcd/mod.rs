@@ -16,12 +16,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use self::messages::{PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
-use crate::connection_handle::ConnectionHandle;
-use crate::holdfast::parse_endpoint;
 use crate::http::{Credentials, SharedConnection};
-use crate::keys::Key;
 use crate::session::OpOutcome;
+use crate::session::connection_handle::ConnectionHandle;
+use crate::session::holdfast::parse_endpoint;
 use crate::workload::Consistency;
+use crate::workload::keys::Key;
 use crate::{Error, Failure, http};
 
 /// Default number of clients per connection. On two cores, sharing is cheapest for both sides.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Failure;
 use crate::http::{Http2Sender, RequestError, SharedConnection};
-use crate::session::Failure;
 
 /// Delay after a failed connection attempt, so that a dead target does not turn the closed loop
 /// into a busy loop.

@@ -6,10 +6,10 @@ use std::ops::Range;
 use futures::{TryStreamExt, future};
 use holdfast_client::{Client, ClientOptions, Error as ClientError, Scan};
 
+use super::{Failure, OpOutcome};
 use crate::Error;
-use crate::keys::Key;
-use crate::session::{Failure, OpOutcome};
 use crate::workload::Consistency;
+use crate::workload::keys::Key;
 
 /// Staleness bound for stale reads: the largest that a request may specify.
 const MAX_STALENESS: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);

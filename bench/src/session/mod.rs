@@ -1,14 +1,19 @@
 //! Targets and client sessions: dispatches operations to a target's protocol and classifies the
 //! responses.
 
+pub(crate) mod connection_handle;
+pub(crate) mod direct;
+pub(crate) mod holdfast;
+pub(crate) mod library;
+
 use std::io;
 
-use crate::direct::{self, DirectSession};
-use crate::holdfast::{HoldfastSession, HttpTarget};
+use self::direct::DirectSession;
+use self::holdfast::{HoldfastSession, HttpTarget};
+use self::library::{LibrarySession, LibraryTarget};
 use crate::http::{Credentials, RequestError};
-use crate::keys::Key;
-use crate::library::{LibrarySession, LibraryTarget};
 use crate::workload::Consistency;
+use crate::workload::keys::Key;
 use crate::{Error, Membership};
 
 /// The system under test.

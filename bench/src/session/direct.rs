@@ -8,10 +8,10 @@ use bytes::Bytes;
 use futures::{TryStreamExt, future};
 use holdfast_router::embedded::{self, Condition, Embedded, Settings, Span};
 
+use super::{Failure, OpOutcome};
 use crate::Error;
-use crate::keys::Key;
-use crate::session::{Failure, OpOutcome};
 use crate::workload::Consistency;
+use crate::workload::keys::Key;
 
 /// One client. All clients of a thread share one embedded router.
 #[derive(Debug)]

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use http::Method;
 
+use super::connection_handle::{ConnectionHandle, RECONNECT_DELAY};
+use super::{Failure, OpOutcome};
 use crate::Error;
-use crate::connection_handle::{ConnectionHandle, RECONNECT_DELAY};
 use crate::http::{Connection, Credentials, Endpoint, SharedConnection};
-use crate::keys::Key;
-use crate::session::{Failure, OpOutcome};
 use crate::workload::Consistency;
+use crate::workload::keys::Key;
 
 /// The routers of a cluster and the number of clients per connection. Clients are spread over the
 /// routers and fail over to the next one on error.

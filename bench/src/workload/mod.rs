@@ -1,4 +1,8 @@
-//! Workload parameters and their bounds.
+//! Workload parameters and their bounds, and the generation of keys and operations from them.
+
+pub(crate) mod generator;
+pub(crate) mod keys;
+pub(crate) mod zipf;
 
 use std::fmt;
 use std::str::FromStr;

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use crate::workload::{Distribution, Workload, WorkloadKind, Ycsb};
-use crate::zipf::{Zipfian, scramble};
+use super::zipf::{Zipfian, scramble};
+use super::{Distribution, Workload, WorkloadKind, Ycsb};
 
 /// Size of the random pool that values are sliced from. Large enough that a store gains little from
 /// compression.
