@@ -1,7 +1,7 @@
 //! Load generator for Holdfast and for etcd, the system it is benchmarked against.
 //!
 //! A [`Workload`] describes the load (operation mix, keys, clients, duration) and a [`Target`]
-//! names the system under test. [`run`] applies the workload and returns a [`Report`]. Call
+//! names the system under test. [`run`] applies the workload and returns a [`RunReport`]. Call
 //! [`load`] first to write the key set, so that reads find their keys.
 //!
 //! # Design
@@ -38,10 +38,10 @@ mod workload;
 
 pub use args::{LoadArgs, parse_clients_per_connection};
 /// Connection settings for a [`Target::Direct`].
-pub use holdfast_router::embedded::Settings as Membership;
+pub use holdfast_router::embedded::Settings as DirectSettings;
 pub use http::Credentials;
 pub use preload::load;
-pub use report::{Latency, LoadReport, OperationReport, Report};
+pub use report::{Latency, LoadReport, OperationReport, RunReport};
 pub use runner::run;
 pub use session::holdfast::HttpTarget;
 pub use session::library::LibraryTarget;

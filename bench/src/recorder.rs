@@ -28,7 +28,7 @@ pub(crate) enum OperationKind {
 
 /// Counters and latencies recorded so far.
 #[derive(Debug, Default)]
-pub(crate) struct Recorder {
+pub(crate) struct LatencyRecorder {
     /// Latencies of successful operations scheduled in the measurement window.
     latencies: BTreeMap<OperationKind, Histogram<u64>>,
     /// Number of those operations that did not find their key.
@@ -66,7 +66,7 @@ impl From<Operation> for OperationKind {
     }
 }
 
-impl Recorder {
+impl LatencyRecorder {
     /// Records one operation. `in_window` is true if it was scheduled within the measurement
     /// window.
     pub(crate) fn record(
@@ -141,8 +141,8 @@ fn add(to: &mut Histogram<u64>, from: &Histogram<u64>) {
 mod tests {
     use super::*;
 
-    fn recorder_with(latencies: std::ops::Range<u64>) -> Recorder {
-        let mut recorder = Recorder::default();
+    fn recorder_with(latencies: std::ops::Range<u64>) -> LatencyRecorder {
+        let mut recorder = LatencyRecorder::default();
         for micros in latencies {
             recorder.record(
                 OperationKind::Read,
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn failures_are_counted_by_kind_without_latency() {
-        let mut recorder = Recorder::default();
+        let mut recorder = LatencyRecorder::default();
         for failure in [
             Failure::Status(503),
             Failure::Timeout,
@@ -210,7 +210,7 @@ mod tests {
             Duration::from_millis(1),
             Ok(OpOutcome::NotFound),
         );
-        let mut other = Recorder::default();
+        let mut other = LatencyRecorder::default();
         other.record(
             OperationKind::Update,
             true,
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn latencies_above_the_maximum_are_clamped() {
-        let mut recorder = Recorder::default();
+        let mut recorder = LatencyRecorder::default();
         recorder.record(
             OperationKind::Scan,
             true,

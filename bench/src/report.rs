@@ -8,13 +8,13 @@ use comfy_table::{CellAlignment, Table};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::recorder::Recorder;
+use crate::recorder::LatencyRecorder;
 use crate::session::Target;
 use crate::workload::Workload;
 
 /// The results of one run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Report {
+pub struct RunReport {
     /// Name of the system under test, such as `holdfast` or `etcd`.
     pub target: &'static str,
     /// Name of the workload.
@@ -86,8 +86,8 @@ pub struct LoadReport {
     pub retries: u64,
 }
 
-impl Report {
-    pub(crate) fn new(workload: &Workload, target: &Target, recorder: &Recorder) -> Self {
+impl RunReport {
+    pub(crate) fn new(workload: &Workload, target: &Target, recorder: &LatencyRecorder) -> Self {
         let (seconds, total) = (workload.duration.as_secs_f64(), recorder.total());
         let by_operation = recorder.by_kind().map(|(op_kind, histogram)| {
             let report = OperationReport {
@@ -163,7 +163,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for RunReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mode = match self.rate {
             Some(rate) => format!("open loop, target {rate} ops/s"),
@@ -241,10 +241,10 @@ mod tests {
     use crate::session::{Failure, OpOutcome};
     use crate::workload::WorkloadKind;
 
-    fn report() -> Report {
+    fn report() -> RunReport {
         let mut workload = Workload::new(WorkloadKind::Mixed { read_percent: 50 });
         workload.duration = Duration::from_secs(2);
-        let mut recorder = Recorder::default();
+        let mut recorder = LatencyRecorder::default();
         for micros in 1..=100 {
             recorder.record(
                 OperationKind::Read,
@@ -265,7 +265,7 @@ mod tests {
             Duration::ZERO,
             Err(Failure::Status(503)),
         );
-        Report::new(&workload, &target(), &recorder)
+        RunReport::new(&workload, &target(), &recorder)
     }
 
     #[test]
@@ -321,10 +321,10 @@ mod tests {
 
     #[test]
     fn empty_run_reports_zeroes() {
-        let report = Report::new(
+        let report = RunReport::new(
             &Workload::new(WorkloadKind::Get),
             &target(),
-            &Recorder::default(),
+            &LatencyRecorder::default(),
         );
         assert_eq!(
             (

@@ -16,12 +16,12 @@ use tokio::runtime;
 use tokio::time::sleep;
 
 use crate::pacing::Pacer;
-use crate::recorder::Recorder;
+use crate::recorder::LatencyRecorder;
 use crate::session::{Failure, OpOutcome, Session, Target, connect};
 use crate::workload::Workload;
 use crate::workload::generator::{Operation, OperationGenerator, WorkloadPlan};
 use crate::workload::keys::KeySpace;
-use crate::{Error, Report};
+use crate::{Error, RunReport};
 
 /// State shared by all threads of a run.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ struct LoadClient {
 /// Spawns its own threads, so it may be called inside or outside a Tokio runtime. Failed operations
 /// are counted in the report. Returns an error if the workload is invalid or a client cannot
 /// connect.
-pub fn run(workload: &Workload, target: &Target) -> Result<Report, Error> {
+pub fn run(workload: &Workload, target: &Target) -> Result<RunReport, Error> {
     workload.validate()?;
     let context = RunContext {
         workload,
@@ -57,7 +57,7 @@ pub fn run(workload: &Workload, target: &Target) -> Result<Report, Error> {
     let recorder = run_on_threads(workload.clients, workload.threads, |clients, barrier| {
         run_clients(&context, clients, barrier)
     })?;
-    Ok(Report::new(workload, target, &recorder))
+    Ok(RunReport::new(workload, target, &recorder))
 }
 
 /// Barrier at which a thread waits until the clients of all threads are connected.
@@ -83,8 +83,8 @@ impl StartBarrier {
 fn run_on_threads(
     clients: usize,
     threads: usize,
-    body: impl Fn(Range<usize>, StartBarrier) -> Result<Recorder, Error> + Sync,
-) -> Result<Recorder, Error> {
+    body: impl Fn(Range<usize>, StartBarrier) -> Result<LatencyRecorder, Error> + Sync,
+) -> Result<LatencyRecorder, Error> {
     thread::scope(|scope| {
         let (connected, connected_rx) = mpsc::channel();
         let mut start_senders = Vec::with_capacity(threads);
@@ -118,7 +118,7 @@ fn run_on_threads(
         }
         drop(start_senders);
 
-        let mut merged = Recorder::default();
+        let mut merged = LatencyRecorder::default();
         for thread in handles {
             let recorder = thread
                 .join()
@@ -134,7 +134,7 @@ fn run_clients(
     context: &RunContext<'_>,
     clients: Range<usize>,
     barrier: StartBarrier,
-) -> Result<Recorder, Error> {
+) -> Result<LatencyRecorder, Error> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -146,11 +146,11 @@ fn run_clients(
         )
         .await?;
         let Some(start) = barrier.wait() else {
-            return Ok(Recorder::default());
+            return Ok(LatencyRecorder::default());
         };
         let window_start = start + context.workload.warm_up;
         let window = window_start..window_start + context.workload.duration;
-        let recorder = Arc::new(Mutex::new(Recorder::default()));
+        let recorder = Arc::new(Mutex::new(LatencyRecorder::default()));
 
         let mut tasks = Vec::with_capacity(sessions.len());
         for (client_index, session) in clients.zip(sessions) {
@@ -187,7 +187,7 @@ impl LoadClient {
         mut self,
         mut pacer: Pacer,
         window: Range<Instant>,
-        recorder: Arc<Mutex<Recorder>>,
+        recorder: Arc<Mutex<LatencyRecorder>>,
     ) -> Result<(), Error> {
         // Reuse one timer for all requests, because extending its deadline is almost free.
         let mut timeout_timer = pin!(sleep(self.timeout));
@@ -258,7 +258,7 @@ mod tests {
             run_on_threads(clients, threads, |client_range, barrier| {
                 barrier.wait().expect("all threads connect");
                 client_ranges.lock().extend(client_range);
-                Ok(Recorder::default())
+                Ok(LatencyRecorder::default())
             })
             .expect("no thread fails");
             let mut assigned = client_ranges.into_inner();
@@ -277,7 +277,7 @@ mod tests {
                 });
             }
             assert!(barrier.wait().is_none(), "the load must not start");
-            Ok(Recorder::default())
+            Ok(LatencyRecorder::default())
         });
         assert!(matches!(result, Err(Error::Connect { .. })));
     }

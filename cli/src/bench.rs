@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use holdfast_bench::{
-    Credentials, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Membership, Target,
+    Credentials, DirectSettings, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Target,
 };
 use holdfast_client::ClientOptions;
 
@@ -93,9 +93,9 @@ impl BenchArgs {
                 },
                 clients_per_connection: self.load.clients_per_connection,
             }),
-            Transport::Stores => Ok(Target::Direct(Membership {
+            Transport::Stores => Ok(Target::Direct(DirectSettings {
                 tls: self.auth.tls_files()?,
-                ..Membership::new(&self.placement_rpc)
+                ..DirectSettings::new(&self.placement_rpc)
             })),
         };
         target.map_err(to_cli_error)

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use rand::Rng;
@@ -22,7 +22,7 @@ const STORE_RPC: u16 = 7460;
 const ROUTER_HTTP: u16 = 7400;
 
 /// All simulated machines and the simulated clock.
-pub(crate) struct Cluster {
+pub(crate) struct SimCluster {
     pub(crate) world: Arc<SimWorld>,
     pub(crate) machines: Vec<Machine>,
     /// Milliseconds since the start of the simulation.
@@ -30,14 +30,14 @@ pub(crate) struct Cluster {
     /// Processes that exited unexpectedly, with the reason.
     pub(crate) unexpected_exits: Vec<String>,
     /// Crashes injected at crash points: time, machine name and crash point.
-    pub(crate) injected_crashes: Vec<(u64, String, Step)>,
+    pub(crate) injected_crashes: Vec<(u64, String, CrashPoint)>,
     /// Pending restarts: time and machine index.
     restarts: Vec<(u64, usize)>,
     /// The stores' `hibernate_max_active_replicas` setting.
     max_active_replicas: usize,
 }
 
-impl Cluster {
+impl SimCluster {
     /// Starts every process on an empty disk. The client machine runs `clients`.
     pub(crate) fn start(
         seed: u64,

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::network::LinkConditions;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::machine::MachineRole;
 
 /// Length of the fault phase, in milliseconds.
@@ -20,31 +20,31 @@ const FAULT_PHASE_MS: u64 = 12_000;
 const WIPE_DELAY_MS: u64 = 3_000;
 
 /// Crash points that are reached constantly.
-const FREQUENT_STEPS: [Step; 9] = [
-    Step::LogWritten,
-    Step::LogSynced,
-    Step::DataWritten,
-    Step::DataSynced,
-    Step::EntryApplied,
-    Step::CommandApplied,
-    Step::KeysLocked,
-    Step::TxnDecided,
-    Step::TxnFinished,
+const FREQUENT_STEPS: [CrashPoint; 9] = [
+    CrashPoint::LogWritten,
+    CrashPoint::LogSynced,
+    CrashPoint::DataWritten,
+    CrashPoint::DataSynced,
+    CrashPoint::EntryApplied,
+    CrashPoint::CommandApplied,
+    CrashPoint::KeysLocked,
+    CrashPoint::TxnDecided,
+    CrashPoint::TxnFinished,
 ];
 
 /// Crash points that are reached while the cluster bootstraps.
-const BOOTSTRAP_STEPS: [Step; 4] = [
-    Step::RangeBootstrapped,
-    Step::StoreRegistered,
-    Step::StoreIdAssigned,
-    Step::OperatorStarted,
+const BOOTSTRAP_STEPS: [CrashPoint; 4] = [
+    CrashPoint::RangeBootstrapped,
+    CrashPoint::StoreRegistered,
+    CrashPoint::StoreIdAssigned,
+    CrashPoint::OperatorStarted,
 ];
 
 /// Optional faults for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultOptions {
     /// Crash processes at this crash point, and afterwards at others too.
-    pub(crate) crash_at: Option<Step>,
+    pub(crate) crash_at: Option<CrashPoint>,
     /// Replace process kills with power loss.
     pub(crate) power_loss_only: bool,
     /// Erase one store's disks after all other faults have healed.
@@ -53,7 +53,7 @@ pub(crate) struct FaultOptions {
 
 impl FaultOptions {
     /// Arms the requested crash point before bootstrap, if it is reached during bootstrap.
-    pub(crate) fn arm_bootstrap_crash(self, cluster: &Cluster) {
+    pub(crate) fn arm_bootstrap_crash(self, cluster: &SimCluster) {
         if let Some(step) = self.crash_at.filter(|step| BOOTSTRAP_STEPS.contains(step)) {
             cluster.world.crash_injector().arm(step, Some(1));
         }
@@ -67,7 +67,7 @@ pub(crate) struct FaultSchedule {
     /// time.
     crashes_seen: Option<usize>,
     /// The additional crash point armed after the last crash.
-    secondary_step: Option<Step>,
+    secondary_step: Option<CrashPoint>,
     rng: StdRng,
     ends_at: u64,
     next_fault_at: u64,
@@ -97,7 +97,7 @@ impl FaultSchedule {
     }
 
     /// Injects the faults that are due. Returns true if more will follow.
-    pub(crate) fn tick(&mut self, cluster: &mut Cluster) -> anyhow::Result<bool> {
+    pub(crate) fn tick(&mut self, cluster: &mut SimCluster) -> anyhow::Result<bool> {
         let now = cluster.now;
         if now >= self.ends_at {
             self.heal(cluster)?;
@@ -126,7 +126,7 @@ impl FaultSchedule {
 
     /// Arms the requested crash point. After each crash, also arms a random one, so that a second
     /// crash can hit during recovery from the first.
-    fn arm_crash_points(&mut self, cluster: &mut Cluster) {
+    fn arm_crash_points(&mut self, cluster: &mut SimCluster) {
         let Some(step) = self.options.crash_at else {
             return;
         };
@@ -138,7 +138,10 @@ impl FaultSchedule {
             if let Some(secondary_step) = self.secondary_step.take() {
                 injector.arm(secondary_step, None);
             }
-            let secondary_step = Step::ALL.choose(&mut self.rng).copied().unwrap_or(step);
+            let secondary_step = CrashPoint::ALL
+                .choose(&mut self.rng)
+                .copied()
+                .unwrap_or(step);
             injector.arm(
                 secondary_step,
                 Some(random_hit_count(&mut self.rng, secondary_step)),
@@ -150,13 +153,13 @@ impl FaultSchedule {
     }
 
     /// Ends all faults.
-    fn heal(&mut self, cluster: &mut Cluster) -> anyhow::Result<()> {
+    fn heal(&mut self, cluster: &mut SimCluster) -> anyhow::Result<()> {
         cluster.world.network().heal();
         cluster
             .world
             .network()
             .set_link_conditions(LinkConditions::default());
-        for step in Step::ALL {
+        for step in CrashPoint::ALL {
             cluster.world.crash_injector().arm(*step, None);
         }
         for machine in &mut cluster.machines {
@@ -167,7 +170,7 @@ impl FaultSchedule {
     }
 
     /// Injects a random fault. Returns its kind and a description.
-    fn inject_fault(&mut self, cluster: &mut Cluster) -> (&'static str, String) {
+    fn inject_fault(&mut self, cluster: &mut SimCluster) -> (&'static str, String) {
         match self.rng.random_range(0..100) {
             0..22 if self.options.power_loss_only => {
                 ("power loss", self.kill(cluster, CrashKind::PowerLoss))
@@ -186,7 +189,7 @@ impl FaultSchedule {
         }
     }
 
-    fn random_machine(&mut self, cluster: &Cluster) -> usize {
+    fn random_machine(&mut self, cluster: &SimCluster) -> usize {
         let role = match self.rng.random_range(0..10) {
             0..7 => MachineRole::Store,
             7..9 => MachineRole::Placement,
@@ -199,7 +202,7 @@ impl FaultSchedule {
             .unwrap_or_default()
     }
 
-    fn kill(&mut self, cluster: &mut Cluster, crash: CrashKind) -> String {
+    fn kill(&mut self, cluster: &mut SimCluster, crash: CrashKind) -> String {
         let machine = self.random_machine(cluster);
         let downtime_ms = self.rng.random_range(20..2_500);
         cluster.crash(machine, crash, downtime_ms);
@@ -210,7 +213,7 @@ impl FaultSchedule {
     }
 
     /// Erases a random store's disks once `WIPE_DELAY_MS` has passed. Returns true if it did.
-    fn wipe(&mut self, cluster: &mut Cluster) -> bool {
+    fn wipe(&mut self, cluster: &mut SimCluster) -> bool {
         if cluster.now < self.ends_at + WIPE_DELAY_MS {
             return false;
         }
@@ -223,7 +226,7 @@ impl FaultSchedule {
         true
     }
 
-    fn all_stores_lose_power(&mut self, cluster: &mut Cluster) -> String {
+    fn all_stores_lose_power(&mut self, cluster: &mut SimCluster) -> String {
         for store in cluster.with_role(MachineRole::Store) {
             let downtime_ms = self.rng.random_range(50..800);
             cluster.crash(store, CrashKind::PowerLoss, downtime_ms);
@@ -231,7 +234,7 @@ impl FaultSchedule {
         "all stores lost power".to_owned()
     }
 
-    fn partition(&mut self, cluster: &mut Cluster) -> String {
+    fn partition(&mut self, cluster: &mut SimCluster) -> String {
         let duration_ms = self.rng.random_range(300..4_000);
         self.partition_until = cluster.now + duration_ms;
         let servers: Vec<_> = cluster
@@ -278,14 +281,14 @@ impl FaultSchedule {
         format!("{description} for {duration_ms} ms")
     }
 
-    fn reset_connections(&mut self, cluster: &mut Cluster) -> String {
+    fn reset_connections(&mut self, cluster: &mut SimCluster) -> String {
         let (one, other) = (self.random_machine(cluster), self.random_machine(cluster));
         let (one, other) = (&cluster.machines[one], &cluster.machines[other]);
         cluster.world.network().reset(one.ip, other.ip);
         format!("connections between {} and {} reset", one.name, other.name)
     }
 
-    fn degrade_network(&mut self, cluster: &mut Cluster) -> String {
+    fn degrade_network(&mut self, cluster: &mut SimCluster) -> String {
         let duration_ms = self.rng.random_range(500..4_000);
         self.degraded_until = cluster.now + duration_ms;
         let conditions = LinkConditions {
@@ -297,7 +300,7 @@ impl FaultSchedule {
         format!("{conditions:?} for {duration_ms} ms")
     }
 
-    fn pause(&mut self, cluster: &mut Cluster) -> String {
+    fn pause(&mut self, cluster: &mut SimCluster) -> String {
         let machine = self.random_machine(cluster);
         let duration_ms = self.rng.random_range(100..3_000);
         let machine = &mut cluster.machines[machine];
@@ -305,7 +308,7 @@ impl FaultSchedule {
         format!("{} paused for {duration_ms} ms", machine.name)
     }
 
-    fn skew_clock(&mut self, cluster: &mut Cluster) -> String {
+    fn skew_clock(&mut self, cluster: &mut SimCluster) -> String {
         let machine = self.random_machine(cluster);
         let skew_ms = self.rng.random_range(-600_000..600_000);
         let machine = &mut cluster.machines[machine];
@@ -316,7 +319,7 @@ impl FaultSchedule {
 
 /// Chooses which hit of a crash point crashes the process. The distribution is log-uniform, with a
 /// much higher bound for frequent crash points.
-fn random_hit_count(rng: &mut StdRng, step: Step) -> u64 {
+fn random_hit_count(rng: &mut StdRng, step: CrashPoint) -> u64 {
     let max_hits: f64 = if FREQUENT_STEPS.contains(&step) {
         1_500.0
     } else {

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use tokio::runtime::{Builder, Runtime};
@@ -160,7 +160,7 @@ impl Machine {
     }
 
     /// Returns the crash point at which the process crashed, if any.
-    pub(crate) fn crashed_at(&self, world: &SimWorld) -> Option<Step> {
+    pub(crate) fn crashed_at(&self, world: &SimWorld) -> Option<CrashPoint> {
         self.process.as_ref()?;
         world.crash_injector().crashed_at(self.ip)
     }

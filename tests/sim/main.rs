@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 
 use crate::fault_schedule::FaultOptions;
 
@@ -39,7 +39,7 @@ struct Args {
     planted: Option<String>,
     /// Crash processes at this crash point, and then at others while they recover
     #[arg(long, value_name = "STEP", value_parser = parse_step)]
-    crash_at: Option<Step>,
+    crash_at: Option<CrashPoint>,
     /// Crash processes at least N times at every crash point, using at most --seeds runs per crash
     /// point
     #[arg(long, value_name = "N", conflicts_with_all = ["seed", "planted", "crash_at"])]
@@ -191,7 +191,7 @@ fn run_seeds(args: &Args) -> anyhow::Result<()> {
 /// Runs seeds until every crash point has been hit the requested number of times.
 fn run_crash_points(args: &Args) -> anyhow::Result<()> {
     let (started, min_crashes) = (Instant::now(), args.crash_points.unwrap_or(1));
-    for step in Step::ALL {
+    for step in CrashPoint::ALL {
         let step_args = Args {
             crash_at: Some(*step),
             ..args.clone()
@@ -228,15 +228,20 @@ fn run_crash_points(args: &Args) -> anyhow::Result<()> {
     }
     println!(
         "{} crash points in {:.0} s",
-        Step::ALL.len(),
+        CrashPoint::ALL.len(),
         started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
-fn parse_step(name: &str) -> Result<Step, String> {
-    let names = || Step::ALL.iter().map(|step| step.name()).collect::<Vec<_>>();
-    let matching = Step::ALL.iter().find(|step| step.name() == name);
+fn parse_step(name: &str) -> Result<CrashPoint, String> {
+    let names = || {
+        CrashPoint::ALL
+            .iter()
+            .map(|step| step.name())
+            .collect::<Vec<_>>()
+    };
+    let matching = CrashPoint::ALL.iter().find(|step| step.name() == name);
     matching
         .copied()
         .ok_or_else(|| format!("expected one of {}", names().join(", ")))

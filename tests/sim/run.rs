@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use anyhow::ensure;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::crash_points::InjectedCrash;
 use holdfast_tests::history::watches::WatchHistory;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::fault_schedule::{FaultOptions, FaultSchedule};
 use crate::invariants::{
     atomicity, linearizability, liveness, replica_consistency, tiling, watch_delivery,
@@ -42,7 +42,7 @@ pub(crate) fn run_seed(
 ) -> anyhow::Result<RunReport> {
     let panics = record_panics();
     let scenario = Scenario::new();
-    let mut cluster = Cluster::start(seed, root_dir, scenario.clients(seed))?;
+    let mut cluster = SimCluster::start(seed, root_dir, scenario.clients(seed))?;
     options.arm_bootstrap_crash(&cluster);
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
@@ -88,7 +88,7 @@ pub(crate) fn run_seed(
             .iter()
             .map(|(at, name, step)| format!("{at} ms: {name} crashed at {}", step.name())),
     );
-    let is_requested = |crash: &&(u64, String, Step)| Some(crash.2) == options.crash_at;
+    let is_requested = |crash: &&(u64, String, CrashPoint)| Some(crash.2) == options.crash_at;
     let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
     let watches = &results.recording.history.watches;
     let stats = format!(

@@ -14,7 +14,7 @@ use holdfast_tests::{Admin, Range, liveness, replica_check};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::machine::ProcessFuture;
 
 /// Number of read/write clients. They form one group that shares keys.
@@ -86,16 +86,24 @@ impl Scenario {
     }
 
     async fn run(&self, seed: u64) -> anyhow::Result<()> {
-        let admins: Vec<Admin> = Cluster::admin_urls().into_iter().map(Admin::new).collect();
+        let admins: Vec<Admin> = SimCluster::admin_urls()
+            .into_iter()
+            .map(Admin::new)
+            .collect();
         let admin = admins.first().context("no placement member")?;
         admin
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
-        let mut workload =
-            Workload::start(Cluster::router_urls(), CLIENTS, seed, 1, ClockMode::Skewed);
+        let mut workload = Workload::start(
+            SimCluster::router_urls(),
+            CLIENTS,
+            seed,
+            1,
+            ClockMode::Skewed,
+        );
         workload.start_watchers(seed);
-        let bank = Bank::open(Cluster::router_urls(), BANK_CLIENTS, seed).await?;
+        let bank = Bank::open(SimCluster::router_urls(), BANK_CLIENTS, seed).await?;
         workload
             .wait_for_progress(50, Duration::from_secs(30))
             .await?;
@@ -106,7 +114,7 @@ impl Scenario {
         let mut phases = self.phase.subscribe();
         phases.wait_for(|phase| *phase >= SimPhase::Healed).await?;
         stop.store(true, Ordering::Relaxed);
-        let writable = liveness::wait_writable(&Cluster::router_urls()).await;
+        let writable = liveness::wait_writable(&SimCluster::router_urls()).await;
         let changes = changes_task.await?;
         let replicated = liveness::wait_replicated(admin).await;
         let bank = bank.close().await;

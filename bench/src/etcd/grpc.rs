@@ -9,7 +9,7 @@ use h2::RecvStream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 
-use crate::http::{Http2Sender, RequestError};
+use crate::http::{Http2Sender, HttpError};
 use crate::session::Failure;
 use crate::session::connection_handle::ConnectionHandle;
 
@@ -50,7 +50,7 @@ async fn round_trip(
     sender: Http2Sender,
     path: &str,
     message: Bytes,
-) -> Result<GrpcResponse, RequestError> {
+) -> Result<GrpcResponse, HttpError> {
     let request = sender
         .request_builder(&Method::POST, &[path])
         .header(
@@ -61,7 +61,7 @@ async fn round_trip(
     read_response(sender.send(request, Some(message)).await?).await
 }
 
-async fn read_response(response: Response<RecvStream>) -> Result<GrpcResponse, RequestError> {
+async fn read_response(response: Response<RecvStream>) -> Result<GrpcResponse, HttpError> {
     let (head, mut stream) = response.into_parts();
     let mut body = Bytes::new();
     while let Some(bytes) = stream.data().await {

@@ -20,7 +20,7 @@ pub struct Connection {
 
 /// The reason a request got no response. The server may have processed it, unless noted otherwise.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum HttpError {
     /// The server closed the connection before the response was complete.
     #[error("connection closed")]
     Closed,
@@ -41,7 +41,7 @@ pub enum RequestError {
     InvalidRequest,
 }
 
-impl From<h2::Error> for RequestError {
+impl From<h2::Error> for HttpError {
     fn from(error: h2::Error) -> Self {
         match error.get_io().map(io::Error::kind) {
             Some(kind) => Self::Io(kind.into()),
@@ -51,7 +51,7 @@ impl From<h2::Error> for RequestError {
     }
 }
 
-impl From<hyper::Error> for RequestError {
+impl From<hyper::Error> for HttpError {
     fn from(error: hyper::Error) -> Self {
         if error.is_parse() {
             Self::Malformed(error)
@@ -86,7 +86,7 @@ impl Connection {
         method: &str,
         target: &[&str],
         body: Option<&[u8]>,
-    ) -> Result<Response<Bytes>, RequestError> {
+    ) -> Result<Response<Bytes>, HttpError> {
         let mut request = Request::builder().method(method).uri(target.concat());
         request = request.header(header::HOST, self.host.clone());
         if let Some(token) = &self.authorization {
@@ -99,9 +99,7 @@ impl Connection {
             }
         }
         let body = Full::new(Bytes::copy_from_slice(body.unwrap_or_default()));
-        let request = request
-            .body(body)
-            .map_err(|_| RequestError::InvalidRequest)?;
+        let request = request.body(body).map_err(|_| HttpError::InvalidRequest)?;
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
         Ok(Response::from_parts(head, body.collect().await?.to_bytes()))

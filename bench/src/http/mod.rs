@@ -8,6 +8,6 @@ mod connection;
 mod endpoint;
 mod shared;
 
-pub use connection::{Connection, RequestError};
+pub use connection::{Connection, HttpError};
 pub use endpoint::{Credentials, Endpoint};
 pub use shared::{Http2Sender, SharedConnection};

@@ -14,7 +14,7 @@ use http::{HeaderValue, Method, Request, Response, header, request};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::connection::RequestError;
+use super::connection::HttpError;
 use super::endpoint::Endpoint;
 
 /// HTTP/2 flow-control windows per stream and per connection, in bytes.
@@ -63,7 +63,7 @@ impl Http2Sender {
         method: &Method,
         target: &[&str],
         body: Option<&[u8]>,
-    ) -> Result<u16, RequestError> {
+    ) -> Result<u16, HttpError> {
         let mut request = self.request_builder(method, target);
         if let Some(body) = body {
             request = request.header(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
@@ -96,16 +96,16 @@ impl Http2Sender {
     ///
     /// # Errors
     /// Fails if there is no response, in which case the connection may be unusable.
-    /// [`RequestError::NotSent`] means that the connection was already closed and the server did
+    /// [`HttpError::NotSent`] means that the connection was already closed and the server did
     /// not receive the request.
     pub async fn send(
         self,
         request: request::Builder,
         body: Option<Bytes>,
-    ) -> Result<Response<RecvStream>, RequestError> {
-        let request = request.body(()).map_err(|_| RequestError::InvalidRequest)?;
+    ) -> Result<Response<RecvStream>, HttpError> {
+        let request = request.body(()).map_err(|_| HttpError::InvalidRequest)?;
         let ready = self.sender.ready().await;
-        let mut sender = ready.map_err(|_| RequestError::NotSent)?;
+        let mut sender = ready.map_err(|_| HttpError::NotSent)?;
         let (response, mut stream) = sender.send_request(request, body.is_none())?;
         if let Some(body) = body {
             // The connection buffers data that exceeds the server's flow-control window.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Failure;
-use crate::http::{Http2Sender, RequestError, SharedConnection};
+use crate::http::{Http2Sender, HttpError, SharedConnection};
 
 /// Delay after a failed connection attempt, so that a dead target does not turn the closed loop
 /// into a busy loop.
@@ -34,9 +34,9 @@ impl ConnectionHandle {
         send_request: impl Fn(Http2Sender) -> F,
     ) -> Result<T, Failure>
     where
-        F: Future<Output = Result<T, RequestError>>,
+        F: Future<Output = Result<T, HttpError>>,
     {
-        let mut result = Err(RequestError::NotSent);
+        let mut result = Err(HttpError::NotSent);
         for _ in 0..2 {
             let (sender, generation) = match &mut self.sender {
                 Some(cached) => cached,
@@ -50,7 +50,7 @@ impl ConnectionHandle {
             }
             self.connection.mark_failed(*generation);
             self.sender = None;
-            if !matches!(result, Err(RequestError::NotSent)) {
+            if !matches!(result, Err(HttpError::NotSent)) {
                 break;
             }
         }

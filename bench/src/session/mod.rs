@@ -11,10 +11,10 @@ use std::io;
 use self::direct::DirectSession;
 use self::holdfast::{HoldfastSession, HttpTarget};
 use self::library::{LibrarySession, LibraryTarget};
-use crate::http::{Credentials, RequestError};
+use crate::http::{Credentials, HttpError};
 use crate::workload::Consistency;
 use crate::workload::keys::Key;
-use crate::{Error, Membership};
+use crate::{DirectSettings, Error};
 
 /// The system under test.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub enum Target {
     /// A Holdfast cluster, through the client library.
     Library(LibraryTarget),
     /// A Holdfast cluster, with requests sent directly to the stores by an embedded router.
-    Direct(Membership),
+    Direct(DirectSettings),
     /// An etcd member.
     #[cfg(feature = "etcd")]
     Etcd(crate::etcd::EtcdTarget),
@@ -184,12 +184,12 @@ impl Session {
     }
 }
 
-impl From<RequestError> for Failure {
-    fn from(error: RequestError) -> Self {
+impl From<HttpError> for Failure {
+    fn from(error: HttpError) -> Self {
         match error {
-            RequestError::Closed | RequestError::NotSent => Self::Closed,
-            RequestError::Io(error) => Self::Io(error.kind()),
-            RequestError::Malformed(_) | RequestError::Http2(_) | RequestError::InvalidRequest => {
+            HttpError::Closed | HttpError::NotSent => Self::Closed,
+            HttpError::Io(error) => Self::Io(error.kind()),
+            HttpError::Malformed(_) | HttpError::Http2(_) | HttpError::InvalidRequest => {
                 Self::Malformed
             }
         }

@@ -7,7 +7,7 @@ mod shared_connections;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_bench::{Error, Report, Target, Workload, WorkloadKind, load, run};
+use holdfast_bench::{Error, RunReport, Target, Workload, WorkloadKind, load, run};
 use server::{MockServer, ServerFault};
 
 /// No server listens on this port, and the OS never assigns it to another test.
@@ -22,7 +22,7 @@ fn workload(kind: &str) -> Workload {
     workload
 }
 
-fn run_on(server: &MockServer, workload: &Workload) -> Report {
+fn run_on(server: &MockServer, workload: &Workload) -> RunReport {
     run(workload, &target(server)).expect("connect to the test server")
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Runs `workload` with `clients` clients per connection.
-fn run_shared(server: &MockServer, workload: &Workload, clients: usize) -> Report {
+fn run_shared(server: &MockServer, workload: &Workload, clients: usize) -> RunReport {
     run(
         workload,
         &target(server).with_clients_per_connection(clients),

@@ -23,12 +23,12 @@ pub(super) fn auth_headers() -> CliResult<HeaderMap> {
 /// A page of `GET /v1/stores`.
 #[derive(Deserialize)]
 struct StorePage {
-    items: Vec<StoreSummary>,
+    items: Vec<ListedStore>,
     next_cursor: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct StoreSummary {
+struct ListedStore {
     id: u64,
     name: String,
     state: String,

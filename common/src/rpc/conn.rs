@@ -3,8 +3,8 @@
 //!
 //! Each connection has two tasks. The reader passes every frame, in order, to a [`FrameHandler`]
 //! (the client or the server side) and notifies it after the last frame of each socket read. The
-//! writer sends the frames appended to [`Outbound`]. Both tasks end when the [`Outbound`] is closed
-//! or the reader exits.
+//! writer sends the frames appended to [`SendBuffer`]. Both tasks end when the [`SendBuffer`] is
+//! closed or the reader exits.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use tokio_util::io::poll_read_buf;
 use super::error::CloseReason;
 use super::frame::{Decoder, Frame, FrameHeader, FrameKind, MAX_BODY_BYTES};
 use super::handshake::{ClusterIdCell, MAX_HELLO_BYTES};
-use super::outbound::{Outbound, PushError};
+use super::outbound::{PushError, SendBuffer};
 use crate::env::clock;
 use crate::env::clock::Instant;
 
@@ -74,7 +74,7 @@ pub(super) type CloseSignals<'a> = FuturesUnordered<BoxFuture<'a, CloseReason>>;
 #[derive(Debug)]
 pub(super) struct Wire {
     /// The send buffer.
-    pub(super) outbound: Outbound,
+    pub(super) outbound: SendBuffer,
     cluster: ClusterIdCell,
     /// The peer is disconnected when this many bytes are buffered for it.
     hard_limit: usize,
@@ -85,7 +85,7 @@ pub(super) struct Wire {
 impl Wire {
     pub(super) fn new(cluster: ClusterIdCell, soft_limit: usize, hard_limit: usize) -> Self {
         Self {
-            outbound: Outbound::new(soft_limit),
+            outbound: SendBuffer::new(soft_limit),
             cluster,
             hard_limit,
             reads: AtomicU64::new(0),

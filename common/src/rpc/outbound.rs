@@ -51,11 +51,11 @@ pub(super) enum PushError {
 
 /// The send buffer: frames waiting to be written to the socket.
 #[derive(Debug)]
-pub(super) struct Outbound {
+pub(super) struct SendBuffer {
     queue: Mutex<SendQueue>,
     /// Bytes appended and not yet written to the socket.
     buffered: AtomicUsize,
-    /// [`Outbound::has_capacity`] returns false once this many bytes are buffered.
+    /// [`SendBuffer::has_capacity`] returns false once this many bytes are buffered.
     soft_limit: usize,
     /// Wakes tasks that are waiting for buffer capacity.
     capacity_available: Notify,
@@ -85,7 +85,7 @@ struct FrameBatch {
     written: usize,
 }
 
-impl Outbound {
+impl SendBuffer {
     /// Creates an empty buffer that applies backpressure to streams at `soft_limit` bytes.
     pub(super) fn new(soft_limit: usize) -> Self {
         Self {
@@ -328,7 +328,7 @@ mod tests {
         lengths.iter().enumerate().map(frame).collect()
     }
 
-    fn push_all(outbound: &Outbound, frames: &[Frame]) {
+    fn push_all(outbound: &SendBuffer, frames: &[Frame]) {
         for Frame { header, body } in frames {
             assert_eq!(outbound.push(header, body, NO_LIMIT), Ok(()));
         }
@@ -336,7 +336,7 @@ mod tests {
 
     /// Runs the writer over a socket that buffers `capacity` bytes, and reads back `count` frames.
     async fn write_and_read_back(
-        outbound: &Arc<Outbound>,
+        outbound: &Arc<SendBuffer>,
         count: usize,
         capacity: usize,
     ) -> Vec<Frame> {
@@ -367,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn ready_frames_are_coalesced_into_one_write() {
-        let outbound = Arc::new(Outbound::new(1 << 20));
+        let outbound = Arc::new(SendBuffer::new(1 << 20));
         let sent = frames(&[100; 50]);
         push_all(&outbound, &sent);
         assert_eq!(
@@ -392,7 +392,7 @@ mod tests {
             7,
         ];
         for capacity in [1, 29, 1_000, 100_000] {
-            let outbound = Arc::new(Outbound::new(1 << 20));
+            let outbound = Arc::new(SendBuffer::new(1 << 20));
             let sent = frames(&lengths);
             push_all(&outbound, &sent);
             assert_eq!(
@@ -405,7 +405,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_writer_is_woken_from_another_thread() {
-        let outbound = Arc::new(Outbound::new(1 << 20));
+        let outbound = Arc::new(SendBuffer::new(1 << 20));
         let sent = frames(&[10; 1_000]);
         let pushing = std::thread::spawn({
             let (outbound, sent) = (outbound.clone(), sent.clone());
@@ -420,7 +420,7 @@ mod tests {
 
     #[test]
     fn push_fails_at_the_limit() {
-        let outbound = Outbound::new(100);
+        let outbound = SendBuffer::new(100);
         let body = Bytes::from(vec![0; 100]);
         assert!(outbound.has_capacity());
         assert_eq!(outbound.push(&header(1), &body, 120), Ok(()));
@@ -431,7 +431,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_are_notified_when_the_buffer_drains() {
-        let outbound = Arc::new(Outbound::new(1_000));
+        let outbound = Arc::new(SendBuffer::new(1_000));
         push_all(&outbound, &frames(&[2_000]));
         let mut capacity_available = std::pin::pin!(outbound.capacity_available().notified());
         capacity_available.as_mut().enable();
@@ -451,7 +451,7 @@ mod tests {
             .write_all(b"buffered")
             .await
             .expect("buffer the data");
-        let outbound = Outbound::new(100);
+        let outbound = SendBuffer::new(100);
         outbound.close(CloseReason::KeepAliveTimeout);
         clock::timeout(60 * SHUTDOWN_TIMEOUT, outbound.write_to(socket))
             .await
@@ -461,7 +461,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn close_aborts_a_blocked_write() {
         let (socket_end, _unread) = tokio::io::duplex(1);
-        let outbound = Outbound::new(100);
+        let outbound = SendBuffer::new(100);
         push_all(&outbound, &frames(&[1_000]));
         let closing = async {
             while outbound.writes() == 0 {
@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn close_keeps_the_first_reason_and_rejects_pushes() {
-        let outbound = Outbound::new(100);
+        let outbound = SendBuffer::new(100);
         outbound.close(CloseReason::KeepAliveTimeout);
         outbound.close(CloseReason::Local);
         assert_eq!(outbound.close_reason(), Some(CloseReason::KeepAliveTimeout));

@@ -13,7 +13,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
 
 use self::log_writer::LOG_WRITER;
-use self::recorder::Recorder;
+use self::recorder::MetricsRecorder;
 use self::render_cache::RenderCache;
 use crate::env::clock;
 
@@ -123,7 +123,7 @@ fn panic_hook(panic: &PanicHookInfo<'_>) {
 /// A handle for rendering all metrics of the process. Cheap to clone.
 #[derive(Clone)]
 pub struct Metrics {
-    recorder: Arc<Recorder>,
+    recorder: Arc<MetricsRecorder>,
     process: Arc<metrics_process::Collector>,
     clock: metrics::Gauge,
     render_cache: Arc<Mutex<RenderCache>>,
@@ -132,7 +132,7 @@ pub struct Metrics {
 impl Metrics {
     /// Installs the global recorder and publishes the build information, labelled with `role`.
     pub fn install(role: &'static str) -> Result<Self, Error> {
-        let recorder = Arc::new(Recorder::new());
+        let recorder = Arc::new(MetricsRecorder::new());
         metrics::set_global_recorder(recorder.clone()).map_err(|_| Error::Metrics)?;
         catalogue::describe(catalogue::COMMON_METRICS);
         catalogue::init_series();

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::buckets::BucketHistogram;
 
 /// All metrics of a process.
-pub(super) struct Recorder {
+pub(super) struct MetricsRecorder {
     exporter: PrometheusRecorder,
     /// Histograms by name. Locked to look up a handle and to render, but not to record a value.
     histograms: Mutex<BTreeMap<String, HistogramFamily>>,
@@ -25,7 +25,7 @@ struct HistogramFamily {
     series: Vec<(Key, Arc<BucketHistogram>)>,
 }
 
-impl Recorder {
+impl MetricsRecorder {
     pub(super) fn new() -> Self {
         Self {
             exporter: PrometheusBuilder::new().build_recorder(),
@@ -73,7 +73,7 @@ impl HistogramFamily {
     }
 }
 
-impl metrics::Recorder for Recorder {
+impl metrics::Recorder for MetricsRecorder {
     fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
         self.exporter.describe_counter(name, unit, help);
     }
@@ -128,7 +128,7 @@ mod tests {
     fn histogram_output_matches_the_exporter() {
         let builder = PrometheusBuilder::new().set_buckets(bounds("_seconds"));
         let exporter = builder.expect("set the buckets").build_recorder();
-        let recorder = Recorder::new();
+        let recorder = MetricsRecorder::new();
         with_local_recorder(&exporter, record_values);
         with_local_recorder(&recorder, record_values);
         let text = recorder.render();
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn family_is_rendered_once_in_one_block() {
-        let recorder = Recorder::new();
+        let recorder = MetricsRecorder::new();
         with_local_recorder(&recorder, || {
             describe_histogram!(
                 "holdfast_unused_seconds",
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn handles_share_a_series_and_lose_no_updates() {
-        let recorder = Recorder::new();
+        let recorder = MetricsRecorder::new();
         let handle = || with_local_recorder(&recorder, || histogram!("holdfast_example_entries"));
         thread::scope(|scope| {
             for _ in 0..4 {

@@ -1,23 +1,23 @@
 //! Failpoints: crash points and injected faults for tests. They are compiled out unless the
 //! `failpoints` feature is enabled.
 //!
-//! A test can crash a process at any crash point ([`Step`]). In a simulation, the
+//! A test can crash a process at any [`CrashPoint`]. In a simulation, the
 //! [`CrashInjector`](crate::testing::simulation::crash_points::CrashInjector) decides when. A real
 //! process uses the `fail` crate's environment variable: with
 //! `FAILPOINTS="step:split-applied=1%return"` it aborts at 1% of splits.
 
-/// Defines [`Step`] and the failpoint name of each variant.
-macro_rules! steps {
+/// Defines [`CrashPoint`] and the failpoint name of each variant.
+macro_rules! crash_points {
     ($($(#[$doc:meta])* $step:ident = $name:literal,)*) => {
         /// A crash point: a protocol step that has just completed, after which a test can crash the
         /// process.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Step {
+        pub enum CrashPoint {
             $($(#[$doc])* $step,)*
         }
 
         #[cfg(feature = "failpoints")]
-        impl Step {
+        impl CrashPoint {
             /// All crash points.
             pub const ALL: &[Self] = &[$(Self::$step,)*];
 
@@ -31,7 +31,7 @@ macro_rules! steps {
     };
 }
 
-steps! {
+crash_points! {
     /// A Raft log batch is written but not synced.
     LogWritten = "log-written",
     /// A Raft log batch is synced, but no waiter has been notified.
@@ -104,7 +104,7 @@ steps! {
 
 /// Marks a crash point. Crashes the process if a test has armed it.
 #[inline]
-pub fn reached(step: Step) {
+pub fn reached(step: CrashPoint) {
     #[cfg(feature = "failpoints")]
     maybe_crash(step);
     #[cfg(not(feature = "failpoints"))]
@@ -112,7 +112,7 @@ pub fn reached(step: Step) {
 }
 
 #[cfg(feature = "failpoints")]
-fn maybe_crash(step: Step) {
+fn maybe_crash(step: CrashPoint) {
     #[cfg(feature = "simulation")]
     if let Some(current) = crate::testing::simulation::current_machine() {
         return current.world.reached(current.machine, step);

@@ -390,7 +390,7 @@ fn snapshot_files() -> Vec<Seed> {
 fn placement_commands() -> Vec<PlacementCommand> {
     let founder = MemberRecord {
         name: "p1".to_owned(),
-        dir_nonce: 321,
+        directory_id: 321,
         rpc_address: "10.0.0.1:7400".to_owned(),
         http_address: "10.0.0.1:7410".to_owned(),
         is_running: true,

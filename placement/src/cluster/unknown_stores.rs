@@ -104,7 +104,7 @@ mod tests {
         let (store, directory) = (StoreId(2), register(2, "b").directory_id);
         let lost = cluster.apply(Command::MarkStoreLost {
             store,
-            dir_nonce: directory,
+            directory_id: directory,
         });
         assert_eq!(lost, PlacementResult::Applied(true));
         let error_for = |id, name: &str| {

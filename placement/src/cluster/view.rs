@@ -380,9 +380,12 @@ mod tests {
         };
         // A lost store counts as down immediately.
         let mark_lost = |cluster: &mut MockCluster, store: u64| {
-            let dir_nonce = register(store, "a").directory_id;
+            let directory_id = register(store, "a").directory_id;
             let store = StoreId(store);
-            cluster.apply(Command::MarkStoreLost { store, dir_nonce });
+            cluster.apply(Command::MarkStoreLost {
+                store,
+                directory_id,
+            });
         };
         assert_eq!(health(&cluster), RangeHealth::Ok);
         mark_lost(&mut cluster, 3);

@@ -304,7 +304,7 @@ async fn apply_step_status(
                     now_ms,
                 })
                 .await?;
-            failpoint::reached(failpoint::Step::OperatorAdvanced);
+            failpoint::reached(failpoint::CrashPoint::OperatorAdvanced);
             if operator.current + 1 == operator.steps.len() {
                 on_operator_ended(member, leader, operator, &OperatorStatus::Done);
             }
@@ -416,7 +416,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         let result = match command {
             Ok(command) => match member.group.propose(&command).await? {
                 PlacementResult::Started(Ok(id)) => {
-                    failpoint::reached(failpoint::Step::OperatorStarted);
+                    failpoint::reached(failpoint::CrashPoint::OperatorStarted);
                     decision::DecisionOutcome::Started(id)
                 }
                 PlacementResult::Started(Err(error)) => {
@@ -546,7 +546,7 @@ async fn send_step(member: &Member, address: &str, step: &Step) -> Result<(), St
     );
     match call.await {
         Ok(body) => {
-            failpoint::reached(failpoint::Step::OperatorStepDone);
+            failpoint::reached(failpoint::CrashPoint::OperatorStepDone);
             proto::decode::<Result<(), StepError>>(&body).unwrap_or(Ok(()))
         }
         Err(error) => Err(StepError::Busy(format!("no response: {error}"))),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use holdfast_common::raft::types::Node;
-use holdfast_common::types::ids::{MemberId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{ReplicaId, StoreId};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 

@@ -105,7 +105,7 @@ mod tests {
         let mut state = ClusterState::default();
         let bootstrap_member = MemberRecord {
             name: "q".into(),
-            dir_nonce: 2,
+            directory_id: 2,
             rpc_address: "q:1".into(),
             http_address: "q:2".into(),
             is_running: true,

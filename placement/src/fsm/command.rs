@@ -119,8 +119,8 @@ pub enum Command {
     MarkStoreLost {
         /// The store.
         store: StoreId,
-        /// The data directory nonce that the store registered with.
-        dir_nonce: u64,
+        /// The data directory ID that the store registered with.
+        directory_id: u64,
     },
     /// Like `Bootstrap`, for an existing cluster that has lost its placement driver. Holds the
     /// cluster ID, and the ID and record of the bootstrapping member.
@@ -243,9 +243,10 @@ impl ClusterState {
                 changes.access = true;
                 PlacementResult::Access(self.access.set_required(*required).map(|()| 0))
             }
-            Command::MarkStoreLost { store, dir_nonce } => {
-                PlacementResult::Applied(self.mark_store_lost(*store, *dir_nonce, changes))
-            }
+            Command::MarkStoreLost {
+                store,
+                directory_id,
+            } => PlacementResult::Applied(self.mark_store_lost(*store, *directory_id, changes)),
             Command::Adopt(cluster, member_id, member) => self.adopt(*cluster, *member_id, member),
             Command::ReserveMembers(members) => {
                 PlacementResult::Applied(self.reserve_members(members))
@@ -283,7 +284,7 @@ impl ClusterState {
         }
         let member = MemberRecord {
             name: join.name.clone(),
-            dir_nonce: join.directory_id,
+            directory_id: join.directory_id,
             rpc_address: join.rpc_address.clone(),
             http_address: join.http_address.clone(),
             is_running: join.identity.is_some(),
@@ -294,7 +295,7 @@ impl ClusterState {
             .find(|(_, existing)| existing.name == join.name);
         let member_id = match (existing, join.identity) {
             (Some((member_id, existing)), claimed_identity)
-                if existing.dir_nonce == join.directory_id
+                if existing.directory_id == join.directory_id
                     || (existing.is_reserved() && claimed_identity.is_none()) =>
             {
                 *existing = MemberRecord {
@@ -368,7 +369,7 @@ impl ClusterState {
         let registered = StoreRecord {
             id,
             name: store.name.clone(),
-            dir_nonce: store.directory_id,
+            directory_id: store.directory_id,
             rpc_address: store.rpc_address.clone(),
             http_address: store.http_address.clone(),
             labels: store.labels.clone(),
@@ -418,10 +419,10 @@ impl ClusterState {
         }
         let existing = self.stores.get(&id).filter(|existing| existing.is_alive());
         let existing = existing
-            .filter(|existing| existing.dir_nonce == store.directory_id)
+            .filter(|existing| existing.directory_id == store.directory_id)
             .ok_or_else(|| {
                 self.unregistered_store_error(id, |existing| {
-                    existing.dir_nonce == store.directory_id
+                    existing.directory_id == store.directory_id
                 })
             })?;
         self.check_name(&store.name, existing.id)?;
@@ -431,7 +432,7 @@ impl ClusterState {
     fn allocate_store_id(&mut self, store: &RegisterRequest) -> Result<StoreId, Error> {
         if let Some(retry) = self
             .live_stores()
-            .find(|existing| existing.dir_nonce == store.directory_id)
+            .find(|existing| existing.directory_id == store.directory_id)
         {
             self.check_name(&store.name, retry.id)?;
             return Ok(retry.id);
@@ -628,7 +629,7 @@ mod tests {
         }
     }
 
-    fn join_request(name: &str, dir_nonce: u64, known: Option<u64>) -> JoinRequest {
+    fn join_request(name: &str, directory_id: u64, known: Option<u64>) -> JoinRequest {
         let members = ["p", "q", "r"].map(str::to_owned).to_vec();
         let known = known.map(|member_id| (CLUSTER, MemberId(member_id)));
         let (rpc_address, http_address) = (format!("{name}:1"), format!("{name}:2"));
@@ -636,7 +637,7 @@ mod tests {
             name: name.to_owned(),
             members,
             identity: known,
-            directory_id: dir_nonce,
+            directory_id,
             rpc_address,
             http_address,
         }

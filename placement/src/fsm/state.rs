@@ -60,8 +60,8 @@ pub struct IdCounters {
 pub struct MemberRecord {
     /// The member name.
     pub name: String,
-    /// Random nonce of its data directory. A different directory means a different member.
-    pub dir_nonce: u64,
+    /// Random ID of its data directory. A different directory means a different member.
+    pub directory_id: u64,
     /// Advertised RPC address.
     pub rpc_address: String,
     /// Advertised admin API address.
@@ -77,7 +77,7 @@ impl MemberRecord {
     pub fn reserved(name: &str, rpc_address: &str) -> Self {
         Self {
             name: name.to_owned(),
-            dir_nonce: 0,
+            directory_id: 0,
             rpc_address: rpc_address.to_owned(),
             http_address: String::new(),
             is_running: false,
@@ -86,7 +86,7 @@ impl MemberRecord {
 
     /// Returns true if the member has never started.
     pub fn is_reserved(&self) -> bool {
-        self.dir_nonce == 0
+        self.directory_id == 0
     }
 }
 
@@ -97,8 +97,8 @@ pub struct StoreRecord {
     pub id: StoreId,
     /// The store name.
     pub name: String,
-    /// Random nonce of its data directory.
-    pub dir_nonce: u64,
+    /// Random ID of its data directory.
+    pub directory_id: u64,
     /// Advertised RPC address.
     pub rpc_address: String,
     /// HTTP address of its health, metrics and debug endpoints.
@@ -237,13 +237,13 @@ impl ClusterState {
         };
         for store in self.live_stores() {
             check(format!("store name {}", store.name))?;
-            check(format!("store directory {}", store.dir_nonce))?;
+            check(format!("store directory {}", store.directory_id))?;
         }
         for member in self.members.values() {
             check(format!("member name {}", member.name))?;
         }
         for member in self.members.values().filter(|member| !member.is_reserved()) {
-            check(format!("member directory {}", member.dir_nonce))?;
+            check(format!("member directory {}", member.directory_id))?;
         }
         for operator in self.operators.running() {
             for range in operator.ranges() {

@@ -17,7 +17,7 @@ use holdfast_common::raft::types::{
     StoredMembership, TimedApplyResult, TypeConfig,
 };
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{RwLock, RwLockReadGuard};
 
@@ -30,9 +30,9 @@ use super::state::ClusterState;
 
 /// This member's applied state, readable by the whole process.
 #[derive(Clone)]
-pub struct SharedState(Arc<Inner>);
+pub struct SharedState(Arc<SharedStateInner>);
 
-struct Inner {
+struct SharedStateInner {
     applied: RwLock<AppliedData>,
     hub: WatchHub,
     addresses: AddressBook,
@@ -100,7 +100,7 @@ impl PlacementStateMachine {
         }
         let addresses = AddressBook::default();
         addresses.update_from_state(&applied.state.members);
-        let shared = SharedState(Arc::new(Inner {
+        let shared = SharedState(Arc::new(SharedStateInner {
             applied: RwLock::new(applied),
             hub: WatchHub::default(),
             addresses,
@@ -161,7 +161,7 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let result = self.apply_entry(entry.log_id, entry.payload)?;
-            failpoint::reached(Step::CommandApplied);
+            failpoint::reached(CrashPoint::CommandApplied);
             if let Some(responder) = responder {
                 responder.send(TimedApplyResult(
                     ApplyResult::Encoded(proto::encode(&result)),
@@ -250,7 +250,7 @@ impl RaftSnapshotBuilder<TypeConfig> for PlacementSnapshotBuilder {
             let state_snapshot = shared.to_snapshot();
             let meta = state_snapshot.meta().map_err(|error| corrupt(&error))?;
             snapshots.save(&state_snapshot).map_err(io::Error::other)?;
-            failpoint::reached(Step::PlacementSnapshotSaved);
+            failpoint::reached(CrashPoint::PlacementSnapshotSaved);
             Ok((meta, state_snapshot))
         })
         .await?;
@@ -308,7 +308,7 @@ mod tests {
             .unwrap();
         let bootstrap_member = MemberRecord {
             name: "p".into(),
-            dir_nonce: 1,
+            directory_id: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,

@@ -362,14 +362,14 @@ pub async fn announce(
     peers: &ConfiguredMembers,
     client: &Client,
     endpoints: Vec<String>,
-    dir_nonce: u64,
+    directory_id: u64,
     identity: Option<(ClusterId, MemberId)>,
 ) -> Result<JoinResponse, Error> {
     let join = JoinRequest {
         name: config.name.clone(),
         members: peers.names(),
         identity,
-        directory_id: dir_nonce,
+        directory_id,
         rpc_address: config.rpc_address(),
         http_address: config.http_address(),
     };

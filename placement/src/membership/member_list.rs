@@ -176,7 +176,7 @@ mod tests {
         let mut state = ClusterState::default();
         let bootstrap_member = MemberRecord {
             name: "a".into(),
-            dir_nonce: 1,
+            directory_id: 1,
             rpc_address: "a:1".into(),
             http_address: "a:2".into(),
             is_running: true,

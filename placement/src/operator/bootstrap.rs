@@ -178,8 +178,11 @@ mod tests {
     }
 
     fn mark_lost(cluster: &mut MockCluster, number: u64) {
-        let (store, dir_nonce) = (StoreId(number), register(number, "a").directory_id);
-        let result = cluster.apply(Command::MarkStoreLost { store, dir_nonce });
+        let (store, directory_id) = (StoreId(number), register(number, "a").directory_id);
+        let result = cluster.apply(Command::MarkStoreLost {
+            store,
+            directory_id,
+        });
         assert_eq!(result, PlacementResult::Applied(true));
     }
 

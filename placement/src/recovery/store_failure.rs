@@ -32,7 +32,7 @@ pub(crate) async fn handle_store_lost(
     }
     let command = Command::MarkStoreLost {
         store: request.store,
-        dir_nonce: request.directory_id,
+        directory_id: request.directory_id,
     };
     let make_command = || {
         member
@@ -55,11 +55,13 @@ pub(crate) async fn handle_store_lost(
 /// Checks that every range keeps a quorum without the store. Performs no I/O.
 fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<(), Error> {
     let record = view.state.stores.get(&request.store);
-    if !record.is_some_and(|record| record.is_alive() && record.dir_nonce == request.directory_id) {
+    if !record
+        .is_some_and(|record| record.is_alive() && record.directory_id == request.directory_id)
+    {
         return Err(view
             .state
             .unregistered_store_error(request.store, |record| {
-                record.dir_nonce == request.directory_id
+                record.directory_id == request.directory_id
             }));
     }
     if !view.has_all_reports() {
@@ -102,11 +104,12 @@ impl ClusterState {
     pub(crate) fn mark_store_lost(
         &mut self,
         id: StoreId,
-        dir_nonce: u64,
+        directory_id: u64,
         changes: &mut StateChanges,
     ) -> bool {
         let store = self.stores.get_mut(&id);
-        let Some(store) = store.filter(|store| store.is_alive() && store.dir_nonce == dir_nonce)
+        let Some(store) =
+            store.filter(|store| store.is_alive() && store.directory_id == directory_id)
         else {
             return false;
         };
@@ -143,7 +146,7 @@ mod tests {
         } = lost_request(store);
         cluster.apply(Command::MarkStoreLost {
             store,
-            dir_nonce: directory,
+            directory_id: directory,
         }) == PlacementResult::Applied(true)
     }
 

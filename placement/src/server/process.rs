@@ -361,7 +361,7 @@ impl MemberParts<'_> {
         }
         let bootstrap_member = state::MemberRecord {
             name: self.config.name.clone(),
-            dir_nonce: nonce,
+            directory_id: nonce,
             rpc_address: self.config.rpc_address(),
             http_address: self.config.http_address(),
             is_running: true,

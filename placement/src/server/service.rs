@@ -370,7 +370,7 @@ async fn register_store(
         .await?
     {
         PlacementResult::Registered(response) => {
-            failpoint::reached(failpoint::Step::StoreRegistered);
+            failpoint::reached(failpoint::CrashPoint::StoreRegistered);
             if let Err(Error::StateLost(id)) = &response {
                 leader.record_unknown_store(*id, &name, member.now());
             }
@@ -391,7 +391,7 @@ fn reuse_old_store_id(member: &Member, store: &mut RegisterRequest) {
         .find(|existing| existing.name == store.name);
     if let (None, Some(cluster), Some(old)) = (store.identity, state.cluster, old) {
         store.identity = Some((cluster, old.id));
-        store.directory_id = old.dir_nonce;
+        store.directory_id = old.directory_id;
     }
 }
 

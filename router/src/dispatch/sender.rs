@@ -27,7 +27,7 @@ use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::routing::directory::{
     Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreClient,
 };
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 use crate::txn::{self, TxnManager};
 
 /// An operation on one range, which can be re-encoded for whichever range currently holds its keys.
@@ -54,7 +54,7 @@ pub(crate) trait Operation {
     fn lane(&self) -> Lane;
 
     /// Encodes the request for the range of `route`.
-    fn encode_request(&mut self, route: &Route) -> Bytes;
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes;
 
     /// Makes the next request use a new sequence number.
     fn reset_sequence(&mut self) {}

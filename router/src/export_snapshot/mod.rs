@@ -225,9 +225,9 @@ async fn pause_writes(
             call(store, method::EXPORT_PAUSE_WRITES, &request, rpc_deadline),
         )
     };
-    let outcome = join_all(participants.stores.iter().map(pause)).await;
+    let outcomes = join_all(participants.stores.iter().map(pause)).await;
     let (mut parts, mut first_error) = (Vec::new(), None);
-    for (store, outcome) in participants.stores.iter().zip(outcome) {
+    for (store, outcome) in participants.stores.iter().zip(outcomes) {
         match outcome {
             Ok(PauseWritesResponse { spans }) => {
                 parts.extend(spans.into_iter().map(|span| SnapshotPart {

@@ -16,7 +16,7 @@ use super::point::{GetOp, WriteOp};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{AttemptInfo, Operation};
 use crate::routing::directory::{ReplicaSelector, RouteKey};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Maximum number of attempts recorded in detail. Further attempts are only counted.
 const MAX_TRACED_ATTEMPTS: usize = 32;
@@ -29,7 +29,7 @@ pub(crate) struct AttemptTrace {
     /// Total number of attempts.
     pub count: usize,
     /// Route used by the last attempt that had one.
-    pub route: Option<Route>,
+    pub route: Option<CachedRoute>,
 }
 
 /// One recorded attempt.
@@ -47,7 +47,7 @@ impl AttemptTrace {
     fn record(&mut self, attempt: &AttemptInfo<'_>) {
         self.count += 1;
         if let Some(destination) = attempt.destination {
-            self.route = Some(Route::clone(&destination.route));
+            self.route = Some(CachedRoute::clone(&destination.route));
         }
         if self.attempts.len() < MAX_TRACED_ATTEMPTS {
             self.attempts.push(AttemptRecord {
@@ -104,7 +104,7 @@ impl Operation for ExplainGet {
         self.get.lane()
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         self.get.encode_request(route)
     }
 
@@ -151,7 +151,7 @@ impl Operation for ExplainWrite<'_> {
         self.write.lane()
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let write = self.write.write_request(route);
         let idempotency_key = self.write.idempotency_key().cloned();
         proto::encode(&ExplainWriteRequest {

@@ -15,7 +15,7 @@ use holdfast_common::types::key::Key;
 use crate::dispatch::sender::{Operation, RequestSender};
 use crate::dispatch::sessions::{SequenceGuard, SessionPool};
 use crate::routing::directory::{ReplicaSelector, RouteKey};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Values of at least this many bytes use the bulk lane, so that small requests do not queue behind
 /// them.
@@ -96,7 +96,7 @@ impl Operation for GetOp {
         Lane::Fast
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         self.request.target = route.target();
         proto::encode(&self.request)
     }
@@ -145,7 +145,7 @@ impl<'a> WriteOp<'a> {
 
     /// Builds the request for the range of `route`, assigning a sequence number if the write has
     /// none.
-    pub(crate) fn write_request(&mut self, route: &Route) -> WriteRequest {
+    pub(crate) fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
         let sessions = self.sessions;
         let id = self
             .sequence_guard
@@ -196,7 +196,7 @@ impl Operation for WriteOp<'_> {
         lane_for_size(self.value_len())
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let request = self.write_request(route);
         match &self.idempotency_key {
             None => proto::encode(&request),

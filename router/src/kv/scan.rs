@@ -21,7 +21,7 @@ use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::routing::directory::{ReplicaSelector, RouteKey, remaining_span};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Maximum number of ranges that one scan probes concurrently.
 const MAX_PROBE_WIDTH: usize = 16;
@@ -294,7 +294,7 @@ impl Operation for ScanPageOp {
         Lane::Bulk
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         if let Some(in_range) = self.remaining.intersection(&route.span) {
             self.requested = in_range;
         }

@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::range_cache::{RangeCache, Route};
+use super::range_cache::{CachedRoute, RangeCache};
 use crate::metrics::RouterMetrics;
 
 /// Key by which a request is routed to a range.
@@ -43,7 +43,7 @@ pub(crate) enum ReplicaSelector {
 #[derive(Clone, Debug)]
 pub(crate) struct Destination {
     /// Cached route of the range.
-    pub route: Arc<Route>,
+    pub route: Arc<CachedRoute>,
     /// Selected store.
     pub store: StoreId,
     /// Connections to that store.
@@ -373,7 +373,7 @@ impl RoutingTable {
 }
 
 impl RoutingState {
-    fn route(&self, route_key: RouteKey<'_>) -> Option<&Arc<Route>> {
+    fn route(&self, route_key: RouteKey<'_>) -> Option<&Arc<CachedRoute>> {
         match route_key {
             RouteKey::At(key) => self.ranges.lookup(key),
             RouteKey::Before(end) => self.ranges.lookup_before(end),
@@ -383,7 +383,10 @@ impl RoutingState {
 
 /// Returns the stores to try, best first. Learners are included only if any replica may serve the
 /// request.
-fn candidates(route: &Route, selector: ReplicaSelector) -> impl Iterator<Item = StoreId> + '_ {
+fn candidates(
+    route: &CachedRoute,
+    selector: ReplicaSelector,
+) -> impl Iterator<Item = StoreId> + '_ {
     let first = route.leader.filter(|_| selector == ReplicaSelector::Leader);
     // Lazy: the first candidate usually suffices, and then the descriptor is not read.
     let rotated = iter::once_with(move || {

@@ -25,9 +25,9 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-/// Cached range and leader for the keys of [`Route::span`].
+/// Cached range and leader for the keys of [`CachedRoute::span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Route {
+pub struct CachedRoute {
     /// Leader's store, if known. Always a store that has a replica of the range.
     pub leader: Option<StoreId>,
     /// Latest known descriptor of the range.
@@ -37,7 +37,7 @@ pub struct Route {
     pub span: Span,
 }
 
-impl Route {
+impl CachedRoute {
     pub(crate) fn new(span: Span, descriptor: Arc<Descriptor>, leader: Option<StoreId>) -> Self {
         Self {
             leader,
@@ -61,12 +61,12 @@ impl Route {
 /// are contained in their descriptor's span, and name as leader only a store that has a replica.
 #[derive(Clone, Debug, Default)]
 pub struct RangeCache {
-    routes: BTreeMap<Bytes, Arc<Route>>,
+    routes: BTreeMap<Bytes, Arc<CachedRoute>>,
 }
 
 impl RangeCache {
     /// Returns the route for `key`.
-    pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
+    pub fn lookup(&self, key: &[u8]) -> Option<&Arc<CachedRoute>> {
         let (_, route) = self
             .routes
             .range::<[u8], _>((Unbounded, Included(key)))
@@ -76,7 +76,7 @@ impl RangeCache {
 
     /// Returns the route for the keys just before `end`, where a reverse scan starts. `end` is
     /// exclusive; empty means the end of the key space.
-    pub fn lookup_before(&self, end: &[u8]) -> Option<&Arc<Route>> {
+    pub fn lookup_before(&self, end: &[u8]) -> Option<&Arc<CachedRoute>> {
         let bound = if end.is_empty() {
             Unbounded
         } else {
@@ -97,7 +97,7 @@ impl RangeCache {
     }
 
     /// Returns all routes in key order.
-    pub fn routes(&self) -> impl Iterator<Item = &Route> {
+    pub fn routes(&self) -> impl Iterator<Item = &CachedRoute> {
         self.routes.values().map(|route| &**route)
     }
 
@@ -120,9 +120,9 @@ impl RangeCache {
         for old in self.overlapping(&descriptor.span) {
             let recency = compare_epochs(&old.descriptor, &descriptor);
             if recency == Recency::Same && leader.is_some() && leader != old.leader {
-                self.put(Route {
+                self.put(CachedRoute {
                     leader,
-                    ..Route::clone(&old)
+                    ..CachedRoute::clone(&old)
                 });
                 changed = true;
             }
@@ -173,7 +173,7 @@ impl RangeCache {
     /// Asserts the invariant.
     #[cfg(test)]
     pub fn validate(&self) {
-        let mut last: Option<&Route> = None;
+        let mut last: Option<&CachedRoute> = None;
         for (start, route) in &self.routes {
             assert_eq!(start, route.span.start());
             assert!(
@@ -196,7 +196,7 @@ impl RangeCache {
     }
 
     /// Returns the routes that overlap `span`, in key order.
-    fn overlapping(&self, span: &Span) -> Vec<Arc<Route>> {
+    fn overlapping(&self, span: &Span) -> Vec<Arc<CachedRoute>> {
         let first = self
             .lookup(span.start())
             .map_or(span.start(), |route| route.span.start());
@@ -212,15 +212,15 @@ impl RangeCache {
         &mut self,
         range: RangeId,
         span: &Span,
-        leader: impl Fn(&Route) -> Option<StoreId>,
+        leader: impl Fn(&CachedRoute) -> Option<StoreId>,
     ) -> bool {
         let mut changed = false;
         for route in self.overlapping(span) {
             let leader = leader(&route);
             if route.descriptor.id == range && leader != route.leader {
-                self.put(Route {
+                self.put(CachedRoute {
                     leader,
-                    ..Route::clone(&route)
+                    ..CachedRoute::clone(&route)
                 });
                 changed = true;
             }
@@ -230,18 +230,18 @@ impl RangeCache {
 
     /// Keeps the parts of `old` on either side of `hole`. If nothing remains on the left, the old
     /// entry stays until the route that fills the hole overwrites it.
-    fn keep_remnants(&mut self, old: &Route, hole: &Span) {
+    fn keep_remnants(&mut self, old: &CachedRoute, hole: &Span) {
         let left = Span::new(old.span.start().clone(), hole.start().clone());
         let right = Span::new(hole.end().clone(), old.span.end().clone());
         if let Ok(span) = left
             && !hole.start().is_empty()
         {
-            self.put(Route::new(span, old.descriptor.clone(), old.leader));
+            self.put(CachedRoute::new(span, old.descriptor.clone(), old.leader));
         }
         if let Ok(span) = right
             && !hole.end().is_empty()
         {
-            self.put(Route::new(span, old.descriptor.clone(), old.leader));
+            self.put(CachedRoute::new(span, old.descriptor.clone(), old.leader));
         }
     }
 
@@ -252,11 +252,11 @@ impl RangeCache {
         leader: Option<StoreId>,
     ) -> bool {
         let Some(span) = fragment else { return false };
-        self.put(Route::new(span, descriptor.clone(), leader));
+        self.put(CachedRoute::new(span, descriptor.clone(), leader));
         true
     }
 
-    fn put(&mut self, route: Route) {
+    fn put(&mut self, route: CachedRoute) {
         let start = route.span.start().clone();
         self.routes.insert(start, Arc::new(route));
     }
@@ -264,7 +264,7 @@ impl RangeCache {
     /// Merges adjacent fragments of one descriptor into a single route, so that the range has one
     /// cached leader.
     fn merge_fragments(&mut self, descriptor: &Arc<Descriptor>) {
-        let mut merged: Option<Route> = None;
+        let mut merged: Option<CachedRoute> = None;
         for fragment in self.overlapping(&descriptor.span) {
             if compare_epochs(&fragment.descriptor, descriptor) != Recency::Same {
                 continue;
@@ -277,14 +277,14 @@ impl RangeCache {
                     else {
                         continue;
                     };
-                    *route = Route::new(
+                    *route = CachedRoute::new(
                         span,
                         route.descriptor.clone(),
                         route.leader.or(fragment.leader),
                     );
                     self.put(route.clone());
                 }
-                _ => merged = Some(Route::clone(&fragment)),
+                _ => merged = Some(CachedRoute::clone(&fragment)),
             }
         }
     }

@@ -11,7 +11,7 @@ use super::*;
 use crate::dispatch::sender::{Operation, RequestSender};
 use crate::metrics::RouterMetrics;
 use crate::routing::directory::{ReplicaSelector, RouteKey};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -55,7 +55,7 @@ impl<const WRITES: bool> Operation for Probe<WRITES> {
         self.lane
     }
 
-    fn encode_request(&mut self, _: &Route) -> Bytes {
+    fn encode_request(&mut self, _: &CachedRoute) -> Bytes {
         self.was_sent = true;
         Bytes::new()
     }

@@ -15,7 +15,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{CommittedTxn, Condition, Record};
 use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, TxnId};
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use tokio::sync::mpsc;
@@ -165,7 +165,7 @@ impl<'a> TxnAttempt<'a> {
         {
             self.lock_next_range().await?;
         }
-        failpoint::reached(Step::KeysLocked);
+        failpoint::reached(CrashPoint::KeysLocked);
         Ok(())
     }
 
@@ -186,8 +186,8 @@ impl<'a> TxnAttempt<'a> {
         let results = join_all(locks.iter_mut().map(|lock| lock.send(sender, deadline))).await;
         let locked = lock_order::locked_prefix_len(&results).inspect_err(|_| {
             sender.txn_manager().contention().record_conflict();
-            for (part, results) in parts.iter().zip(&results) {
-                if lock_order::may_be_locked(results) {
+            for (part, result) in parts.iter().zip(&results) {
+                if lock_order::may_be_locked(result) {
                     self.stray_locks.extend_from_slice(&ctx.keys[part.clone()]);
                 }
             }
@@ -195,8 +195,8 @@ impl<'a> TxnAttempt<'a> {
         if let Some(smallest) = parts[..locked].last() {
             self.unlocked_len = smallest.start;
         }
-        for (lock, results) in locks.into_iter().zip(results).take(locked) {
-            self.record_lock_result(lock, results?)?;
+        for (lock, result) in locks.into_iter().zip(results).take(locked) {
+            self.record_lock_result(lock, result?)?;
         }
         let all_locked = locked == parts.len();
         Ok(if all_locked {
@@ -275,7 +275,7 @@ impl<'a> TxnAttempt<'a> {
         committed: CommittedTxn,
         cleanup_tasks: &mut JoinSet<()>,
     ) -> TxnResult {
-        failpoint::reached(Step::TxnDecided);
+        failpoint::reached(CrashPoint::TxnDecided);
         // Ignore the memory budget: the transaction has committed and the client must get its
         // result.
         let _ = (self.reserve_reads)(self.read_bytes + value_bytes(&committed.reads));

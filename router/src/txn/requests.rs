@@ -20,7 +20,7 @@ use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::kv::point::{WriteOp, lane_for_size};
 use crate::routing::directory::{ReplicaSelector, RouteKey};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Commits at the anchor range, which executes the actions that `condition` does not defer.
 ///
@@ -173,7 +173,7 @@ impl Operation for LockOp<'_> {
         self.lane
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let start = route.span.start();
         self.first_requested = match self.wait_on_conflict {
             true => self.keys.partition_point(|key| key.as_bytes() < start),
@@ -268,7 +268,7 @@ impl Operation for AnchorOp {
         Lane::Bulk
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         proto::encode(&sessionless_request(route, &self.anchor, self.step.clone()))
     }
 
@@ -282,7 +282,7 @@ impl Operation for AnchorOp {
 }
 
 /// Builds a request without a session, for a step that the range need not deduplicate.
-fn sessionless_request(route: &Route, key: &Key, step: TxnStep) -> WriteRequest {
+fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep) -> WriteRequest {
     WriteRequest {
         target: route.target(),
         session: SessionId::NONE,
@@ -333,7 +333,7 @@ mod tests {
         TxnContext::new(txn, None, clock::now()).expect("keys")
     }
 
-    fn route(start: &'static str) -> Route {
+    fn route(start: &'static str) -> CachedRoute {
         let span = Span::new(start, "").expect("valid span");
         let epoch = Epoch {
             bounds: 1,
@@ -345,7 +345,7 @@ mod tests {
             epoch,
             replicas: Vec::new(),
         };
-        Route::new(span, Arc::new(descriptor), None)
+        CachedRoute::new(span, Arc::new(descriptor), None)
     }
 
     const ID: TxnId = TxnId {

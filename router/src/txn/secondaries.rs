@@ -10,7 +10,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{TxnId, TxnStep};
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::{Semaphore, mpsc};
@@ -47,7 +47,7 @@ pub(super) async fn commit_secondaries(
     if !finish_all(&sender, id, actions, deadline, revision_tx).await {
         return false;
     }
-    failpoint::reached(Step::TxnFinished);
+    failpoint::reached(CrashPoint::TxnFinished);
     // The anchor range keeps a record only if there are pending writes.
     if has_writes
         && let Err(error) =

@@ -14,7 +14,7 @@ use holdfast_common::types::revision::Revision;
 use super::cursor::WatchCursor;
 use crate::dispatch::sender::Operation;
 use crate::routing::directory::{ReplicaSelector, RouteKey};
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Change feed request and progress for the watched keys in one range.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ impl Operation for RangeSubscription {
         Lane::Bulk
     }
 
-    fn encode_request(&mut self, route: &Route) -> Bytes {
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let lagging = self.cursor.as_ref().and_then(WatchCursor::lagging);
         (self.requested, self.catch_up_to) = match lagging {
             Some((part, max_revision)) => (part, Some(max_revision)),
@@ -180,7 +180,7 @@ mod tests {
             epoch,
             replicas: Vec::new(),
         };
-        let route = Route::new(Span::everything(), Arc::new(descriptor), None);
+        let route = CachedRoute::new(Span::everything(), Arc::new(descriptor), None);
         let request: FeedRequest =
             proto::decode(&subscription.encode_request(&route)).expect("valid request");
         (request.span, request.after.map(|after| after.0))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use holdfast_common::proto::placement::{StepError, VoterChange};
 use holdfast_common::raft::types::{Membership, Node, StoredMembership};
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::range::Replica as Member;
 use openraft::ChangeMembers;
@@ -66,7 +66,7 @@ impl Replica {
             )
             .await;
         added.map_err(|error| step_error(self.range, error))?;
-        failpoint::reached(Step::ConfChangeCommitted);
+        failpoint::reached(CrashPoint::ConfChangeCommitted);
         Ok(())
     }
 
@@ -98,7 +98,7 @@ impl Replica {
                 .change_membership_if(change, false, [unchanged])
                 .await;
             let changed = changed.map_err(|error| step_error(self.range, error))?;
-            failpoint::reached(Step::ConfChangeCommitted);
+            failpoint::reached(CrashPoint::ConfChangeCommitted);
             latest = match changed.membership {
                 Some(membership) => {
                     Arc::new(StoredMembership::new(Some(changed.log_id), membership))

@@ -87,7 +87,7 @@ impl Host {
             .record(range, replica)
             .await
             .map_err(|error| self.log_failed(&error))?;
-        failpoint::reached(failpoint::Step::ReplicaRecorded);
+        failpoint::reached(failpoint::CrashPoint::ReplicaRecorded);
         let embargo_until = self.embargo_until(range, replica);
         let created = self.start(&guard, range, replica, embargo_until).await;
         created.map_err(|error| self.start_failed(range, &error))?;
@@ -192,7 +192,7 @@ impl Host {
         );
         self.ctx.engine.write(batch);
         self.ctx.engine.persist().await?;
-        failpoint::reached(failpoint::Step::RangeBootstrapped);
+        failpoint::reached(failpoint::CrashPoint::RangeBootstrapped);
         let embargo_until = self.embargo_until(range, replica);
         self.start(guard, range, replica, embargo_until).await
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use tokio_util::task::TaskTracker;
@@ -228,7 +228,7 @@ impl Host {
             Ok(child) => child,
             Err(error) => return drop(self.start_failed(range, &error)),
         };
-        failpoint::reached(Step::ChildStarted);
+        failpoint::reached(CrashPoint::ChildStarted);
         // This election skips pre-vote, so it must start before any leader of the range can reach
         // the child. The child must not have acknowledged a leader, either now or in an earlier run
         // that it no longer remembers.

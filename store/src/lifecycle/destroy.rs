@@ -18,7 +18,7 @@ use bytes::Bytes;
 use holdfast_common::env::blocking;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 
@@ -91,7 +91,7 @@ pub async fn destroy(
     local_state
         .begin_destroy(range, replica, span.clone())
         .await?;
-    failpoint::reached(Step::DestroyStarted);
+    failpoint::reached(CrashPoint::DestroyStarted);
     finish_destroy(engine, log, local_state, range, replica, span).await
 }
 
@@ -127,9 +127,9 @@ async fn finish_destroy(
         // without a log.
         engine.persist().await?;
     }
-    failpoint::reached(Step::RowsDeleted);
+    failpoint::reached(CrashPoint::RowsDeleted);
     log.drop_group(range, replica).await?;
-    failpoint::reached(Step::LogDeleted);
+    failpoint::reached(CrashPoint::LogDeleted);
     Ok(local_state.finish_destroy(range, replica).await?)
 }
 

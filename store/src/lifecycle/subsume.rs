@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 
@@ -66,7 +66,7 @@ pub(crate) async fn prepare_subsume(
     machine.replay(&mut log, commit_merge.freeze_index).await?;
     let state = machine.into_state().ok_or_else(missing)?;
     ctx.local_state.begin_subsume(range, replica).await?;
-    failpoint::reached(Step::MergeCleanupStarted);
+    failpoint::reached(CrashPoint::MergeCleanupStarted);
     Ok(state)
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn prepare_displace(
     let row = engine.snapshot().await?.get(&keys::range_row(range))?;
     let row = RangeRow::decode(row.ok_or_else(|| no_data(range))?)?;
     local_state.begin_subsume(range, row.replica).await?;
-    failpoint::reached(Step::MergeCleanupStarted);
+    failpoint::reached(CrashPoint::MergeCleanupStarted);
     Ok((row.replica, row.span))
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn destroy_subsumed(
     replica: ReplicaId,
 ) -> Result<(), destroy::Error> {
     engine.persist().await?;
-    failpoint::reached(Step::MergeSourceDestroying);
+    failpoint::reached(CrashPoint::MergeSourceDestroying);
     destroy::destroy(engine, log, local_state, range, replica).await?;
     Ok(local_state.finish_subsume(range, replica).await?)
 }

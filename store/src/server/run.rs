@@ -71,7 +71,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
         };
         let (cluster, store) = registered.map_err(Error::Rejected)?;
         holdfast_common::testing::failpoint::reached(
-            holdfast_common::testing::failpoint::Step::StoreIdAssigned,
+            holdfast_common::testing::failpoint::CrashPoint::StoreIdAssigned,
         );
         dir.record_registration(cluster, store)?;
     }

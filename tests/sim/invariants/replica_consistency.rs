@@ -8,11 +8,11 @@ use holdfast_common::types::key::Span;
 use holdfast_store::storage::keys;
 use holdfast_store::storage::keys::Interval;
 
-use crate::cluster::Cluster;
+use crate::cluster::SimCluster;
 use crate::scenario::ClientResults;
 
 /// Returns the violations of this invariant.
-pub(crate) fn violations(cluster: &Cluster, results: &ClientResults) -> Vec<String> {
+pub(crate) fn violations(cluster: &SimCluster, results: &ClientResults) -> Vec<String> {
     let mut violations = Vec::new();
     for range in &results.ranges {
         let Ok(span) = Span::new(range.start.clone(), range.end.clone()) else {
@@ -38,7 +38,7 @@ pub(crate) fn violations(cluster: &Cluster, results: &ClientResults) -> Vec<Stri
 }
 
 fn rows(
-    cluster: &Cluster,
+    cluster: &SimCluster,
     results: &ClientResults,
     store: u64,
     interval: &Interval,

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use holdfast_bench::{Key, KeySpace, Membership, Target};
+use holdfast_bench::{DirectSettings, Key, KeySpace, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -179,7 +179,7 @@ impl HoldfastCluster {
     /// Returns a target that sends requests directly to the stores.
     pub(crate) fn direct_target(&self) -> Target {
         let port = self.router.port() + PLACEMENT_RPC_PORT;
-        Target::Direct(Membership::new([format!("127.0.0.1:{port}")]))
+        Target::Direct(DirectSettings::new([format!("127.0.0.1:{port}")]))
     }
 
     /// Returns the cluster as one side of the comparison.

@@ -42,7 +42,7 @@ use holdfast_bench::{Workload, WorkloadKind, load};
 use crate::etcd_cluster::EtcdCluster;
 use crate::holdfast_cluster::HoldfastCluster;
 use crate::host::HostInfo;
-use crate::report::Report;
+use crate::report::ReportArgs;
 use crate::results::{ComparisonResults, DEFAULT_VALUE_BYTES};
 use crate::rounds::{System, TestCluster};
 use crate::summary::Summary;
@@ -136,7 +136,7 @@ struct Args {
 /// Subcommands that run instead of the benchmark.
 #[derive(Subcommand)]
 enum CompareCommand {
-    Report(Report),
+    Report(ReportArgs),
 }
 
 /// Same allocator as `holdfast bench`, used by the clients of both systems.

@@ -14,7 +14,7 @@ use crate::summary::{CaseSummary, Summary, SystemSummary};
 
 /// Print results as a Markdown table and optionally draw a chart
 #[derive(Args)]
-pub(crate) struct Report {
+pub(crate) struct ReportArgs {
     /// Result files written by `compare --json`, in display order
     #[arg(required = true)]
     results: Vec<PathBuf>,
@@ -23,7 +23,7 @@ pub(crate) struct Report {
     svg: Option<PathBuf>,
 }
 
-impl Report {
+impl ReportArgs {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let results = self
             .results

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use holdfast_bench::{Report, Target, Workload, run as run_load};
+use holdfast_bench::{RunReport, Target, Workload, run as run_load};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::{CpuUsage, Processes, machine_cpu_time, self_cpu_time};
@@ -43,7 +43,7 @@ pub(crate) struct RunResult {
     pub(crate) system: System,
     /// Round number, starting at 1.
     pub(crate) round: u32,
-    pub(crate) report: Report,
+    pub(crate) report: RunReport,
     /// CPU time (user and system) of the load generator per operation, in microseconds.
     pub(crate) client_cpu_us: f64,
     /// CPU time of each server process per operation, in microseconds.

@@ -294,7 +294,7 @@ fn new_table<const COLUMNS: usize>(header: [&str; COLUMNS]) -> Table {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use holdfast_bench::{Latency, Report};
+    use holdfast_bench::{Latency, RunReport};
 
     use super::*;
 
@@ -307,7 +307,7 @@ pub(crate) mod tests {
             p999_us: 1,
             max_us: 1,
         };
-        let report = Report {
+        let report = RunReport {
             target: system.name(),
             workload: workload.to_owned(),
             clients: 64,

@@ -32,7 +32,7 @@ use super::queue::{LogWrite, LogWriteQueue, TakeResult};
 use crate::env::clock;
 use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use crate::testing::failpoint;
-use crate::testing::failpoint::Step;
+use crate::testing::failpoint::CrashPoint;
 
 /// Minimum fsync latency of a simulated disk. The maximum is twice as long.
 #[cfg(feature = "simulation")]
@@ -168,7 +168,7 @@ impl LogCommitter {
         dedup_keeping_last(rows);
         let bytes = rows.iter().map(LogRow::bytes).sum();
         self.database.commit(rows.drain(..))?;
-        failpoint::reached(Step::LogWritten);
+        failpoint::reached(CrashPoint::LogWritten);
         self.metrics.observe_batch(bytes);
         self.commits.store(batch_number, Ordering::Relaxed);
         Ok(WrittenBatch {
@@ -188,7 +188,7 @@ impl LogCommitter {
         if !failpoint::fires("syncs-skipped") {
             self.database.sync()?;
         }
-        failpoint::reached(Step::LogSynced);
+        failpoint::reached(CrashPoint::LogSynced);
         let elapsed = clock::now().saturating_duration_since(started);
         self.metrics
             .observe_commit(batch.entries, batch.bytes, elapsed);

@@ -13,7 +13,7 @@ use super::compaction_filter::PurgeFilter;
 use super::error::Error;
 use super::keys::{self, GroupId};
 use crate::storage::lsm;
-use crate::storage::lsm::{Change, GarbageFilter};
+use crate::storage::lsm::{GarbageFilter, KeyspaceWrite};
 use crate::storage::wal::OpenError;
 
 /// Number of keyspaces.
@@ -177,7 +177,7 @@ impl LogDatabase {
                           keyspace,
                           key,
                           value,
-                      }| Change {
+                      }| KeyspaceWrite {
             keyspace: keyspace as usize,
             key,
             value,

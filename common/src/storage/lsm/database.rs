@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
-use super::{Change, Database, Ingestion, KeyspaceId, KeyspaceStats, Options, Snapshot};
+use super::{Database, Ingestion, KeyspaceId, KeyspaceStats, KeyspaceWrite, Options, Snapshot};
 
 /// Interval at which a running flush is polled; fjall has no completion callback.
 const FLUSH_POLL: Duration = Duration::from_millis(5);
@@ -342,10 +342,10 @@ impl Database for FjallDatabase {
         Arc::new(self.shared.keyspaces[keyspace].snapshot())
     }
 
-    fn commit(&self, changes: Vec<Change>) -> Result<()> {
+    fn commit(&self, changes: Vec<KeyspaceWrite>) -> Result<()> {
         let shared = &*self.shared;
         let mut batch = OwnedWriteBatch::with_capacity(shared.db.clone(), changes.len());
-        for Change {
+        for KeyspaceWrite {
             keyspace,
             key,
             value,

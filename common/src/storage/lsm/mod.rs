@@ -51,7 +51,7 @@ pub struct Options {
 
 /// One write of a batch.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct KeyspaceWrite {
     /// The keyspace to write to.
     pub keyspace: KeyspaceId,
     /// The key: 1 to 65,535 bytes.
@@ -73,7 +73,7 @@ pub trait Database: Send + Sync {
 
     /// Writes a batch atomically; [`persist`](Self::persist) makes it durable. A key must not occur
     /// twice. Blocks during a write stall, and fails if the work that it waits for fails.
-    fn commit(&self, batch: Vec<Change>) -> Result<()>;
+    fn commit(&self, batch: Vec<KeyspaceWrite>) -> Result<()>;
 
     /// Writes the WAL buffer to the operating system and, depending on `mode`, syncs it.
     fn persist(&self, mode: PersistMode) -> Result<()>;

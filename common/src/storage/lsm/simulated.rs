@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fjall::{PersistMode, Result};
 use parking_lot::Mutex;
 
-use super::{Change, Database, Ingestion, Iter, KeyRange, KeyspaceId, Options, Snapshot};
+use super::{Database, Ingestion, Iter, KeyRange, KeyspaceId, KeyspaceWrite, Options, Snapshot};
 use crate::testing::simulation::volume::{Rows, Volume};
 
 pub(super) struct SimulatedDatabase {
@@ -35,8 +35,8 @@ impl Database for SimulatedDatabase {
         Arc::new(SimulatedSnapshot(self.rows(keyspace)))
     }
 
-    fn commit(&self, batch: Vec<Change>) -> Result<()> {
-        let named = |change: Change| {
+    fn commit(&self, batch: Vec<KeyspaceWrite>) -> Result<()> {
+        let named = |change: KeyspaceWrite| {
             (
                 self.names[change.keyspace].to_owned(),
                 change.key,
@@ -102,12 +102,12 @@ impl Snapshot for SimulatedSnapshot {
 struct SimulatedIngestion<'a> {
     database: &'a SimulatedDatabase,
     keyspace: KeyspaceId,
-    batch: Vec<Change>,
+    batch: Vec<KeyspaceWrite>,
 }
 
 impl Ingestion for SimulatedIngestion<'_> {
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
-        self.batch.push(Change {
+        self.batch.push(KeyspaceWrite {
             keyspace: self.keyspace,
             key: Bytes::copy_from_slice(key),
             value,

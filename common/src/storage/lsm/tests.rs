@@ -84,7 +84,7 @@ fn compacting() -> (TempDir, FjallDatabase, Arc<CompactionGate>) {
 }
 
 fn write(db: &FjallDatabase, key: &str, value: Option<&[u8]>) -> Result<()> {
-    db.commit(vec![Change {
+    db.commit(vec![KeyspaceWrite {
         keyspace: 0,
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: value.map(Bytes::copy_from_slice),
@@ -346,7 +346,7 @@ fn snapshots_show_whole_batches_while_memtables_are_flushed() {
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for version in 1..=u8::MAX {
-                let change = |key: &'static str| Change {
+                let change = |key: &'static str| KeyspaceWrite {
                     keyspace: 0,
                     key: key.into(),
                     value: Some(vec![version; 100].into()),
@@ -406,7 +406,7 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
         compression: false,
     };
     let db = FjallDatabase::open(dir.path(), &options).expect("open");
-    let change = |keyspace, bytes| Change {
+    let change = |keyspace, bytes| KeyspaceWrite {
         keyspace,
         key: "a".into(),
         value: Some(vec![1; bytes].into()),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::SimWorld;
 use super::volume::CrashKind;
-use crate::testing::failpoint::Step;
+use crate::testing::failpoint::CrashPoint;
 
 /// The panic payload of the task that reaches an armed crash point.
 #[derive(Debug)]
@@ -22,8 +22,8 @@ pub struct CrashInjector {
     /// The data directory of each machine.
     data_dirs: HashMap<IpAddr, PathBuf>,
     /// For each armed crash point, the number of hits remaining until the crash.
-    armed: BTreeMap<Step, u64>,
-    crashed: BTreeMap<IpAddr, Step>,
+    armed: BTreeMap<CrashPoint, u64>,
+    crashed: BTreeMap<IpAddr, CrashPoint>,
 }
 
 impl CrashInjector {
@@ -34,7 +34,7 @@ impl CrashInjector {
     }
 
     /// Arms `step` to crash the process that makes the `nth` hit from now. `None` disarms it.
-    pub fn arm(&mut self, step: Step, nth: Option<u64>) {
+    pub fn arm(&mut self, step: CrashPoint, nth: Option<u64>) {
         match nth {
             Some(nth) => self.armed.insert(step, nth),
             None => self.armed.remove(&step),
@@ -43,12 +43,12 @@ impl CrashInjector {
 
     /// Returns the crash point at which a machine's process crashed, unless it has been restarted
     /// since.
-    pub fn crashed_at(&self, machine: IpAddr) -> Option<Step> {
+    pub fn crashed_at(&self, machine: IpAddr) -> Option<CrashPoint> {
         self.crashed.get(&machine).copied()
     }
 
     /// Counts a hit. Returns the machine's data directory if it must crash now.
-    fn check_crash(&mut self, machine: IpAddr, step: Step) -> Option<PathBuf> {
+    fn check_crash(&mut self, machine: IpAddr, step: CrashPoint) -> Option<PathBuf> {
         let data_dir = self.data_dirs.get(&machine)?;
         if self.crashed.contains_key(&machine) {
             return None;
@@ -66,7 +66,7 @@ impl CrashInjector {
 
 impl SimWorld {
     /// Records that a machine reached a crash point, and crashes it if the point is due.
-    pub(crate) fn reached(&self, machine: IpAddr, step: Step) {
+    pub(crate) fn reached(&self, machine: IpAddr, step: CrashPoint) {
         let Some(data_dir) = self.crash_injector().check_crash(machine, step) else {
             return;
         };

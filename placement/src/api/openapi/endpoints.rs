@@ -16,7 +16,7 @@ pub(super) enum FieldType {
 }
 
 /// One API operation.
-pub(super) struct Endpoint {
+pub(super) struct ApiOperation {
     pub(super) method: HttpMethod,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
@@ -75,8 +75,8 @@ const READ_ERRORS: &[u16] = &[400, 401, 403, 503, 504];
 const LOOKUP_ERRORS: &[u16] = &[400, 401, 403, 404, 503, 504];
 const MUTATION_ERRORS: &[u16] = &[400, 401, 403, 404, 409, 413, 429, 503, 504];
 
-const fn get(path: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint {
+const fn get(path: &'static str, summary: &'static str) -> ApiOperation {
+    ApiOperation {
         method: HttpMethod::Get,
         path,
         summary,
@@ -88,23 +88,27 @@ const fn get(path: &'static str, summary: &'static str) -> Endpoint {
     }
 }
 
-const fn list(path: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint {
+const fn list(path: &'static str, summary: &'static str) -> ApiOperation {
+    ApiOperation {
         query: &[LIMIT, CURSOR],
         responses: PAGE_RESPONSES,
         ..get(path, summary)
     }
 }
 
-const fn lookup(path: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint {
+const fn lookup(path: &'static str, summary: &'static str) -> ApiOperation {
+    ApiOperation {
         problems: LOOKUP_ERRORS,
         ..get(path, summary)
     }
 }
 
-const fn mutation(path: &'static str, summary: &'static str, body: &'static [Field]) -> Endpoint {
-    Endpoint {
+const fn mutation(
+    path: &'static str,
+    summary: &'static str,
+    body: &'static [Field],
+) -> ApiOperation {
+    ApiOperation {
         method: HttpMethod::Post,
         query: &[WAIT],
         body,
@@ -114,15 +118,15 @@ const fn mutation(path: &'static str, summary: &'static str, body: &'static [Fie
     }
 }
 
-const fn local(path: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint {
+const fn local(path: &'static str, summary: &'static str) -> ApiOperation {
+    ApiOperation {
         problems: &[],
         ..get(path, summary)
     }
 }
 
-const fn control(path: &'static str, summary: &'static str) -> Endpoint {
-    Endpoint {
+const fn control(path: &'static str, summary: &'static str) -> ApiOperation {
+    ApiOperation {
         method: HttpMethod::Post,
         problems: &[400, 401, 403, 404, 409, 503, 504],
         ..get(path, summary)
@@ -130,12 +134,12 @@ const fn control(path: &'static str, summary: &'static str) -> Endpoint {
 }
 
 /// All operations, in documentation order.
-pub(super) const ENDPOINTS: &[Endpoint] = &[
+pub(super) const ENDPOINTS: &[ApiOperation] = &[
     get(
         "/v1/cluster",
         "Get cluster status: members, leader, health with reasons, and counts",
     ),
-    Endpoint {
+    ApiOperation {
         responses: &[(
             200,
             "Server-sent events. `state` carries the full state first and then changes, in parts \
@@ -144,7 +148,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         )],
         ..get("/v1/live", "Stream cluster changes")
     },
-    Endpoint {
+    ApiOperation {
         example: r#"{"to": "p2"}"#,
         ..mutation(
             "/v1/placement/transfer-leader",
@@ -152,7 +156,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             &[("to", FieldType::String, "Name of the member")],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: &[(200, "All members, in the order to use for `--members`")],
         example: r#"{"members": ["p2=10.0.0.12:7450", "p3=10.0.0.13:7450"]}"#,
@@ -166,7 +170,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             )],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: OBJECT_RESPONSES,
         example: r#"{"name": "p2"}"#,
@@ -178,7 +182,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     },
     list("/v1/stores", "List stores"),
     lookup("/v1/stores/{id}", "Get a store"),
-    Endpoint {
+    ApiOperation {
         query: &[WAIT, DRY_RUN],
         ..mutation(
             "/v1/stores/{id}/drain",
@@ -186,7 +190,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             &[],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[WAIT, DRY_RUN],
         ..mutation(
             "/v1/stores/{id}/decommission",
@@ -194,11 +198,11 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             &[],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[WAIT, DRY_RUN],
         ..mutation("/v1/stores/{id}/resume", "Return a store to service", &[])
     },
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: &[(
             200,
@@ -230,7 +234,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             ],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[
             (
                 "key",
@@ -248,7 +252,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         ..list("/v1/ranges", "List ranges in key order")
     },
     lookup("/v1/ranges/{id}", "Get a range"),
-    Endpoint {
+    ApiOperation {
         example: r#"{"key": "m"}"#,
         ..mutation(
             "/v1/ranges/split",
@@ -284,7 +288,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         )
     },
     lookup("/v1/presplits/{id}", "Get the progress of a presplit job"),
-    Endpoint {
+    ApiOperation {
         example: r#"{"from_store": 1, "to_store": 4}"#,
         ..mutation(
             "/v1/ranges/{id}/move",
@@ -295,7 +299,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             ],
         )
     },
-    Endpoint {
+    ApiOperation {
         example: r#"{"to_store": 2}"#,
         ..mutation(
             "/v1/ranges/{id}/transfer-leader",
@@ -313,7 +317,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Scatter the replicas of a range across stores",
         &[],
     ),
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: &[(200, "The checksum of each replica, and whether they match")],
         problems: LOOKUP_ERRORS,
@@ -323,7 +327,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             &[],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[WAIT, DRY_RUN],
         example: r#"{"lost_stores": [2, 3]}"#,
         ..mutation(
@@ -332,7 +336,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             RECOVER_BODY,
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[WAIT, DRY_RUN],
         example: r#"{"lost_stores": [2, 3]}"#,
         ..mutation(
@@ -346,7 +350,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "List running and recently finished operators",
     ),
     lookup("/v1/operators/{id}", "Get an operator"),
-    Endpoint {
+    ApiOperation {
         method: HttpMethod::Delete,
         ..mutation("/v1/operators/{id}", "Cancel an operator", &[])
     },
@@ -355,7 +359,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "List accepted and rejected scheduler decisions, with reasons",
     ),
     get("/v1/config", "Get the live settings"),
-    Endpoint {
+    ApiOperation {
         method: HttpMethod::Patch,
         query: &[],
         responses: OBJECT_RESPONSES,
@@ -371,7 +375,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             )],
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[
             (
                 "metric",
@@ -392,7 +396,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         ..get("/v1/heatmap", "Get load by key range and time")
     },
     get("/v1/tokens", "List credentials, without their secrets"),
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: &[(
             201,
@@ -443,7 +447,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             ],
         )
     },
-    Endpoint {
+    ApiOperation {
         method: HttpMethod::Delete,
         query: &[],
         responses: &[(
@@ -452,14 +456,14 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         )],
         ..mutation("/v1/tokens/{id}", "Revoke a credential", &[])
     },
-    Endpoint {
+    ApiOperation {
         problems: &[400, 503],
         ..get(
             "/v1/session",
             "Get the caller's identity and permissions; requires no credential",
         )
     },
-    Endpoint {
+    ApiOperation {
         query: &[],
         responses: &[(200, "The caller's identity; sets the session cookie")],
         example: r#"{"token": "hf_…"}"#,
@@ -475,7 +479,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             )],
         )
     },
-    Endpoint {
+    ApiOperation {
         method: HttpMethod::Delete,
         query: &[],
         responses: &[(204, "The session has ended, if there was one")],
@@ -483,7 +487,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         ..mutation("/v1/session", "End the session", &[])
     },
     get("/v1/auth", "Get whether authentication is required"),
-    Endpoint {
+    ApiOperation {
         method: HttpMethod::Put,
         query: &[],
         responses: OBJECT_RESPONSES,
@@ -498,14 +502,14 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             )],
         )
     },
-    Endpoint {
+    ApiOperation {
         problems: &[401, 403, 404, 503, 504],
         ..get(
             "/api/control/nodes",
             "List the launcher's processes; returns 404 without a launcher",
         )
     },
-    Endpoint {
+    ApiOperation {
         body: &[("node_id", FieldType::String, "Name of the store")],
         example: r#"{"node_id": "node5"}"#,
         ..control("/api/control/add", "Add a store to a launcher's cluster")
@@ -516,7 +520,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/api/control/delete/{name}",
         "Remove a store from the cluster, stop it and delete its directory",
     ),
-    Endpoint {
+    ApiOperation {
         responses: &[(200, "The router's response, unchanged")],
         problems: &[404, 503, 504],
         ..get(
@@ -525,7 +529,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         )
     },
     local("/health", "Liveness check"),
-    Endpoint {
+    ApiOperation {
         responses: &[
             (200, "The member is ready"),
             (503, "The member is not ready; the body has the reason"),

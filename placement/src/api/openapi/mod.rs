@@ -7,7 +7,7 @@ mod endpoints;
 
 use std::sync::LazyLock;
 
-use endpoints::{ENDPOINTS, Endpoint, FieldType};
+use endpoints::{ApiOperation, ENDPOINTS, FieldType};
 use utoipa::openapi::path::{Operation, OperationBuilder, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::Schema;
@@ -49,7 +49,7 @@ fn build_document() -> String {
     document.to_pretty_json().unwrap_or_default() + "\n"
 }
 
-fn operation(endpoint: &Endpoint) -> Operation {
+fn operation(endpoint: &ApiOperation) -> Operation {
     let tag = endpoint.path.split('/').nth(2).unwrap_or("process");
     let mut operation = OperationBuilder::new()
         .summary(Some(endpoint.summary))

@@ -134,7 +134,7 @@ fn add_store(
             name
         },
         identity: None,
-        // Real data directory nonces are random, so they do not collide with such a small number.
+        // Real data directory IDs are random, so they do not collide with such a small number.
         directory_id: number,
         rpc_address: "nowhere:0".to_owned(),
         http_address: "nowhere:0".to_owned(),

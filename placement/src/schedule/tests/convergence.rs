@@ -226,9 +226,12 @@ fn surplus_voter_on_decommissioning_store_is_removed() {
 #[test]
 fn blocked_proposals_do_not_starve_others() {
     let (store, intent) = (StoreId(3), StoreIntent::Decommissioning);
-    let dir_nonce = register(3, "a").directory_id;
+    let directory_id = register(3, "a").directory_id;
     let (mark_lost, decommission) = (
-        Command::MarkStoreLost { store, dir_nonce },
+        Command::MarkStoreLost {
+            store,
+            directory_id,
+        },
         Command::SetStoreIntent { store, intent },
     );
     let cases: [(&dyn Scheduler, Command); 2] = [

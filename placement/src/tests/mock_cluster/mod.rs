@@ -54,7 +54,7 @@ impl MockCluster {
         };
         let member = MemberRecord {
             name: "p".into(),
-            dir_nonce: 1,
+            directory_id: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,

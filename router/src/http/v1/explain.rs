@@ -19,7 +19,7 @@ use crate::http::problem::Problem;
 use crate::http::transport::body::Body;
 use crate::kv::explain::{AttemptTrace, ExplainGet};
 use crate::kv::point::GetOp;
-use crate::routing::range_cache::Route;
+use crate::routing::range_cache::CachedRoute;
 
 /// Methods allowed on `/v1/explain/{key}`.
 pub(crate) const ALLOW: &str = "GET";
@@ -172,7 +172,7 @@ fn describe_route(
 }
 
 /// Describes a range. Its bounds are keys, so each is included only if the principal may read it.
-fn describe_range(ctx: &RequestContext<'_>, route: &Route) -> Value {
+fn describe_range(ctx: &RequestContext<'_>, route: &CachedRoute) -> Value {
     let descriptor = &route.descriptor;
     let replicas = descriptor.replicas.iter().map(|replica| {
         let role = match replica.role {

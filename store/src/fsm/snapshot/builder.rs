@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::raft::types::{Snapshot, SnapshotData, SnapshotMeta, Spool, TypeConfig};
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use openraft::storage::RaftSnapshotBuilder;
@@ -36,7 +36,7 @@ impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {
     /// be durable before the log up to this point is purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshot = take(&self.engine, self.range).await?;
-        failpoint::reached(Step::SnapshotTaken);
+        failpoint::reached(CrashPoint::SnapshotTaken);
         self.engine.persist().await?;
         snapshot
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "nothing has been applied yet"))

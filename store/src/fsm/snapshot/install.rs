@@ -17,7 +17,7 @@ use std::{io, iter};
 use bytes::Bytes;
 use holdfast_common::raft::types::SnapshotMeta;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 
@@ -46,7 +46,7 @@ pub(crate) async fn install(
     let owned_path = path.to_owned();
     let (header, rows) = blocking(move || SnapshotReader::open(&owned_path)).await??;
     check_header(&header, identity, meta)?;
-    failpoint::reached(Step::SnapshotReceived);
+    failpoint::reached(CrashPoint::SnapshotReceived);
     let merged_sources = host
         .stop_merged_sources(identity.replica, &header.row)
         .await?;
@@ -59,7 +59,7 @@ pub(crate) async fn install(
     }
     let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
     engine.ingest(replacement).await?;
-    failpoint::reached(Step::SnapshotInstalled);
+    failpoint::reached(CrashPoint::SnapshotInstalled);
     for (range, _) in merged_sources {
         host.after_merge(range);
     }

@@ -29,7 +29,7 @@ use holdfast_common::raft::types::{
     StoredMembership, TypeConfig,
 };
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use openraft::RaftLogReader;
@@ -166,7 +166,7 @@ struct ApplyCompletion {
 
 impl ApplyCompletion {
     fn record(started: Instant, result: Option<CommandResult>) -> Self {
-        failpoint::reached(Step::EntryApplied);
+        failpoint::reached(CrashPoint::EntryApplied);
         let elapsed = started.elapsed();
         metrics::record_apply_duration(elapsed);
         Self { result, elapsed }
@@ -454,7 +454,7 @@ impl RangeStateMachine {
             }
         }
         if matches!(applied.result, CommandResult::Merge(Ok(()))) {
-            failpoint::reached(Step::MergeApplied);
+            failpoint::reached(CrashPoint::MergeApplied);
             self.host.descriptor_changed(self.identity.range);
         }
         Ok(applied.result)
@@ -471,7 +471,7 @@ impl RangeStateMachine {
         state.descriptor = Arc::new(descriptor);
         self.membership = StoredMembership::new(Some(log_id), membership).into();
         self.write_and_publish(log_id, WriteBatch::with_capacity(1))?;
-        failpoint::reached(Step::ConfChangeApplied);
+        failpoint::reached(CrashPoint::ConfChangeApplied);
         self.host.descriptor_changed(self.identity.range);
         Ok(())
     }
@@ -498,7 +498,7 @@ impl RangeStateMachine {
             self.engine.write(rows);
             return self.split_without_child(log_id, &child).await;
         };
-        failpoint::reached(Step::SplitPrepared);
+        failpoint::reached(CrashPoint::SplitPrepared);
         let created = initial_log_id();
         let membership = StoredMembership::new(
             Some(created),
@@ -515,7 +515,7 @@ impl RangeStateMachine {
         if let Some(feed) = self.shared.feed().split_off(child.descriptor.span.start()) {
             self.host.stash_feed(child.descriptor.id, feed);
         }
-        failpoint::reached(Step::SplitApplied);
+        failpoint::reached(CrashPoint::SplitApplied);
         self.host.descriptor_changed(self.identity.range);
         self.host.after_split(child);
         Ok(())
@@ -566,7 +566,7 @@ impl RangeStateMachine {
         self.write_and_publish(log_id, applied.rows)?;
         // The expiry times of the source's records are unknown.
         self.shared.first_expiry().record(expiry::UNKNOWN);
-        failpoint::reached(Step::MergeCommitted);
+        failpoint::reached(CrashPoint::MergeCommitted);
         self.host.after_merge(commit.source);
         Ok(())
     }

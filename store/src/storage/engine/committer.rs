@@ -13,12 +13,12 @@ use std::{io, mem, thread};
 use bytes::Bytes;
 use fjall::PersistMode;
 use holdfast_common::env::clock;
-use holdfast_common::storage::lsm::{Change, Database};
+use holdfast_common::storage::lsm::{Database, KeyspaceWrite};
 use holdfast_common::storage::stats::SstStatsTracker;
 use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
@@ -280,7 +280,7 @@ impl CommitWorker {
         }
         let shared = &*self.shared;
         let mut coalesced = drained.coalesce();
-        let change = |key, value| Change {
+        let change = |key, value| KeyspaceWrite {
             keyspace: DATA,
             key,
             value,
@@ -308,7 +308,7 @@ impl CommitWorker {
             shared.db.commit(rest)?;
         }
         shared.db.persist(PersistMode::Buffer)?;
-        failpoint::reached(Step::DataWritten);
+        failpoint::reached(CrashPoint::DataWritten);
         self.commits += 1;
         shared
             .deleted_records
@@ -371,7 +371,7 @@ impl CommitWorker {
         // anything.
         if needs_sync && self.durable < self.commits {
             db.persist(PersistMode::SyncData)?;
-            failpoint::reached(Step::DataSynced);
+            failpoint::reached(CrashPoint::DataSynced);
             self.durable = self.commits;
             self.acknowledged
                 .record(self.durable)

@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use holdfast_common::env::blocking;
 use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::Step;
+use holdfast_common::testing::failpoint::CrashPoint;
 use tokio::sync::oneshot;
 
 use super::committer::CommitterRequest;
@@ -52,7 +52,7 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
         ingestion.write(&key, value)?;
     }
     drop(snapshot);
-    failpoint::reached(Step::SnapshotStaged);
+    failpoint::reached(CrashPoint::SnapshotStaged);
 
     let _paused = pause(engine)?;
     // All rows in the intervals are committed and none is being written, so this removes all of

@@ -93,7 +93,7 @@ impl SentAppend {
     }
 }
 
-enum Reservation {
+enum PermitRequest {
     Waiting(BoxFuture<'static, Option<Permit>>),
     Granted(Option<Permit>),
 }
@@ -103,7 +103,7 @@ pub(super) struct CatchUp {
     window: Window,
     /// Reads of this group's log that are waiting for the disk.
     disk_reads: TaskTracker,
-    reservation: Option<(Reservation, Pin<Box<clock::Sleep>>)>,
+    reservation: Option<(PermitRequest, Pin<Box<clock::Sleep>>)>,
 }
 
 impl CatchUp {
@@ -125,24 +125,24 @@ impl CatchUp {
                 .window
                 .clone()
                 .acquire_many_owned(MAX_APPEND_WEIGHT as u32);
-            let waiting = Reservation::Waiting(permit.map(Result::ok).boxed());
+            let waiting = PermitRequest::Waiting(permit.map(Result::ok).boxed());
             (waiting, Box::pin(clock::sleep(RECHECK_INTERVAL)))
         });
         while recheck.poll_unpin(context).is_ready() {
             recheck.as_mut().reset(clock::now() + RECHECK_INTERVAL);
         }
-        if let Reservation::Waiting(permit) = reservation {
+        if let PermitRequest::Waiting(permit) = reservation {
             let Poll::Ready(permit) = permit.poll_unpin(context) else {
                 return false;
             };
-            *reservation = Reservation::Granted(permit);
+            *reservation = PermitRequest::Granted(permit);
         }
         true
     }
 
     /// Returns true if the stream is waiting for a permit.
     pub(super) fn is_waiting(&self) -> bool {
-        matches!(self.reservation, Some((Reservation::Waiting(_), _)))
+        matches!(self.reservation, Some((PermitRequest::Waiting(_), _)))
     }
 
     /// Records that the input has nothing ready. Unless entries are being read from disk, the
@@ -165,8 +165,8 @@ impl CatchUp {
         }
         *lag = append.lag_after();
         match self.reservation.take()?.0 {
-            Reservation::Granted(permit) => permit?.split(append.weight().min(MAX_APPEND_WEIGHT)),
-            Reservation::Waiting(_) => None,
+            PermitRequest::Granted(permit) => permit?.split(append.weight().min(MAX_APPEND_WEIGHT)),
+            PermitRequest::Waiting(_) => None,
         }
     }
 }

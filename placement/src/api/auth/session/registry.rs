@@ -26,14 +26,14 @@ const ID_BYTES: usize = 32;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct SessionKey([u8; 32]);
 
-struct Session {
+struct ConsoleSession {
     token: String,
     expires_at: Instant,
 }
 
 /// The sessions of this member.
 #[derive(Default)]
-pub(crate) struct SessionRegistry(Mutex<HashMap<SessionKey, Session>>);
+pub(crate) struct SessionRegistry(Mutex<HashMap<SessionKey, ConsoleSession>>);
 
 impl SessionRegistry {
     /// Starts a session for a token and returns the cookie value.
@@ -49,7 +49,7 @@ impl SessionRegistry {
                 sessions.remove(&oldest);
             }
         }
-        let session = Session {
+        let session = ConsoleSession {
             token: token.to_owned(),
             expires_at: now + SESSION_TTL,
         };

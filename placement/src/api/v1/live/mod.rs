@@ -79,7 +79,7 @@ pub(crate) async fn stream(
     RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
     Query::parse(raw_query.as_deref(), &[])?;
-    let watcher = Watcher::new(WatcherSlot::acquire(&ctx)?, &admin);
+    let watcher = LiveWatcher::new(WatcherSlot::acquire(&ctx)?, &admin);
     let leader = ctx.leader_state.clone();
     let leadership_ended = async move { leader.ended().await };
     let mut response =
@@ -91,7 +91,7 @@ pub(crate) async fn stream(
 }
 
 /// State of one connection.
-struct Watcher {
+struct LiveWatcher {
     slot: WatcherSlot,
     about: Value,
     differ: SnapshotDiffer,
@@ -106,7 +106,7 @@ struct Watcher {
     last_sent: Instant,
 }
 
-impl Watcher {
+impl LiveWatcher {
     fn new(slot: WatcherSlot, admin: &AdminState) -> Self {
         let about = json!({
             "version": env!("CARGO_PKG_VERSION"),
