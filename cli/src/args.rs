@@ -13,7 +13,13 @@ use crate::{admin, bench, cert, kv, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, propagate_version = true, max_term_width = 120, after_help = exit::EXIT_CODES_HELP)]
+#[command(
+    name = "holdfast",
+    version,
+    propagate_version = true,
+    max_term_width = 120,
+    after_help = exit::EXIT_CODES_HELP,
+)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -41,7 +47,12 @@ pub(crate) struct ConnectionArgs {
     )]
     pub(crate) url: String,
     /// Request timeout, including retries; idle timeout for commands that stream many keys
-    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT.as_secs(), value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = DEFAULT_TIMEOUT.as_secs(),
+        value_parser = clap::value_parser!(u64).range(1..=86_400),
+    )]
     pub(crate) timeout: u64,
     #[command(flatten)]
     pub(crate) auth: AuthArgs,

@@ -112,7 +112,8 @@ mod tests {
     use super::*;
     use crate::mock_router::{MockRouter, reply, truncated_reply};
 
-    const ROWS: &str = "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n{\"key_base64\":\"/w==\",\"value\":\"\"}\n";
+    const ROWS: &str = "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n\
+        {\"key_base64\":\"/w==\",\"value\":\"\"}\n";
 
     async fn export(replies: Vec<String>) -> (Result<Vec<ExportItem>, Error>, Vec<String>) {
         let router = MockRouter::start(replies).await;

@@ -69,7 +69,9 @@
 //! while let Some(event) = events.try_next().await? {
 //!     match event.kind {
 //!         WatchEventKind::Put { value, .. } => println!("put {:?}: {value:?}", event.key),
-//!         WatchEventKind::Deleted | WatchEventKind::Expired => println!("removed {:?}", event.key),
+//!         WatchEventKind::Deleted | WatchEventKind::Expired => {
+//!             println!("removed {:?}", event.key)
+//!         }
 //!     }
 //! }
 //! # Ok(())

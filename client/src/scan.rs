@@ -279,7 +279,8 @@ mod tests {
     #[tokio::test]
     async fn scan_survives_repeated_disconnects() {
         let first = "{\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\"}\n";
-        let last = "{\"key\":\"b\",\"value\":\"2\",\"revision\":\"8\",\"expires_ms\":1700}\n{\"next_cursor\":null}\n";
+        let last = "{\"key\":\"b\",\"value\":\"2\",\"revision\":\"8\",\"expires_ms\":1700}\n\
+            {\"next_cursor\":null}\n";
         let mut replies = vec![truncated_reply(200, "", first)];
         // Disconnects without data, like a restarting router, then a 503, like a router that has no
         // range map yet.

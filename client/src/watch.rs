@@ -103,7 +103,9 @@ impl Client {
     ///         continue; // The scan returned a newer value.
     ///     }
     ///     match event.kind {
-    ///         WatchEventKind::Put { value, .. } => cache.insert(event.key, (event.revision, value)),
+    ///         WatchEventKind::Put { value, .. } => {
+    ///             cache.insert(event.key, (event.revision, value))
+    ///         }
     ///         WatchEventKind::Deleted | WatchEventKind::Expired => cache.remove(&event.key),
     ///     };
     /// }

@@ -280,10 +280,30 @@ impl RouterMetrics {
         gauge!(ACCESS_VERSION).set(0.0);
         let retry =
             |reason: &'static str| counter!("holdfast_router_retries_total", "reason" => reason);
-        let lookup = |result: &'static str| counter!("holdfast_router_range_cache_lookups_total", "result" => result);
-        let rejection = |reason: &'static str| counter!("holdfast_router_admission_rejections_total", "reason" => reason);
-        let txn_result = |result: &'static str| counter!("holdfast_router_transactions_total", "result" => result);
-        let resolved = |outcome: &'static str| counter!("holdfast_router_locks_resolved_total", "outcome" => outcome);
+        let lookup = |result: &'static str| {
+            counter!(
+                "holdfast_router_range_cache_lookups_total",
+                "result" => result
+            )
+        };
+        let rejection = |reason: &'static str| {
+            counter!(
+                "holdfast_router_admission_rejections_total",
+                "reason" => reason
+            )
+        };
+        let txn_result = |result: &'static str| {
+            counter!(
+                "holdfast_router_transactions_total",
+                "result" => result
+            )
+        };
+        let resolved = |outcome: &'static str| {
+            counter!(
+                "holdfast_router_locks_resolved_total",
+                "outcome" => outcome
+            )
+        };
         Self {
             ops: OPS.into_iter().map(OpMetrics::new).collect(),
             in_flight: gauge!("holdfast_router_requests_in_flight"),
@@ -400,8 +420,20 @@ impl RouterMetrics {
 
 impl OpMetrics {
     fn new(op: &'static str) -> Self {
-        let requests = |code: &'static str| counter!("holdfast_router_requests_total", "op" => op, "code" => code);
-        let duration = |outcome: &'static str| histogram!("holdfast_router_request_duration_seconds", "op" => op, "outcome" => outcome);
+        let requests = |code: &'static str| {
+            counter!(
+                "holdfast_router_requests_total",
+                "op" => op,
+                "code" => code
+            )
+        };
+        let duration = |outcome: &'static str| {
+            histogram!(
+                "holdfast_router_request_duration_seconds",
+                "op" => op,
+                "outcome" => outcome
+            )
+        };
         Self {
             requests: CODES.into_iter().map(requests).collect(),
             durations: OUTCOMES.into_iter().map(duration).collect(),

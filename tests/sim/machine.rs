@@ -35,7 +35,8 @@ pub(crate) enum MachineRole {
 }
 
 thread_local! {
-    static LOG_CONTEXT: Cell<(u64, IpAddr)> = const { Cell::new((0, IpAddr::V4(Ipv4Addr::UNSPECIFIED))) };
+    static LOG_CONTEXT: Cell<(u64, IpAddr)> =
+        const { Cell::new((0, IpAddr::V4(Ipv4Addr::UNSPECIFIED))) };
 }
 
 /// Prefixes log lines with the simulated time and the machine's IP address.

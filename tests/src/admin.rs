@@ -178,7 +178,11 @@ impl Admin {
     /// and waits for running operators to finish.
     pub async fn disable_schedulers(&self) -> anyhow::Result<()> {
         let off = json!({
-            "balance": false, "balance_leaders": false, "hot": false, "merge": false, "split_by_load": false
+            "balance": false,
+            "balance_leaders": false,
+            "hot": false,
+            "merge": false,
+            "split_by_load": false,
         });
         self.configure(json!({ "schedulers": off })).await?;
         self.wait_until(

@@ -155,7 +155,13 @@ mod tests {
             let mut counts = vec![0u64; ranges as usize];
             (0..count).for_each(|index| counts[range_of(&split_keys, keys.key(index))] += 1);
             let expected = count as f64 / f64::from(ranges);
-            prop_assert!(counts.iter().all(|share| (*share as f64 - expected).abs() <= 2.0), "{:?}", counts);
+            prop_assert!(
+                counts
+                    .iter()
+                    .all(|share| (*share as f64 - expected).abs() <= 2.0),
+                "{:?}",
+                counts
+            );
         }
     }
 }

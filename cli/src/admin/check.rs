@@ -137,8 +137,22 @@ mod tests {
     #[test]
     fn one_row_per_replica_or_failed_range() {
         let report = json!({"range_id": 7, "verdict": "differ", "index": 40, "replicas": [
-            {"replica_id": 1, "store_id": 1, "suspect": false, "rows": 2, "bytes": 9, "checksum": "0a"},
-            {"replica_id": 2, "store_id": 2, "suspect": true, "rows": 3, "bytes": 9, "checksum": "0b"},
+            {
+                "replica_id": 1,
+                "store_id": 1,
+                "suspect": false,
+                "rows": 2,
+                "bytes": 9,
+                "checksum": "0a",
+            },
+            {
+                "replica_id": 2,
+                "store_id": 2,
+                "suspect": true,
+                "rows": 3,
+                "bytes": 9,
+                "checksum": "0b",
+            },
             {"replica_id": 3, "store_id": 3, "suspect": false, "unknown_reason": "away"},
         ]});
         let rows = rows(&report);

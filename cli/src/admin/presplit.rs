@@ -145,7 +145,10 @@ fn chunks(keys: &[Vec<u8>]) -> Vec<&[Vec<u8>]> {
 #[derive(Debug, Args)]
 pub(crate) struct ScatterArgs {
     /// Range ID
-    #[arg(required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(
+        required_unless_present_any = ["prefix", "start", "end"],
+        conflicts_with_all = ["prefix", "start", "end"],
+    )]
     id: Option<u64>,
     /// Scatter all ranges that overlap this key prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn unrecovered_ranges_are_counted() {
-        let response = json!({"items": [{"verdict": "recover"}, {"verdict": "has_quorum"}, {"verdict": "gone"}],
+        let response = json!({
+            "items": [{"verdict": "recover"}, {"verdict": "has_quorum"}, {"verdict": "gone"}],
                             "operators": [{"state": "done"}, {"state": "failed"}]});
         assert_eq!(count_unrecovered(&response), 2);
     }

@@ -143,7 +143,10 @@ async fn create(args: &CreateArgs) -> CliResult {
     let body = json!({
         "name": args.name,
         "role": args.role,
-        "prefixes_base64": args.prefixes.iter().map(|prefix| STANDARD.encode(prefix)).collect::<Vec<_>>(),
+        "prefixes_base64": args.prefixes
+            .iter()
+            .map(|prefix| STANDARD.encode(prefix))
+            .collect::<Vec<_>>(),
         "ttl_seconds": args.expires_in,
         "certificate": args.certificate,
         "limits": {

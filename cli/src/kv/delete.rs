@@ -15,7 +15,12 @@ use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("target").required(true).multiple(true).args(["key", "prefix", "start", "end"]))]
+#[command(
+    group = clap::ArgGroup::new("target")
+        .required(true)
+        .multiple(true)
+        .args(["key", "prefix", "start", "end"]),
+)]
 pub(crate) struct DeleteArgs {
     /// Key to delete
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]

@@ -114,7 +114,13 @@ mod tests {
             to_text(&event(WatchEventKind::Deleted), false),
             "delete\tk\\n"
         );
-        let expected = json!({"event": "put", "key": "k\n", "revision": "7", "expires_ms": 1_700, "token": "t"});
+        let expected = json!({
+            "event": "put",
+            "key": "k\n",
+            "revision": "7",
+            "expires_ms": 1_700,
+            "token": "t",
+        });
         assert_eq!(to_json(&put, true, Some("t")).unwrap(), expected);
         let expected = json!({"event": "expire", "key": "k\n", "revision": "7", "token": null});
         assert_eq!(

@@ -118,20 +118,23 @@ fn parse_status(status: StatusCode, body: &Value) -> DecommissionStatus {
         // resolves this.
         (StatusCode::NOT_FOUND, _) => DecommissionStatus::Retry,
         (StatusCode::OK | StatusCode::ACCEPTED, Some("up" | "suspect" | "draining")) => {
-            DecommissionStatus::Rejected("decommissioning was cancelled: the store was returned to \
-                service".to_owned())
+            DecommissionStatus::Rejected(
+                "decommissioning was cancelled: the store was returned to service".to_owned(),
+            )
         }
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => DecommissionStatus::Rejected(
-            "the placement driver requires an admin token: start `holdfast up` with HOLDFAST_TOKEN \
-             set"
+            "the placement driver requires an admin token: start `holdfast up` with \
+             HOLDFAST_TOKEN set"
                 .to_owned(),
         ),
-        (status, _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => DecommissionStatus::Rejected(
-            body["detail"]
-                .as_str()
-                .unwrap_or("the placement driver rejected the request")
-                .to_owned(),
-        ),
+        (status, _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
+            DecommissionStatus::Rejected(
+                body["detail"]
+                    .as_str()
+                    .unwrap_or("the placement driver rejected the request")
+                    .to_owned(),
+            )
+        }
         _ => DecommissionStatus::Retry,
     }
 }

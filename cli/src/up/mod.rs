@@ -31,17 +31,32 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "DIR", default_value = "holdfast-data")]
     data_dir: PathBuf,
     /// Number of stores
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=30))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u16).range(1..=30),
+    )]
     stores: u16,
     /// Number of placement driver members (1, 3 or 5)
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = parse_placement_count)]
     placements: u16,
     /// Number of routers
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=9),
+    )]
     routers: u16,
     /// Base port: routers start at P, the launcher's control API is at P+9, placement members start
     /// at P+10, stores at P+20 and RPC at P+50
-    #[arg(long, value_name = "P", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1024..=65000))]
+    #[arg(
+        long,
+        value_name = "P",
+        default_value_t = 7400,
+        value_parser = clap::value_parser!(u16).range(1024..=65000),
+    )]
     base_port: u16,
     /// Use a temporary data directory that is deleted on exit
     #[arg(long, conflicts_with = "data_dir")]

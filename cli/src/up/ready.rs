@@ -204,8 +204,17 @@ mod tests {
     #[test]
     fn replica_target_is_capped_by_store_count() {
         let cluster = |stores: u64, replicas: u64, under_replicated: u64, operators: u64| {
-            let counts = json!({"stores": stores, "ranges": 2, "replicas": replicas, "operators": operators});
-            let cluster = json!({"counts": counts, "under_replicated_ranges": under_replicated, "replication_factor": 3});
+            let counts = json!({
+                "stores": stores,
+                "ranges": 2,
+                "replicas": replicas,
+                "operators": operators,
+            });
+            let cluster = json!({
+                "counts": counts,
+                "under_replicated_ranges": under_replicated,
+                "replication_factor": 3,
+            });
             is_fully_replicated(&cluster)
         };
         assert!(cluster(3, 6, 0, 0) && cluster(5, 6, 0, 1));
@@ -223,7 +232,14 @@ mod tests {
 
     #[test]
     fn name_resolves_to_the_active_store() {
-        let store = |id: u64, name: &str, state: &str| json!({"id": id, "name": name, "state": state, "ranges": 0});
+        let store = |id: u64, name: &str, state: &str| {
+            json!({
+                "id": id,
+                "name": name,
+                "state": state,
+                "ranges": 0
+            })
+        };
         let items = [
             store(1, "a", "down"),
             store(2, "b", "removed"),

@@ -465,7 +465,10 @@ mod tests {
 
     #[tokio::test]
     async fn router_error_detail_appears_once() {
-        let problem = r#"{"status":503,"code":"unavailable","detail":"range 7 has no leader","request_id":"r"}"#;
+        let problem = concat!(
+            r#"{"status":503,"code":"unavailable","#,
+            r#""detail":"range 7 has no leader","request_id":"r"}"#
+        );
         let result = put(vec![reply(503, "Retry-After: 60\r\n", problem)]).await;
         let message = result.expect_err("no leader").to_string();
         assert_eq!(message, "unavailable: range 7 has no leader");

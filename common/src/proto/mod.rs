@@ -83,7 +83,8 @@ pub mod method {
     pub const PLACEMENT_JOIN: u16 = 0x0305;
     /// [`super::placement::Probe`] → [`super::placement::MemberStatus`], between placement members.
     pub const PLACEMENT_PROBE: u16 = 0x0306;
-    /// [`super::access::WatchAccessRequest`] → a stream of [`super::access::AccessUpdate`]: the full rules initially and after each change, and keepalives in between.
+    /// [`super::access::WatchAccessRequest`] → a stream of [`super::access::AccessUpdate`]: the
+    /// full rules initially and after each change, and keepalives in between.
     pub const PLACEMENT_WATCH_ACCESS: u16 = 0x0307;
     /// [`super::recovery::CorruptionReport`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_REPORT_CORRUPTION: u16 = 0x0308;

@@ -461,7 +461,11 @@ mod tests {
         }
 
         #[test]
-        fn truncated_or_padded_append_is_malformed(append in append(), cut: prop::sample::Index, padding: u8) {
+        fn truncated_or_padded_append_is_malformed(
+            append in append(),
+            cut: prop::sample::Index,
+            padding: u8,
+        ) {
             let body = append.encode();
             prop_assert!(AppendRequest::decode(body.slice(..cut.index(body.len()))).is_err());
             let padded: Bytes = body.iter().copied().chain([padding]).collect();
@@ -487,12 +491,28 @@ mod tests {
 
         #[test]
         fn votes_round_trip(
-            route in route(), term in 0..=MAX_COUNTER, last in option::of(log_id()), pre_vote: bool, transfer: bool,
-            vote in vote(), granted: bool, rejection in rejection(),
+            route in route(),
+            term in 0..=MAX_COUNTER,
+            last in option::of(log_id()),
+            pre_vote: bool,
+            transfer: bool,
+            vote in vote(),
+            granted: bool,
+            rejection in rejection(),
         ) {
-            let request = VoteRequest { route, term, last, pre_vote, transfer_from: transfer.then_some(vote) };
+            let request = VoteRequest {
+                route,
+                term,
+                last,
+                pre_vote,
+                transfer_from: transfer.then_some(vote),
+            };
             prop_assert_eq!(decode(&encode(&request)), Ok(request));
-            let response = Ok::<_, RaftRejection>(VoteReply { vote, granted, last });
+            let response = Ok::<_, RaftRejection>(VoteReply {
+                vote,
+                granted,
+                last,
+            });
             prop_assert_eq!(decode(&encode(&response)), Ok(response));
             let rejected = Err::<VoteReply, _>(rejection);
             prop_assert_eq!(decode(&encode(&rejected)), Ok(rejected));
@@ -500,21 +520,45 @@ mod tests {
 
         #[test]
         fn transfers_round_trip(
-            route in route(), term in 0..=MAX_COUNTER, target: u64, last in option::of(log_id()), vote in vote(),
+            route in route(),
+            term in 0..=MAX_COUNTER,
+            target: u64,
+            last in option::of(log_id()),
+            vote in vote(),
         ) {
-            let request = TransferRequest { route, term, target: ReplicaId(target), last };
+            let request = TransferRequest {
+                route,
+                term,
+                target: ReplicaId(target),
+                last,
+            };
             prop_assert_eq!(decode(&encode(&request)), Ok(request));
-            for response in [TransferResponse::Accepted, TransferResponse::VoteChanged(vote), TransferResponse::LogBehind(last)] {
+            for response in [
+                TransferResponse::Accepted,
+                TransferResponse::VoteChanged(vote),
+                TransferResponse::LogBehind(last),
+            ] {
                 prop_assert_eq!(decode(&encode(&response)), Ok(response));
             }
         }
 
         #[test]
         fn heartbeats_round_trip(
-            heartbeats in vec((route(), 0..=MAX_COUNTER, option::of(log_id()), option::of(log_id())), 0..20),
+            heartbeats in vec(
+                (route(), 0..=MAX_COUNTER, option::of(log_id()), option::of(log_id())),
+                0..20,
+            ),
             responses in vec(prop::result::maybe_ok(append_response(), rejection()), 0..20),
         ) {
-            let heartbeats = heartbeats.into_iter().map(|(route, term, prev, commit)| GroupHeartbeat { route, term, prev, commit }).collect();
+            let heartbeats = heartbeats
+                .into_iter()
+                .map(|(route, term, prev, commit)| GroupHeartbeat {
+                    route,
+                    term,
+                    prev,
+                    commit,
+                })
+                .collect();
             let message = HeartbeatBatch { heartbeats };
             prop_assert_eq!(decode(&encode(&message)), Ok(message));
             let response = HeartbeatBatchResponse { responses };
@@ -522,7 +566,11 @@ mod tests {
         }
 
         #[test]
-        fn snapshot_messages_round_trip(message in snapshot_message(), received: u64, vote in vote()) {
+        fn snapshot_messages_round_trip(
+            message in snapshot_message(),
+            received: u64,
+            vote in vote(),
+        ) {
             prop_assert_eq!(decode(&encode(&message)), Ok(message));
             for response in [SnapshotAck::Received(received), SnapshotAck::Installed(vote)] {
                 prop_assert_eq!(decode(&encode(&response)), Ok(response));

@@ -134,8 +134,11 @@ impl Fortification {
         if inner.last_vote_term > term {
             return false;
         }
-        let already_fortifying = matches!(&inner.state, FortificationState::Fortifying { term: fortified_term, support: current_support }
-            if *fortified_term == term && Arc::ptr_eq(current_support, support));
+        let already_fortifying = matches!(
+            &inner.state,
+            FortificationState::Fortifying { term: fortified_term, support: current_support }
+                if *fortified_term == term && Arc::ptr_eq(current_support, support)
+        );
         if !already_fortifying {
             let support = support.clone();
             inner

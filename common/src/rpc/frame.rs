@@ -315,22 +315,37 @@ mod tests {
             for frame in &sent {
                 frame.encode_into(&mut bytes);
             }
-            let mut offsets: Vec<usize> = splits.iter().map(|split| split.index(bytes.len() + 1)).collect();
+            let mut offsets: Vec<usize> = splits
+                .iter()
+                .map(|split| split.index(bytes.len() + 1))
+                .collect();
             offsets.extend([0, bytes.len()]);
             offsets.sort_unstable();
-            let chunks: Vec<&[u8]> = offsets.windows(2).map(|split| &bytes[split[0]..split[1]]).collect();
-            prop_assert_eq!(decode_chunks(Decoder::new(MAX_BODY_BYTES), &chunks), Ok(sent));
+            let chunks: Vec<&[u8]> = offsets
+                .windows(2)
+                .map(|split| &bytes[split[0]..split[1]])
+                .collect();
+            prop_assert_eq!(
+                decode_chunks(Decoder::new(MAX_BODY_BYTES), &chunks),
+                Ok(sent)
+            );
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..2_000), chunk in 1usize..100) {
+        fn arbitrary_bytes_never_panic(
+            bytes in prop::collection::vec(any::<u8>(), 0..2_000),
+            chunk in 1usize..100,
+        ) {
             let chunks: Vec<&[u8]> = bytes.chunks(chunk).collect();
             let _ = decode_chunks(Decoder::new(4_096), &chunks);
         }
 
         /// Uses a valid version and kind, so that decoding reaches the rest of the header.
         #[test]
-        fn arbitrary_headers_never_panic(kind in KINDS, rest in prop::collection::vec(any::<u8>(), 0..2_000)) {
+        fn arbitrary_headers_never_panic(
+            kind in KINDS,
+            rest in prop::collection::vec(any::<u8>(), 0..2_000),
+        ) {
             let mut bytes = vec![FRAME_VERSION, kind];
             bytes.extend(rest);
             let _ = decode_chunks(Decoder::new(4_096), &[&bytes]);

@@ -374,7 +374,8 @@ mod tests {
             let list: Vec<&str> = prefixes.iter().map(String::as_str).collect();
             let expected = oracle(RIGHTS[right], ACTIONS[action])
                 && (list.is_empty() || list.iter().any(|prefix| key.starts_with(prefix)));
-            let result = principal_with(RIGHTS[right], &list).authorize(ACTIONS[action], AccessTarget::Key(key.as_bytes()));
+            let result = principal_with(RIGHTS[right], &list)
+                .authorize(ACTIONS[action], AccessTarget::Key(key.as_bytes()));
             prop_assert_eq!(result.is_ok(), expected);
         }
 
@@ -383,15 +384,23 @@ mod tests {
         fn span_is_allowed_only_if_all_its_keys_are(
             prefix in "[ab]{0,2}", start in "[abc]{0,3}", end in "[abc]{0,3}",
         ) {
-            let Ok(span) = Span::new(start, end) else { return Ok(()) };
+            let Ok(span) = Span::new(start, end) else {
+                return Ok(());
+            };
             let principal = principal_with(Permission::ReadOnly, &[&prefix]);
-            let permitted = principal.authorize(AccessAction::Read, AccessTarget::Span(&span)).is_ok();
+            let permitted = principal
+                .authorize(AccessAction::Read, AccessTarget::Span(&span))
+                .is_ok();
             let alphabet = [b'a', b'b', b'c', 0xff];
             let mut keys: Vec<Vec<u8>> = vec![vec![]];
             for _ in 0..4 {
                 let longer: Vec<Vec<u8>> = keys
                     .iter()
-                    .flat_map(|key| alphabet.iter().map(move |byte| [&key[..], &[*byte]].concat()))
+                    .flat_map(|key| {
+                        alphabet
+                            .iter()
+                            .map(move |byte| [&key[..], &[*byte]].concat())
+                    })
                     .collect();
                 keys.extend(longer);
             }
@@ -404,8 +413,15 @@ mod tests {
 
         #[test]
         fn arbitrary_headers_are_rejected_without_panic(header in ".{0,200}") {
-            let rules = AccessRules { auth_required: true, ..AccessRules::default() };
-            prop_assert!(AccessTable::new(&rules, false).authenticate(Some(&header), None, 0).is_err());
+            let rules = AccessRules {
+                auth_required: true,
+                ..AccessRules::default()
+            };
+            prop_assert!(
+                AccessTable::new(&rules, false)
+                    .authenticate(Some(&header), None, 0)
+                    .is_err()
+            );
         }
     }
 

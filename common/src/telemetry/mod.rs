@@ -58,8 +58,8 @@ pub enum Error {
 /// a peer that is down, which the network layer reports once. It also logs an error, as if the
 /// group had failed, when a call or heartbeat reaches a replica that is stopping or is no longer
 /// the leader. Callers handle those errors, and the store reports real group failures.
-const DEFAULT_FILTER: &str = "info,audit=info,openraft=error,openraft::raft=off,openraft::core::heartbeat::worker=off,\
-                     fjall=warn,lsm_tree=warn";
+const DEFAULT_FILTER: &str = "info,audit=info,openraft=error,openraft::raft=off,\
+    openraft::core::heartbeat::worker=off,fjall=warn,lsm_tree=warn";
 
 /// Sets the `holdfast_insecure` gauge, and logs a prominent warning if the process runs without
 /// encryption and authentication. Call it after the metrics recorder is installed.
@@ -137,7 +137,13 @@ impl Metrics {
         catalogue::describe(catalogue::COMMON_METRICS);
         catalogue::init_series();
         let commit = option_env!("HOLDFAST_COMMIT").unwrap_or("unknown");
-        metrics::gauge!("holdfast_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit, "role" => role).set(1.0);
+        metrics::gauge!(
+            "holdfast_build_info",
+            "version" => env!("CARGO_PKG_VERSION"),
+            "commit" => commit,
+            "role" => role
+        )
+        .set(1.0);
         let process = metrics_process::Collector::default();
         catalogue::describe(catalogue::PROCESS_METRICS);
         Ok(Self {

@@ -274,8 +274,11 @@ fn store_rows() -> Vec<Seed> {
     for intent in [&mut destroy_intent, &mut recovery_intent] {
         intent.extend(b"\x01\0a\x01\0n");
     }
-    let identity =
-        br#"{"format":2,"name":"s1","directory":123,"cluster":8,"store":1,"inode":77,"checksum":9}"#;
+    let identity = concat!(
+        r#"{"format":2,"name":"s1","directory":123,"#,
+        r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
+    )
+    .as_bytes();
     vec![
         seed("writes", store::COMMAND, &writes().encode()),
         seed("split", store::COMMAND, &split().encode()),

@@ -109,10 +109,16 @@ fn requests() -> Vec<Seed> {
 }
 
 fn bodies() -> Vec<Seed> {
-    let batch = r#"{"ops":[{"get":{"key":"a"}},{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}},
-                   {"delete":{"key":"b","if":{"revision_equals":"7"}}}]}"#;
-    let txn = r#"{"if":[{"key":"a","value_equals":"1"}],"then":[{"put":{"key":"a","value_base64":"AA=="}},{"get":{"key":"b"}}],
-                 "else":[{"delete":{"key":"a"}}]}"#;
+    let batch = concat!(
+        r#"{"ops":[{"get":{"key":"a"}},"#,
+        r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}},
+                   {"delete":{"key":"b","if":{"revision_equals":"7"}}}]}"#
+    );
+    let txn = concat!(
+        r#"{"if":[{"key":"a","value_equals":"1"}],"#,
+        r#""then":[{"put":{"key":"a","value_base64":"AA=="}},{"get":{"key":"b"}}],
+                 "else":[{"delete":{"key":"a"}}]}"#
+    );
     let oversized = format!("{{\"ops\":[{}]}}", vec![r#"{"get":{}}"#; 6_000].join(","));
     vec![
         http("batch", http::BATCH, batch),
@@ -129,8 +135,11 @@ fn admin_bodies() -> Vec<Seed> {
         ),
         (
             "tokens",
-            r#"{"name":"app","role":"read-write","prefixes":["a/"],"prefixes_base64":["/w=="],"ttl_seconds":60,
-                "limits":{"requests_per_second":5}}"#,
+            concat!(
+                r#"{"name":"app","role":"read-write","prefixes":["a/"],"#,
+                r#""prefixes_base64":["/w=="],"ttl_seconds":60,
+                "limits":{"requests_per_second":5}}"#
+            ),
         ),
         ("auth", r#"{"required":true}"#),
         ("session", r#"{"token":"hf_x"}"#),
@@ -143,7 +152,10 @@ fn admin_bodies() -> Vec<Seed> {
         ("recover", r#"{"lost_stores":[1,2],"create_empty":true}"#),
         (
             "plan",
-            r#"{"add_stores":2,"labels":{"zone":"a"},"remove_stores":[1],"fail":["store=3","zone=b"],"bytes_per_second":5}"#,
+            concat!(
+                r#"{"add_stores":2,"labels":{"zone":"a"},"remove_stores":[1],"#,
+                r#""fail":["store=3","zone=b"],"bytes_per_second":5}"#
+            ),
         ),
         ("placement-leader", r#"{"to":"p2"}"#),
         ("placement-remove", r#"{"name":"p2"}"#),

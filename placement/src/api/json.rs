@@ -190,7 +190,12 @@ fn action_detail(action: &OperatorStep) -> Value {
             store,
             request: order,
         } => {
-            json!({"store_id": store, "from_replica": order.from, "replica_id": order.to, "log_end": order.log_end})
+            json!({
+                "store_id": store,
+                "from_replica": order.from,
+                "replica_id": order.to,
+                "log_end": order.log_end,
+            })
         }
     }
 }

@@ -351,7 +351,14 @@ fn on_operator_ended(
     match status.reason() {
         None => tracing::info!(operator = %id, %range, kind, "operator finished"),
         Some(reason) => {
-            tracing::warn!(operator = %id, %range, kind, end = status.name(), reason, "operator ended")
+            tracing::warn!(
+                operator = %id,
+                %range,
+                kind,
+                end = status.name(),
+                reason,
+                "operator ended"
+            )
         }
     }
     leader.wake();
@@ -499,7 +506,13 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
         let (member, leader) = (member.clone(), leader.clone());
         tokio::spawn(async move {
             tokio::select! {
-                () = execute_step(&member, &leader, (id, current), (store, address.as_str()), &step) => {}
+                () = execute_step(
+                    &member,
+                    &leader,
+                    (id, current),
+                    (store, address.as_str()),
+                    &step,
+                ) => {}
                 () = leader.ended() => {}
             }
         });

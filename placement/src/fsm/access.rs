@@ -314,11 +314,18 @@ mod tests {
         /// After any sequence of commands, a cluster that requires authentication has a permanent
         /// admin.
         #[test]
-        fn admin_lockout_is_impossible(steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..6), 0..40)) {
+        fn admin_lockout_is_impossible(
+            steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..6), 0..40),
+        ) {
             let mut access = AccessControl::default();
             for (action, principal, id) in steps {
                 let before = access.rules.version;
-                let right = [Permission::ReadOnly, Permission::ReadWrite, Permission::Admin, Permission::Admin][usize::from(principal)];
+                let right = [
+                    Permission::ReadOnly,
+                    Permission::ReadWrite,
+                    Permission::Admin,
+                    Permission::Admin,
+                ][usize::from(principal)];
                 let name = format!("c{principal}");
                 let result = match action {
                     0 | 1 => access.grant(&credential(&name, right)).map(drop),

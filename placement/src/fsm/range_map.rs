@@ -459,16 +459,22 @@ mod tests {
         ) {
             let cluster = Cluster::from_events(&events);
             let mut map = RangeMap::default();
-            let old = order.iter().map(|index| &cluster.history[index.index(cluster.history.len())]);
+            let old = order
+                .iter()
+                .map(|index| &cluster.history[index.index(cluster.history.len())]);
             for reported in old.chain(&cluster.current).chain(&cluster.history) {
                 let before = map.clone();
                 let update = map.update(reported);
-                map.validate().map_err(|error| TestCaseError::fail(error.to_string()))?;
+                map.validate()
+                    .map_err(|error| TestCaseError::fail(error.to_string()))?;
                 prop_assert_eq!(update.changed, before != map);
                 for known in before.iter() {
                     // A known range is either reported as removed or keeps at least its epoch.
                     let now = map.get(known.id);
-                    prop_assert!(now.map_or(update.removed.contains(&known.id), |now| now.epoch.is_at_least(known.epoch)));
+                    prop_assert!(now.map_or(
+                        update.removed.contains(&known.id),
+                        |now| now.epoch.is_at_least(known.epoch)
+                    ));
                 }
             }
             prop_assert_eq!(map.iter().cloned().collect::<Vec<_>>(), cluster.current);
@@ -481,19 +487,26 @@ mod tests {
             known in prop::collection::vec(any::<Index>(), 1..30),
             key in any::<u8>(),
         ) {
-            let splits: Vec<_> = events.into_iter().filter(|event| matches!(event, Event::Split { .. })).collect();
+            let splits: Vec<_> = events
+                .into_iter()
+                .filter(|event| matches!(event, Event::Split { .. }))
+                .collect();
             let cluster = Cluster::from_events(&splits);
             let mut map = RangeMap::default();
             let mut newest: Option<&Descriptor> = None;
             for index in &known {
                 let reported = &cluster.history[index.index(cluster.history.len())];
                 map.update(reported);
-                if reported.span.contains(&[key]) && newest.is_none_or(|newest| newest.epoch.bounds < reported.epoch.bounds) {
+                if reported.span.contains(&[key])
+                    && newest.is_none_or(|newest| newest.epoch.bounds < reported.epoch.bounds)
+                {
                     newest = Some(reported);
                 }
             }
             let owner = map.find(&[key]);
-            prop_assert!(owner.is_none_or(|owner| newest.is_some_and(|newest| owner.epoch.bounds >= newest.epoch.bounds)));
+            prop_assert!(owner.is_none_or(
+                |owner| newest.is_some_and(|newest| owner.epoch.bounds >= newest.epoch.bounds)
+            ));
         }
     }
 }

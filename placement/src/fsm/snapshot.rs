@@ -50,7 +50,10 @@ pub enum Error {
         source: io::Error,
     },
     /// The file is corrupt.
-    #[error("{path} is corrupt: {reason}; remove the member and restart it with an empty directory", path = path.display())]
+    #[error(
+        "{path} is corrupt: {reason}; remove the member and restart it with an empty directory",
+        path = path.display(),
+    )]
     Corrupt {
         /// The file.
         path: PathBuf,

@@ -38,7 +38,10 @@ pub enum Error {
         source: io::Error,
     },
     /// Another process holds the lock.
-    #[error("{path} is in use by another process: stop that process or choose another directory", path = .0.display())]
+    #[error(
+        "{path} is in use by another process: stop that process or choose another directory",
+        path = .0.display(),
+    )]
     InUse(PathBuf),
     /// The directory is not empty but has no `IDENTITY` file.
     #[error("{path} is not empty but has no IDENTITY file: it is corrupt or not a placement \

@@ -452,8 +452,16 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
             return Error::Group(error.to_string());
         }
         tokio::select! {
-            changed = failed.changed() => if changed.is_err() { return Error::Group("Raft log closed".to_owned()) },
-            changed = metrics.changed() => if changed.is_err() { return Error::Group("Raft group stopped".to_owned()) },
+            changed = failed.changed() => {
+                if changed.is_err() {
+                    return Error::Group("Raft log closed".to_owned());
+                }
+            }
+            changed = metrics.changed() => {
+                if changed.is_err() {
+                    return Error::Group("Raft group stopped".to_owned());
+                }
+            }
         }
     }
 }

@@ -495,7 +495,11 @@ async fn stream_map_changes(
         for event in events {
             let version = event.version;
             tokio::select! {
-                sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => if sent.is_err() { return None },
+                sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => {
+                    if sent.is_err() {
+                        return None;
+                    }
+                }
                 () = leader.ended() => return Some(member.group.not_leader()),
             }
             sent_version = Some(version);

@@ -71,7 +71,8 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         8 => (0..20_u8).prop_map(Event::Schedule),
         6 => Just(Event::Heartbeat),
-        12 => (any::<Index>(), prop::bool::weighted(0.2)).prop_map(|(index, duplicate)| Event::Deliver(index, duplicate)),
+        12 => (any::<Index>(), prop::bool::weighted(0.2))
+            .prop_map(|(index, duplicate)| Event::Deliver(index, duplicate)),
         2 => any::<Index>().prop_map(Event::DropMessage),
         1 => store.clone().prop_map(Event::StopStore),
         2 => store.prop_map(Event::RestartStore),
@@ -362,7 +363,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn cluster_stays_safe_and_converges_under_faults(events in prop::collection::vec(event(), 1..300)) {
+    fn cluster_stays_safe_and_converges_under_faults(
+        events in prop::collection::vec(event(), 1..300),
+    ) {
         let mut chaos = ChaosTest::new();
         events.iter().for_each(|event| chaos.handle(event));
         chaos.heal();
@@ -379,8 +382,20 @@ proptest! {
             }
         }
         prop_assert_eq!(chaos.find_problem(), None);
-        let now: BTreeMap<_, _> = chaos.cluster.stores.ranges.iter().map(|(id, mock_range)| (*id, mock_range.descriptor.clone())).collect();
-        let mapped: BTreeMap<_, _> = chaos.cluster.state.map.iter().map(|range| (range.id, range.clone())).collect();
+        let now: BTreeMap<_, _> = chaos
+            .cluster
+            .stores
+            .ranges
+            .iter()
+            .map(|(id, mock_range)| (*id, mock_range.descriptor.clone()))
+            .collect();
+        let mapped: BTreeMap<_, _> = chaos
+            .cluster
+            .state
+            .map
+            .iter()
+            .map(|range| (range.id, range.clone()))
+            .collect();
         prop_assert_eq!(mapped, now);
         prop_assert_eq!(chaos.cluster.state.map.holes(), Vec::new());
     }

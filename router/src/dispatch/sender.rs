@@ -381,10 +381,20 @@ impl RequestSender {
     ) -> AttemptFailure {
         match error {
             kv::Error::Invalid(reason) => {
-                tracing::error!(store = %destination.store, range = %destination.route.descriptor.id, reason, "invalid request");
+                tracing::error!(
+                    store = %destination.store,
+                    range = %destination.route.descriptor.id,
+                    reason,
+                    "invalid request"
+                );
             }
             _ => {
-                tracing::debug!(store = %destination.store, range = %destination.route.descriptor.id, %error, "store rejected request")
+                tracing::debug!(
+                    store = %destination.store,
+                    range = %destination.route.descriptor.id,
+                    %error,
+                    "store rejected request"
+                )
             }
         }
         self.routing.on_rejection(destination, error);

@@ -202,7 +202,9 @@ mod tests {
         /// Compares with a set of unfinished IDs: no ID is issued twice, and no unfinished write is
         /// below its floor.
         #[test]
-        fn window_matches_set_model(steps in prop::collection::vec(prop::option::of(any::<prop::sample::Index>()), 0..300)) {
+        fn window_matches_set_model(
+            steps in prop::collection::vec(prop::option::of(any::<prop::sample::Index>()), 0..300),
+        ) {
             let mut next_session = 1;
             let mut window = SessionWindow::new(SessionId(1));
             let mut unfinished: Vec<SessionWriteId> = Vec::new();

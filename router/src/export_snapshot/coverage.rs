@@ -17,7 +17,10 @@ pub(crate) enum CoverageError {
     #[error("no store serves the keys starting at \"{}\"", Printable(.0))]
     Gap(Bytes),
     /// Two stores cover the keys starting here.
-    #[error("two stores serve the keys starting at \"{}\": their leader has just changed", Printable(.0))]
+    #[error(
+        "two stores serve the keys starting at \"{}\": their leader has just changed",
+        Printable(.0),
+    )]
     Overlap(Bytes),
 }
 

@@ -113,7 +113,17 @@ impl RequestContext<'_> {
         }
         let (from, request_id) = (self.remote_addr, self.id.as_str());
         let method = self.head.method.as_str();
-        tracing::info!(target: "audit", principal, method, action, key_tag, decision, %from, request_id, "request denied");
+        tracing::info!(
+            target: "audit",
+            principal,
+            method,
+            action,
+            key_tag,
+            decision,
+            %from,
+            request_id,
+            "request denied"
+        );
     }
 }
 

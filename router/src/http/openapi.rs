@@ -105,20 +105,46 @@ struct Status {
     status: String,
 }
 
-#[utoipa::path(get, path = "/v1/kv/{key}", tag = "Single key", summary = "Read a value", params(
-    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
-        this for . and .., which HTTP libraries remove from paths"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-    ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Maximum staleness \
-        of a stale read, in milliseconds"),
-    ("explain" = Option<bool>, Query, description = "Describe the routing and timing of the read \
-        in the x-explain header"),
-    ("If-None-Match" = Option<String>, Header, description = "Revisions that the client already \
-        has, as entity tags"),
-), responses(
-    (status = 200, description = "The value", body = Vec<u8>, content_type = "application/octet-stream"),
-    (status = 304, description = "The record's revision matches If-None-Match"),
-))]
+#[utoipa::path(
+    get,
+    path = "/v1/kv/{key}",
+    tag = "Single key",
+    summary = "Read a value",
+    params(
+        (
+            "key" = Option<String>,
+            Query,
+            description = "The key, if the path does not contain it. Use this for . and .., which \
+                HTTP libraries remove from paths",
+        ),
+        ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
+        (
+            "max_staleness" = Option<u64>,
+            Query,
+            maximum = 86_400_000,
+            description = "Maximum staleness of a stale read, in milliseconds",
+        ),
+        (
+            "explain" = Option<bool>,
+            Query,
+            description = "Describe the routing and timing of the read in the x-explain header",
+        ),
+        (
+            "If-None-Match" = Option<String>,
+            Header,
+            description = "Revisions that the client already has, as entity tags",
+        ),
+    ),
+    responses(
+        (
+            status = 200,
+            description = "The value",
+            body = Vec<u8>,
+            content_type = "application/octet-stream",
+        ),
+        (status = 304, description = "The record's revision matches If-None-Match"),
+    ),
+)]
 fn get_key() {}
 
 #[utoipa::path(head, path = "/v1/kv/{key}", tag = "Single key", summary = "Read a key's metadata \
@@ -136,25 +162,63 @@ fn get_key() {}
 ))]
 fn head_key() {}
 
-#[utoipa::path(put, path = "/v1/kv/{key}", tag = "Single key", summary = "Write a value", params(
-    ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
-        this for . and .., which HTTP libraries remove from paths"),
-    ("ttl" = Option<u64>, Query, minimum = 1, maximum = 3_153_600_000_i64, description = "Time to \
-        live (TTL), in seconds"),
-    ("explain" = Option<bool>, Query, description = "Describe the routing and timing of the write \
-        in the x-explain header"),
-    ("If-Match" = Option<String>, Header, description = "Required revision of the record, as an \
-        entity tag; * matches any existing record"),
-    ("If-None-Match" = Option<String>, Header, description = "Set to * to write only if the key \
-        does not exist"),
-    ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency \
-        key are applied at most once"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
-        PREFIX/NUMBER: the client will not retry any number below this one"),
-), request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value"), responses(
-    (status = 201, description = "The record was created; ETag contains its revision"),
-    (status = 204, description = "The record was replaced; ETag contains its revision"),
-))]
+#[utoipa::path(
+    put,
+    path = "/v1/kv/{key}",
+    tag = "Single key",
+    summary = "Write a value",
+    params(
+        (
+            "key" = Option<String>,
+            Query,
+            description = "The key, if the path does not contain it. Use this for . and .., which \
+                HTTP libraries remove from paths",
+        ),
+        (
+            "ttl" = Option<u64>,
+            Query,
+            minimum = 1,
+            maximum = 3_153_600_000_i64,
+            description = "Time to live (TTL), in seconds",
+        ),
+        (
+            "explain" = Option<bool>,
+            Query,
+            description = "Describe the routing and timing of the write in the x-explain header",
+        ),
+        (
+            "If-Match" = Option<String>,
+            Header,
+            description = "Required revision of the record, as an entity tag; * matches any \
+                existing record",
+        ),
+        (
+            "If-None-Match" = Option<String>,
+            Header,
+            description = "Set to * to write only if the key does not exist",
+        ),
+        (
+            "Idempotency-Key" = Option<String>,
+            Header,
+            description = "Requests with the same idempotency key are applied at most once",
+        ),
+        (
+            "Idempotency-Done" = Option<u64>,
+            Header,
+            description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
+                retry any number below this one",
+        ),
+    ),
+    request_body(
+        content = Vec<u8>,
+        content_type = "application/octet-stream",
+        description = "The value",
+    ),
+    responses(
+        (status = 201, description = "The record was created; ETag contains its revision"),
+        (status = 204, description = "The record was replaced; ETag contains its revision"),
+    ),
+)]
 fn put_key() {}
 
 #[utoipa::path(delete, path = "/v1/kv/{key}", tag = "Single key", summary = "Delete a key", params(
@@ -171,10 +235,22 @@ fn put_key() {}
 ), responses((status = 204, description = "The key was deleted or did not exist")))]
 fn delete_key() {}
 
-#[utoipa::path(get, path = "/v1/explain/{key}", tag = "Single key", summary = "Explain how a read \
-    of a key is executed", params(
-    ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
-), responses((status = 200, description = "Range, replicas, attempts and latency breakdown", body = Object)))]
+#[utoipa::path(
+    get,
+    path = "/v1/explain/{key}",
+    tag = "Single key",
+    summary = "Explain how a read of a key is executed",
+    params(
+        ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
+    ),
+    responses(
+        (
+            status = 200,
+            description = "Range, replicas, attempts and latency breakdown",
+            body = Object,
+        ),
+    ),
+)]
 fn explain() {}
 
 #[utoipa::path(get, path = "/v1/kv", tag = "Key ranges", summary = "List or count keys in \
@@ -222,22 +298,51 @@ fn delete_many() {}
     body = String, content_type = "application/x-ndjson")))]
 fn export() {}
 
-#[utoipa::path(post, path = "/v1/batch", tag = "Batches and transactions", summary = "Execute independent operations", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "Across requests with the same \
-        idempotency key, each operation is applied at most once"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
-        PREFIX/NUMBER: the client will not retry any number below this one"),
-), request_body = BatchRequest, responses((status = 200, description = "The result of each \
-    operation", body = BatchResponse)))]
+#[utoipa::path(
+    post,
+    path = "/v1/batch",
+    tag = "Batches and transactions",
+    summary = "Execute independent operations",
+    params(
+        (
+            "Idempotency-Key" = Option<String>,
+            Header,
+            description = "Across requests with the same idempotency key, each operation is \
+                applied at most once",
+        ),
+        (
+            "Idempotency-Done" = Option<u64>,
+            Header,
+            description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
+                retry any number below this one",
+        ),
+    ),
+    request_body = BatchRequest,
+    responses((status = 200, description = "The result of each operation", body = BatchResponse)),
+)]
 fn batch() {}
 
-#[utoipa::path(post, path = "/v1/txn", tag = "Batches and transactions", summary = "Read and write \
-    several keys atomically", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency \
-        key are executed at most once"),
-    ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
-        PREFIX/NUMBER: the client will not retry any number below this one"),
-), request_body = TxnRequest, responses((status = 200, description = "The result of the transaction", body = TxnResponse)))]
+#[utoipa::path(
+    post,
+    path = "/v1/txn",
+    tag = "Batches and transactions",
+    summary = "Read and write several keys atomically",
+    params(
+        (
+            "Idempotency-Key" = Option<String>,
+            Header,
+            description = "Requests with the same idempotency key are executed at most once",
+        ),
+        (
+            "Idempotency-Done" = Option<u64>,
+            Header,
+            description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
+                retry any number below this one",
+        ),
+    ),
+    request_body = TxnRequest,
+    responses((status = 200, description = "The result of the transaction", body = TxnResponse)),
+)]
 fn txn() {}
 
 #[utoipa::path(get, path = "/v1/watch", tag = "Key ranges", summary = "Watch keys for \
@@ -256,52 +361,126 @@ fn txn() {}
     body = String, content_type = "text/event-stream", example = json!(sse::EXAMPLE))))]
 fn watch() {}
 
-#[utoipa::path(get, path = "/health", tag = "Operations", summary = "Liveness probe", responses((status = 200, description = "The \
-    process is running", body = Status)))]
+#[utoipa::path(
+    get,
+    path = "/health",
+    tag = "Operations",
+    summary = "Liveness probe",
+    responses((status = 200, description = "The process is running", body = Status)),
+)]
 fn health() {}
 
-#[utoipa::path(get, path = "/ready", tag = "Operations", summary = "Readiness probe", responses((status = 200, description = "The \
-    router can serve requests", body = Status)))]
+#[utoipa::path(
+    get,
+    path = "/ready",
+    tag = "Operations",
+    summary = "Readiness probe",
+    responses((status = 200, description = "The router can serve requests", body = Status)),
+)]
 fn ready() {}
 
-#[utoipa::path(get, path = "/metrics", tag = "Operations", summary = "Prometheus metrics", responses((status = 200, description = "Metrics", body = String, content_type = "text/plain")))]
+#[utoipa::path(
+    get,
+    path = "/metrics",
+    tag = "Operations",
+    summary = "Prometheus metrics",
+    responses((status = 200, description = "Metrics", body = String, content_type = "text/plain")),
+)]
 fn metrics() {}
 
-#[utoipa::path(get, path = "/openapi.json", tag = "Operations", summary = "This document", responses((status = 200, description = "The OpenAPI document", body = Object)))]
+#[utoipa::path(
+    get,
+    path = "/openapi.json",
+    tag = "Operations",
+    summary = "This document",
+    responses((status = 200, description = "The OpenAPI document", body = Object)),
+)]
 fn document() {}
 
-#[utoipa::path(get, path = "/kv/{key}", tag = "Compatibility", responses((status = 200, description = "The key-value pair", body = Item)))]
+#[utoipa::path(
+    get,
+    path = "/kv/{key}",
+    tag = "Compatibility",
+    responses((status = 200, description = "The key-value pair", body = Item)),
+)]
 fn compat_get() {}
 
-#[utoipa::path(put, path = "/kv/{key}", tag = "Compatibility", request_body = ValueBody, responses((status = 200, description = "The key-value pair", body = Item)))]
+#[utoipa::path(
+    put,
+    path = "/kv/{key}",
+    tag = "Compatibility",
+    request_body = ValueBody,
+    responses((status = 200, description = "The key-value pair", body = Item)),
+)]
 fn compat_put() {}
 
-#[utoipa::path(delete, path = "/kv/{key}", tag = "Compatibility", responses((status = 200, description = "`deleted` \
-    is true if the key existed", body = Object)))]
+#[utoipa::path(
+    delete,
+    path = "/kv/{key}",
+    tag = "Compatibility",
+    responses((status = 200, description = "`deleted` is true if the key existed", body = Object)),
+)]
 fn compat_delete_key() {}
 
-#[utoipa::path(get, path = "/kv", tag = "Compatibility", responses((status = 200, description = "All \
-    key-value pairs, streamed. If the scan fails midway, \"error\" replaces the cursor", body = Listing)))]
+#[utoipa::path(
+    get,
+    path = "/kv",
+    tag = "Compatibility",
+    responses(
+        (
+            status = 200,
+            description = "All key-value pairs, streamed. If the scan fails midway, \"error\" \
+                replaces the cursor",
+            body = Listing,
+        ),
+    ),
+)]
 fn compat_all() {}
 
-#[utoipa::path(post, path = "/set", tag = "Compatibility", request_body = KeyValueBody, responses((status = 200, description = "The key-value pair", body = Item)))]
+#[utoipa::path(
+    post,
+    path = "/set",
+    tag = "Compatibility",
+    request_body = KeyValueBody,
+    responses((status = 200, description = "The key-value pair", body = Item)),
+)]
 fn compat_set() {}
 
-#[utoipa::path(get, path = "/get", tag = "Compatibility", params(("key" = String, Query, description = "The key")),
-    responses((status = 200, description = "The raw value", body = String, content_type = "text/plain")))]
+#[utoipa::path(
+    get,
+    path = "/get",
+    tag = "Compatibility",
+    params(("key" = String, Query, description = "The key")),
+    responses(
+        (status = 200, description = "The raw value", body = String, content_type = "text/plain"),
+    ),
+)]
 fn compat_read() {}
 
-#[utoipa::path(post, path = "/delete", tag = "Compatibility", request_body = KeyBody, responses((status = 200, description = "`deleted` \
-    is true if the key existed", body = Object)))]
+#[utoipa::path(
+    post,
+    path = "/delete",
+    tag = "Compatibility",
+    request_body = KeyBody,
+    responses((status = 200, description = "`deleted` is true if the key existed", body = Object)),
+)]
 fn compat_delete() {}
 
-#[utoipa::path(get, path = "/status", tag = "Compatibility", responses((status = 200, description = "This \
-    router's view of the cluster", body = Object)))]
+#[utoipa::path(
+    get,
+    path = "/status",
+    tag = "Compatibility",
+    responses((status = 200, description = "This router's view of the cluster", body = Object)),
+)]
 fn compat_status() {}
 
-#[utoipa::path(get, path = "/join", tag = "Compatibility", params(("peerAddress" = String, Query, description = "Address \
-    of the joining node")),
-    responses((status = 200, description = "Instructions for adding a store", body = Object)))]
+#[utoipa::path(
+    get,
+    path = "/join",
+    tag = "Compatibility",
+    params(("peerAddress" = String, Query, description = "Address of the joining node")),
+    responses((status = 200, description = "Instructions for adding a store", body = Object)),
+)]
 fn compat_join() {}
 
 #[derive(OpenApi)]
@@ -310,8 +489,10 @@ fn compat_join() {}
         routers. Errors are application/problem+json. 503 means that the request was not applied; \
         504 means that a write may or may not have been applied."),
     paths(
-        get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch, txn, health, ready, metrics, document,
-        compat_get, compat_put, compat_delete_key, compat_all, compat_set, compat_read, compat_delete, compat_status, compat_join
+        get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
+        txn, health, ready, metrics, document,
+        compat_get, compat_put, compat_delete_key, compat_all, compat_set,
+        compat_read, compat_delete, compat_status, compat_join
     ),
     components(schemas(ProblemDocument)),
     modifiers(&CommonFields)
@@ -333,7 +514,10 @@ const EXAMPLES: [(&str, &str); 5] = [
         "/v1/txn",
         r#"{
             "if": [{"key": "acc/1", "value_equals": "10"}, {"key": "acc/2", "exists": false}],
-            "then": [{"put": {"key": "acc/1", "value": "0"}}, {"put": {"key": "acc/2", "value": "10"}}],
+            "then": [
+                {"put": {"key": "acc/1", "value": "0"}},
+                {"put": {"key": "acc/2", "value": "10"}}
+            ],
             "else": [{"get": {"key": "acc/1"}}]
         }"#,
     ),

@@ -593,7 +593,9 @@ mod tests {
                     let newest = arrived
                         .iter()
                         .filter(|descriptor| descriptor.span.contains(key.as_bytes()))
-                        .max_by_key(|descriptor| (descriptor.epoch.bounds, descriptor.epoch.membership));
+                        .max_by_key(|descriptor| {
+                            (descriptor.epoch.bounds, descriptor.epoch.membership)
+                        });
                     let route = cache.lookup(key.as_bytes());
                     prop_assert_eq!(route.map(|route| &*route.descriptor), newest.copied());
                 }
@@ -602,7 +604,10 @@ mod tests {
 
         /// `lookup_before` agrees with `lookup` of a key just below the bound.
         #[test]
-        fn lookup_before_agrees_with_lookup(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20)) {
+        fn lookup_before_agrees_with_lookup(
+            changes in changes(),
+            arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
+        ) {
             let all_descriptors = history(&changes);
             let mut cache = RangeCache::default();
             for arrival in arrivals {
@@ -620,7 +625,11 @@ mod tests {
         /// Regardless of the cache's earlier contents, a full map leaves no holes and no routes
         /// older than the map.
         #[test]
-        fn full_map_covers_key_space(changes in changes(), arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20), map_len in 0..40usize) {
+        fn full_map_covers_key_space(
+            changes in changes(),
+            arrivals in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
+            map_len in 0..40usize,
+        ) {
             let all_descriptors = history(&changes);
             let map_history = history(&changes[..map_len.min(changes.len())]);
             let mut cache = RangeCache::default();
@@ -639,7 +648,9 @@ mod tests {
                 let key = format!("{byte:02x}");
                 let (mapped, cached) = (map.lookup(key.as_bytes()), cache.lookup(key.as_bytes()));
                 let (mapped, cached) = (mapped.expect("mapped"), cached.expect("cached"));
-                prop_assert!(compare_epochs(&cached.descriptor, &mapped.descriptor) != Recency::Older);
+                prop_assert!(
+                    compare_epochs(&cached.descriptor, &mapped.descriptor) != Recency::Older
+                );
             }
         }
     }

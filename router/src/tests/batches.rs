@@ -119,7 +119,11 @@ async fn batch_returns_a_result_per_operation() {
 #[tokio::test]
 async fn batch_with_idempotency_key_is_applied_once() {
     let (cluster, _router, mut client) = start().await;
-    let body = |value: &str| json!({"ops": [{"put": {"key": "a", "value": value}}, {"put": {"key": "a", "value": "2"}}]});
+    let body = |value: &str| {
+        json!({
+            "ops": [{"put": {"key": "a", "value": value}}, {"put": {"key": "a", "value": "2"}}]
+        })
+    };
     let key_header = ["idempotency-key: b"];
     let first = post(&mut client, "/v1/batch", &key_header, &body("1")).await;
     let retry = post(&mut client, "/v1/batch", &key_header, &body("1")).await;
@@ -204,7 +208,11 @@ async fn transaction_executes_exactly_one_branch() {
     let (_cluster, _router, mut client) = start().await;
     let body = json!({
         "if": [{"key": "lock", "exists": false}],
-        "then": [{"put": {"key": "lock", "value": "me"}}, {"delete": {"key": "queue"}}, {"get": {"key": "config"}}],
+        "then": [
+            {"put": {"key": "lock", "value": "me"}},
+            {"delete": {"key": "queue"}},
+            {"get": {"key": "config"}},
+        ],
         "else": [{"get": {"key": "lock"}}],
     });
     let then_result = post(&mut client, "/v1/txn", &[], &body).await;
@@ -257,7 +265,10 @@ async fn invalid_transactions_are_rejected() {
         );
     }
     let large = "x".repeat(5 << 20);
-    let body = json!({"then": [{"put": {"key": "a", "value": large}}], "else": [{"put": {"key": "a", "value": large}}]});
+    let body = json!({
+        "then": [{"put": {"key": "a", "value": large}}],
+        "else": [{"put": {"key": "a", "value": large}}],
+    });
     let response = post(&mut client, "/v1/txn", &[], &body).await;
     assert_eq!(
         (response.status, response.problem_code().as_str()),

@@ -420,7 +420,8 @@ async fn chunked_body_is_rejected_at_the_limit() {
 #[tokio::test]
 async fn expect_header_gets_100_continue() {
     let (_cluster, _router, mut client) = start().await;
-    let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\ncontent-length: 1\r\n\r\n";
+    let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\n\
+        expect: 100-continue\r\ncontent-length: 1\r\n\r\n";
     client.write(head).await;
     assert_eq!(client.read_response(false).await.status, 100);
     client.write(b"v").await;

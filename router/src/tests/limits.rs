@@ -136,8 +136,8 @@ async fn bodies_stay_within_the_memory_budget() {
         // The budget has space until the router has read the first body. Probing with `Expect`
         // reserves nothing.
         let mut second = router.client().await;
-        let head =
-            b"PUT /v1/kv/b HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\ncontent-length: 60000\r\n\r\n";
+        let head = b"PUT /v1/kv/b HTTP/1.1\r\nhost: router\r\n\
+                expect: 100-continue\r\ncontent-length: 60000\r\n\r\n";
         second.write(head).await;
         let response = second.read_response(false).await;
         if response.status == 429 {

@@ -325,14 +325,21 @@ mod tests {
             for (from, len, revision) in advances {
                 let affected = usize::from(from)..usize::from(from + len).min(60);
                 let inside = keys[5..45].to_vec();
-                keys[affected].iter_mut().for_each(|key| *key = revision.max(*key));
+                keys[affected]
+                    .iter_mut()
+                    .for_each(|key| *key = revision.max(*key));
                 let advanced = cursor.advance(&bytes_between(from, from + len), Revision(revision));
                 prop_assert_eq!(advanced, keys[5..45] != inside);
             }
             for key in 5..45u8 {
                 prop_assert_eq!(cursor.revision_at(&[key]), Revision(keys[usize::from(key)]));
             }
-            prop_assert!(cursor.parts.windows(2).all(|two| two[0].0 < two[1].0 && two[0].1 != two[1].1));
+            prop_assert!(
+                cursor
+                    .parts
+                    .windows(2)
+                    .all(|two| two[0].0 < two[1].0 && two[0].1 != two[1].1)
+            );
             let min = keys[5..45].iter().min().copied().unwrap_or_default();
             prop_assert_eq!(cursor.min_revision(), Revision(min));
             let max = keys[5..45].iter().max().copied().unwrap_or_default();
@@ -340,7 +347,10 @@ mod tests {
                 None => prop_assert_eq!(min, max),
                 Some((part, furthest)) => {
                     prop_assert_eq!(furthest, Revision(max));
-                    prop_assert_eq!(cursor.restrict_to(&part), WatchCursor::new(part, Revision(min)));
+                    prop_assert_eq!(
+                        cursor.restrict_to(&part),
+                        WatchCursor::new(part, Revision(min))
+                    );
                 }
             }
             prop_assert_eq!(round_trip(&cursor), Ok(cursor));

@@ -167,7 +167,8 @@ mod tests {
         ) {
             let (all, ranges) = (Span::new("a", "d").expect("valid span"), ranges(&changes));
             let mut emitter = EventEmitter::new(WatchCursor::new(all.clone(), Revision::ZERO));
-            let (mut acknowledged, mut delivered): (Vec<Change>, Vec<Change>) = (Vec::new(), Vec::new());
+            let (mut acknowledged, mut delivered): (Vec<Change>, Vec<Change>) =
+                (Vec::new(), Vec::new());
             let mut last_id = emitter.take_new_id().expect("the first id");
             let final_steps = (0..3).chain(0..3).map(|range| (range, 200, 1_000));
             for (range, max_changes, disconnect_after) in steps.into_iter().chain(final_steps) {
@@ -175,7 +176,9 @@ mod tests {
                 let after = emitter.cursor().restrict_to(span).min_revision();
                 emitter.push_batch(span.clone(), ranges[range].read(after, max_changes));
                 let mut count = 0;
-                while count < disconnect_after && let Some((change, id)) = emitter.next_change() {
+                while count < disconnect_after
+                    && let Some((change, id)) = emitter.next_change()
+                {
                     count += 1;
                     delivered.push(change);
                     if let Some(id) = id {
@@ -185,12 +188,19 @@ mod tests {
                 }
                 if emitter.has_pending() {
                     delivered.clear();
-                    emitter = EventEmitter::new(WatchCursor::decode(last_id.as_bytes(), &all).expect("valid cursor"));
+                    emitter = EventEmitter::new(
+                        WatchCursor::decode(last_id.as_bytes(), &all).expect("valid cursor"),
+                    );
                 }
             }
             for FakeRange { span, changes } in &ranges {
-                let delivered = acknowledged.iter().filter(|change| span.contains(change.key.as_bytes()));
-                prop_assert_eq!(delivered.collect::<Vec<_>>(), changes.iter().collect::<Vec<_>>());
+                let delivered = acknowledged
+                    .iter()
+                    .filter(|change| span.contains(change.key.as_bytes()));
+                prop_assert_eq!(
+                    delivered.collect::<Vec<_>>(),
+                    changes.iter().collect::<Vec<_>>()
+                );
             }
         }
     }

@@ -112,10 +112,12 @@ impl<'a> Nemesis<'a> {
     /// Fails if a member has exited, unless its fsyncs are being made to fail.
     fn check_exits(&mut self) -> anyhow::Result<()> {
         for member in self.cluster.exited() {
-            let expected = self
-                .active
-                .iter()
-                .any(|fault| matches!(fault.undo, UndoAction::RestartAfterFailedSync(_, victim) if victim == member));
+            let expected = self.active.iter().any(|fault| {
+                matches!(
+                    fault.undo,
+                    UndoAction::RestartAfterFailedSync(_, victim) if victim == member
+                )
+            });
             ensure!(
                 expected,
                 "{} exited unexpectedly",

@@ -297,7 +297,8 @@ impl Recorder {
         let (mut from, mut to) = (from.to_owned(), to.to_owned());
         loop {
             let query = format!(
-                "/v1/kv?start={}&end={}&limit={PAGE_ROWS}&reverse={reverse}&timeout_ms={ROUTER_TIMEOUT_MS}",
+                "/v1/kv?start={}&end={}&limit={PAGE_ROWS}&reverse={reverse}\
+                    &timeout_ms={ROUTER_TIMEOUT_MS}",
                 escape(&from),
                 escape(&to)
             );

@@ -34,9 +34,10 @@ async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
     };
 
     // Axon
-    json(
-        r#"curl -X PUT -H "Content-Type: application/json" -d '{"value":"is a distributed systems algorithm"}' http://HOST/kv/raft"#,
-    )?;
+    json(concat!(
+        r#"curl -X PUT -H "Content-Type: application/json" "#,
+        r#"-d '{"value":"is a distributed systems algorithm"}' http://HOST/kv/raft"#
+    ))?;
     let read = json("curl http://HOST/kv/raft")?;
     ensure!(
         (&read["key"], &read["value"])
@@ -52,9 +53,10 @@ async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
     ensure!(json("curl http://HOST/kv/raft")?["code"] == "not_found");
 
     // ConsensusKV
-    json(
-        r#"curl -X POST http://HOST/set -H "Content-Type: application/json" -d '{"key":"foo","value":"bar"}'"#,
-    )?;
+    json(concat!(
+        r#"curl -X POST http://HOST/set -H "Content-Type: application/json" "#,
+        r#"-d '{"key":"foo","value":"bar"}'"#
+    ))?;
     ensure!(run("curl http://HOST/get?key=foo", &url)?.trim_end() == "bar");
     let status = json("curl http://HOST/status")?;
     ensure!(

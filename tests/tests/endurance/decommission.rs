@@ -26,7 +26,9 @@ async fn store_is_killed_while_another_is_decommissioned() -> anyhow::Result<()>
     let admin = cluster.admin();
     admin
         .configure(json!({
-            "store_suspect_after_ms": 3_000, "store_down_after_ms": 5_000, "store_replace_after_ms": 10_000,
+            "store_suspect_after_ms": 3_000,
+            "store_down_after_ms": 5_000,
+            "store_replace_after_ms": 10_000,
             // Move one replica at a time, so that the kill can happen midway.
             "max_operators_per_store": 1,
         }))

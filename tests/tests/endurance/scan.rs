@@ -26,7 +26,9 @@ fn key(number: usize) -> String {
 async fn fill(client: &Client) -> anyhow::Result<()> {
     stream::iter((0..KEYS).step_by(BATCH))
         .map(|from| async move {
-            let put = |number| json!({"put": {"key": key(number), "value": format!("value of {number}")}});
+            let put = |number| {
+                json!({"put": {"key": key(number), "value": format!("value of {number}")}})
+            };
             let body = json!({ "ops": (from..from + BATCH).map(put).collect::<Vec<_>>() });
             loop {
                 let response = client

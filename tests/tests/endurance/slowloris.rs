@@ -89,7 +89,8 @@ async fn slow(address: &str) -> std::io::Result<()> {
 /// Requests a streaming scan and never reads the response.
 async fn stalled(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"GET /v1/kv?prefix=slowloris-row HTTP/1.1\r\nhost: x\r\naccept: application/x-ndjson\r\n\r\n";
+    let head = b"GET /v1/kv?prefix=slowloris-row HTTP/1.1\r\nhost: x\r\n\
+        accept: application/x-ndjson\r\n\r\n";
     socket.write_all(head).await?;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
     Ok(())

@@ -159,7 +159,10 @@ mod tests {
         #[test]
         fn group_row_keys_round_trip(range: u64, replica: u64) {
             for row in GroupRow::ALL {
-                prop_assert_eq!(parse_group(&group_row(group(range, replica), row)), Some(group(range, replica)));
+                prop_assert_eq!(
+                    parse_group(&group_row(group(range, replica), row)),
+                    Some(group(range, replica))
+                );
             }
         }
 

@@ -339,22 +339,34 @@ mod tests {
             prop_assert_eq!(decode_purged(&encode_purged(purged)), Ok(purged));
             prop_assert_eq!(decode_purged(&encode_purged(None)), Ok(None));
             let term_starts = [log_id(term, index), log_id(index, term)];
-            prop_assert_eq!(decode_term_index(&encode_term_index(&term_starts)), Ok(term_starts.to_vec()));
+            prop_assert_eq!(
+                decode_term_index(&encode_term_index(&term_starts)),
+                Ok(term_starts.to_vec())
+            );
         }
 
         #[test]
         fn entries_round_trip(term: u64, index: u64, payload in payloads()) {
-            let entry = Entry { log_id: log_id(term, index), payload };
+            let entry = Entry {
+                log_id: log_id(term, index),
+                payload,
+            };
             let mut row = Vec::new();
             encode_entry(&entry, &mut row);
             prop_assert_eq!(row.len(), entry_bytes(&entry));
-            let decoded = decode_entry(index, &Bytes::from(row)).map_err(|e| TestCaseError::fail(e.to_string()))?;
+            let decoded = decode_entry(index, &Bytes::from(row))
+                .map_err(|e| TestCaseError::fail(e.to_string()))?;
             prop_assert_eq!(decoded.log_id, entry.log_id);
             prop_assert!(decoded.payload == entry.payload);
         }
 
         #[test]
-        fn truncated_record_is_rejected(vote in votes(), term: u64, index: u64, len in 0..17_usize) {
+        fn truncated_record_is_rejected(
+            vote in votes(),
+            term: u64,
+            index: u64,
+            len in 0..17_usize,
+        ) {
             prop_assert!(decode_vote(&encode_vote(&vote)[..len]).is_err());
             prop_assert!(decode_purged(&encode_purged(Some(log_id(term, index)))[..len]).is_err());
         }

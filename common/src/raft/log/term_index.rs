@@ -128,7 +128,10 @@ mod tests {
         fn term_ends_match_linear_scan(log in logs(), purged in any::<prop::sample::Index>()) {
             let remaining = &log[purged.index(log.len())..];
             let (first, last) = (remaining[0], remaining[remaining.len() - 1]);
-            prop_assert_eq!(build_index(&log).last_of_each_term(first, last), Some(scan_term_ends(remaining)));
+            prop_assert_eq!(
+                build_index(&log).last_of_each_term(first, last),
+                Some(scan_term_ends(remaining))
+            );
             let mut rebuilt = TermIndex::default();
             rebuilt.rebuild(first, &scan_term_ends(remaining));
             prop_assert_eq!(rebuilt, build_index(remaining));
@@ -137,14 +140,24 @@ mod tests {
         /// After a crash, the persisted index may miss a truncation and the entries that another
         /// leader appended after it.
         #[test]
-        fn stale_index_is_valid_for_remaining_entries(log in logs(), truncate_at in any::<prop::sample::Index>(), term_gap in 0u64..3) {
+        fn stale_index_is_valid_for_remaining_entries(
+            log in logs(),
+            truncate_at in any::<prop::sample::Index>(),
+            term_gap in 0u64..3,
+        ) {
             let kept = &log[..=truncate_at.index(log.len())];
             let last = kept[kept.len() - 1];
             let persisted = build_index(&log).term_starts().to_vec();
             let term_index = TermIndex::recover(persisted.clone(), last);
-            prop_assert_eq!(term_index.last_of_each_term(kept[0], last), Some(scan_term_ends(kept)));
+            prop_assert_eq!(
+                term_index.last_of_each_term(kept[0], last),
+                Some(scan_term_ends(kept))
+            );
             // The log ends in a term that the persisted index does not contain.
-            let unknown = id(log[log.len() - 1].leader_id.term + 1 + term_gap, last.index + 1);
+            let unknown = id(
+                log[log.len() - 1].leader_id.term + 1 + term_gap,
+                last.index + 1,
+            );
             prop_assert_eq!(TermIndex::recover(persisted, unknown), TermIndex::default());
         }
     }

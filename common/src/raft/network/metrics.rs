@@ -108,7 +108,13 @@ impl ReceiveMetrics {
 impl SnapshotMetrics {
     fn new(direction: &'static str, [staging_phase, completion_phase]: [&'static str; 2]) -> Self {
         let phase_histogram = |phase: &'static str| histogram!(SNAPSHOT_SECONDS, "phase" => phase);
-        let result_counter = |result: &'static str| counter!(SNAPSHOTS, "direction" => direction, "result" => result);
+        let result_counter = |result: &'static str| {
+            counter!(
+                SNAPSHOTS,
+                "direction" => direction,
+                "result" => result
+            )
+        };
         Self {
             ok: result_counter("ok"),
             failed: result_counter("failed"),

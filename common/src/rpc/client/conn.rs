@@ -231,7 +231,13 @@ impl ClientConn {
                 return None;
             }
         };
-        tracing::debug!(addr = %self.addr, lane = ?self.lane, role = ?peer.role, name = peer.name, "connected");
+        tracing::debug!(
+            addr = %self.addr,
+            lane = ?self.lane,
+            role = ?peer.role,
+            name = peer.name,
+            "connected"
+        );
         self.open(peer);
         let conn = self.clone();
         tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
@@ -485,9 +491,19 @@ impl Drop for CloseGuard {
             }
             ConnPhase::Open { since, .. } | ConnPhase::Draining { since } => {
                 if reason.is_violation() {
-                    tracing::warn!(addr = %conn.addr, lane = ?conn.lane, %reason, "connection closed");
+                    tracing::warn!(
+                        addr = %conn.addr,
+                        lane = ?conn.lane,
+                        %reason,
+                        "connection closed"
+                    );
                 } else {
-                    tracing::debug!(addr = %conn.addr, lane = ?conn.lane, %reason, "connection closed");
+                    tracing::debug!(
+                        addr = %conn.addr,
+                        lane = ?conn.lane,
+                        %reason,
+                        "connection closed"
+                    );
                 }
                 let lost = Error::ConnectionLost {
                     addr: conn.addr.clone(),

@@ -37,7 +37,10 @@ pub(super) async fn run(
     let handshake_result = tokio::select! {
         biased;
         () = stopping.cancelled() => return,
-        handshake_result = clock::timeout(context.config.hello_timeout, establish(&context, socket, addr)) => handshake_result,
+        handshake_result = clock::timeout(
+            context.config.hello_timeout,
+            establish(&context, socket, addr),
+        ) => handshake_result,
         () = slot.evicted().cancelled() => {
             return tracing::debug!(%addr, "connection closed: evicted by newer connections before \
                 the handshake");
@@ -419,9 +422,21 @@ impl ServerSession {
             .await;
         let peer = &conn.peer;
         if reason.is_violation() {
-            tracing::warn!(role = ?peer.role, name = peer.name, addr = ?peer.addr, %reason, "connection closed");
+            tracing::warn!(
+                role = ?peer.role,
+                name = peer.name,
+                addr = ?peer.addr,
+                %reason,
+                "connection closed"
+            );
         } else {
-            tracing::debug!(role = ?peer.role, name = peer.name, addr = ?peer.addr, %reason, "connection closed");
+            tracing::debug!(
+                role = ?peer.role,
+                name = peer.name,
+                addr = ?peer.addr,
+                %reason,
+                "connection closed"
+            );
         }
         conn.wire.outbound.close(reason);
     }

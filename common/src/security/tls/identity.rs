@@ -250,8 +250,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn identity_round_trips(cluster in 1u64.., kind in 0usize..5, name in "[a-zA-Z0-9._-]{1,128}") {
-            let identity = CertIdentity::new(ClusterId(cluster), KINDS[kind], &name).expect("valid identity");
+        fn identity_round_trips(
+            cluster in 1u64..,
+            kind in 0usize..5,
+            name in "[a-zA-Z0-9._-]{1,128}",
+        ) {
+            let identity =
+                CertIdentity::new(ClusterId(cluster), KINDS[kind], &name).expect("valid identity");
             prop_assert_eq!(identity.to_string().parse(), Ok(identity));
         }
 

@@ -119,7 +119,11 @@ impl TlsShared {
         match new {
             Err(Error::Io { .. }) if !changed => {}
             Ok(new) if new.identity == state.material.identity => {
-                tracing::info!(identity = %new.identity, not_after = new.not_after, "reloaded TLS certificates");
+                tracing::info!(
+                    identity = %new.identity,
+                    not_after = new.not_after,
+                    "reloaded TLS certificates"
+                );
                 counter!("holdfast_tls_reloads_total", "result" => "ok").increment(1);
                 report_expiry(&new);
                 state.material = Arc::new(new);

@@ -402,7 +402,10 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
             201,
             "The credential and its token. The token is never shown again",
         )],
-        example: r#"{"name": "reports", "role": "read-only", "prefixes": ["orders/"], "ttl_seconds": 86400}"#,
+        example: concat!(
+            r#"{"name": "reports", "role": "read-only", "#,
+            r#""prefixes": ["orders/"], "ttl_seconds": 86400}"#
+        ),
         ..mutation(
             "/v1/tokens",
             "Create a credential. The first one enables authentication for the cluster",

@@ -65,7 +65,9 @@ pub(crate) async fn to_leader(
         .await
         .map_err(proxy_problem)?;
     let response = tokio::select! {
-        response = connection.send(Request::from_parts(head, Body::from(body))) => response.map_err(proxy_problem)?,
+        response = connection.send(Request::from_parts(head, Body::from(body))) => {
+            response.map_err(proxy_problem)?
+        }
         () = wait_until_replaced(member, leader) => return Err(Problem::outcome_unknown(
             "the request was forwarded to a member that lost leadership and did not respond",
         )),

@@ -112,8 +112,14 @@ fn report_json(report: &CheckReport) -> Value {
             "rows": checksum.map(|checksum| checksum.rows),
             "bytes": checksum.map(|checksum| checksum.bytes),
             "checksum": checksum.map(|checksum| format!("{:032x}", checksum.checksum)),
-            "entry": checksum.map(|checksum| json!({"term": checksum.applied.term, "index": checksum.applied.index})),
-            "epoch": checksum.map(|checksum| json!({"bounds": checksum.epoch.bounds, "membership": checksum.epoch.membership})),
+            "entry": checksum.map(|checksum| json!({
+                "term": checksum.applied.term,
+                "index": checksum.applied.index,
+            })),
+            "epoch": checksum.map(|checksum| json!({
+                "bounds": checksum.epoch.bounds,
+                "membership": checksum.epoch.membership,
+            })),
             "unknown_reason": result.as_ref().err(),
         })
     });

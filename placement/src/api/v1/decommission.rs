@@ -180,10 +180,13 @@ fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<b
 }
 
 fn plan_json(plan: &EvacuationPlan) -> Value {
-    let moves = plan
-        .moves
-        .iter()
-        .map(|relocation| json!({"range_id": relocation.range, "to_store": relocation.to, "size_bytes": relocation.bytes}));
+    let moves = plan.moves.iter().map(|relocation| {
+        json!({
+            "range_id": relocation.range,
+            "to_store": relocation.to,
+            "size_bytes": relocation.bytes,
+        })
+    });
     json!({
         "possible": plan.problems.is_empty(),
         "problems": plan.problems,

@@ -65,7 +65,10 @@ fn heatmap_json(metric: HeatmapMetric, matrix: &HeatmapGrid) -> Value {
         "buckets": buckets.collect::<Vec<_>>(),
         "times": matrix.times.iter().map(|(start, _)| start).collect::<Vec<_>>(),
         "seconds": matrix.times.iter().map(|(_, length)| length).collect::<Vec<_>>(),
-        "values": matrix.values.iter().map(|column| column.iter().copied().map(rounded).collect::<Vec<_>>()).collect::<Vec<_>>(),
+        "values": matrix.values
+            .iter()
+            .map(|column| column.iter().copied().map(rounded).collect::<Vec<_>>())
+            .collect::<Vec<_>>(),
     })
 }
 

@@ -100,7 +100,11 @@ fn parse_failure(spec: &str) -> Result<FailureTarget, Problem> {
 fn plan_json(report: &DryRunResult, rate: u64) -> Value {
     let stores: BTreeSet<&StoreId> = report.before.keys().chain(report.after.keys()).collect();
     let stores = stores.into_iter().map(|store| {
-        json!({"id": store, "before": report.before.get(store).map(load_json), "after": report.after.get(store).map(load_json)})
+        json!({
+            "id": store,
+            "before": report.before.get(store).map(load_json),
+            "after": report.after.get(store).map(load_json),
+        })
     });
     let moves = report.changes.iter().filter(|change| change.is_move());
     json!({

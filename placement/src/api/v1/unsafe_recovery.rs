@@ -234,7 +234,13 @@ async fn start_recovery(
         Ok(id) => decision::DecisionOutcome::Started(*id),
         Err(problem) => decision::DecisionOutcome::Rejected(problem.detail().to_owned()),
     };
-    tracing::warn!(%range, reason, lag_entries = ?assessment.lag_entries, ?verdict, "unsafe recovery: {DATA_LOSS_WARNING}");
+    tracing::warn!(
+        %range,
+        reason,
+        lag_entries = ?assessment.lag_entries,
+        ?verdict,
+        "unsafe recovery: {DATA_LOSS_WARNING}"
+    );
     let scores = assessment
         .survivors
         .iter()

@@ -168,10 +168,10 @@ fn move_fails_and_keeps_voters_when_target_goes_down() {
     cluster.tick();
     cluster.stores.running.remove(&StoreId(4));
     cluster.run();
-    assert!(
-        matches!(&cluster.operator(id).status, OperatorStatus::Failed(reason) if reason.contains("store \
-            4 is down"))
-    );
+    assert!(matches!(
+        &cluster.operator(id).status,
+        OperatorStatus::Failed(reason) if reason.contains("store 4 is down")
+    ));
     assert_eq!(stores_of(&cluster, 1), [1, 2, 3]);
 }
 

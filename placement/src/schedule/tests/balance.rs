@@ -132,7 +132,12 @@ fn bytes_are_balanced_alongside_zone_moves() {
     let cluster = build_cluster(&["a", "a", "a"], 40, &["b", "a"]);
     let proposals = BalanceReplicas.propose(&cluster.view());
     let moves_to = |store: u64| {
-        let is_move_to = |kind: &OperatorKind| matches!(kind, OperatorKind::MoveReplica { to, .. } if to.0 == store);
+        let is_move_to = |kind: &OperatorKind| {
+            matches!(
+                kind,
+                OperatorKind::MoveReplica { to, .. } if to.0 == store
+            )
+        };
         let changes = proposals
             .iter()
             .filter_map(|proposal| proposal.change.as_ref());

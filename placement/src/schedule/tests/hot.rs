@@ -211,7 +211,10 @@ fn leader_transfer_is_preferred_to_replica_move() {
     for proposal in &second {
         let leader = cluster.view().leader(proposal.range).unwrap().store;
         assert!(
-            matches!(proposal.change, Some(OperatorKind::MoveReplica { from, to: StoreId(4) }) if from != leader),
+            matches!(
+                proposal.change,
+                Some(OperatorKind::MoveReplica { from, to: StoreId(4) }) if from != leader
+            ),
             "{proposal:?}"
         );
     }

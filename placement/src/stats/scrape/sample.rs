@@ -243,8 +243,12 @@ mod tests {
         ScrapedMetrics::parse(&format!(
             "holdfast_router_requests_total{{op=\"put\",code=\"201\"}} \
              {puts}\nholdfast_router_requests_total{{op=\"put\",code=\"503\"}} \
-             {failed}\nholdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"0.001\"}} \
-             {puts}\nholdfast_router_request_duration_seconds_bucket{{op=\"put\",outcome=\"ok\",le=\"+Inf\"}} \
+             {failed}\n\
+             holdfast_router_request_duration_seconds_bucket\
+             {{op=\"put\",outcome=\"ok\",le=\"0.001\"}} \
+             {puts}\n\
+             holdfast_router_request_duration_seconds_bucket\
+             {{op=\"put\",outcome=\"ok\",le=\"+Inf\"}} \
              {puts}\n"
         ))
     }

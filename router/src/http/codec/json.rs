@@ -147,11 +147,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_round_trip(key in prop::collection::vec(any::<u8>(), 1..50), value: Vec<u8>) {
+        fn arbitrary_bytes_round_trip(
+            key in prop::collection::vec(any::<u8>(), 1..50),
+            value: Vec<u8>,
+        ) {
             let row = encode(&key, &value, false);
             let bytes = |name: &str| match row.get(name) {
                 Some(text) => text.as_str().expect("valid UTF-8").as_bytes().to_vec(),
-                None => STANDARD.decode(row[format!("{name}_base64")].as_str().expect("base64")).expect("base64"),
+                None => STANDARD
+                    .decode(row[format!("{name}_base64")].as_str().expect("base64"))
+                    .expect("base64"),
             };
             prop_assert_eq!(bytes("key"), key);
             prop_assert_eq!(bytes("value"), value);

@@ -124,7 +124,9 @@ mod tests {
     proptest! {
         #[test]
         fn encoding_round_trips(key: Vec<u8>) {
-            let encoded = percent_encoding::percent_encode(&key, percent_encoding::NON_ALPHANUMERIC).to_string();
+            let encoded =
+                percent_encoding::percent_encode(&key, percent_encoding::NON_ALPHANUMERIC)
+                    .to_string();
             let decoded = decode(encoded.as_bytes(), PlusSign::Literal);
             prop_assert_eq!(decoded.as_deref(), Ok(&key[..]));
         }

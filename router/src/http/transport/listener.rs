@@ -30,8 +30,8 @@ use crate::metrics::RejectionReason;
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Response sent when the connection limit is reached.
-const TOO_MANY_CONNECTIONS: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\
+        retry-after: 1\r\ncontent-length: 0\r\n\r\n";
 
 /// Options for client connections.
 #[derive(Clone, Copy, Debug)]

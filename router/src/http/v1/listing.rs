@@ -169,7 +169,8 @@ mod tests {
         });
         assert_eq!(
             lines,
-            "{\"key\":\"a\",\"revision\":\"1\"}\n{\"key\":\"b\",\"revision\":\"1\"}\n{\"next_cursor\":null}\n"
+            "{\"key\":\"a\",\"revision\":\"1\"}\n{\"key\":\"b\",\"revision\":\"1\"}\n\
+                {\"next_cursor\":null}\n"
         );
         assert_eq!(
             render(ListingFormat::Ndjson, |listing, out| listing

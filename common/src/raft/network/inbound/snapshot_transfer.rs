@@ -240,7 +240,12 @@ where
             .await
             .map_err(|_| RaftRejection::Stopped)?;
         self.metrics.record_completed(verified_at.elapsed());
-        tracing::info!(?route, bytes = self.header.len, last = ?self.header.last, "received snapshot");
+        tracing::info!(
+            ?route,
+            bytes = self.header.len,
+            last = ?self.header.last,
+            "received snapshot"
+        );
         self.phase = TransferPhase::Installed(convert::vote(installed.vote));
         Ok(())
     }

@@ -277,7 +277,10 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
             drop(snapshot);
             return tokio::select! {
                 closed = cancel => Err(closed.into()),
-                () = clock::sleep(snapshot::PAUSED_RETRY_DELAY) => Err(SnapshotSendError::from(SendFailure::ReplicationPaused).into_streaming_error()),
+                () = clock::sleep(snapshot::PAUSED_RETRY_DELAY) => {
+                    Err(SnapshotSendError::from(SendFailure::ReplicationPaused)
+                        .into_streaming_error())
+                }
             };
         }
         let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);

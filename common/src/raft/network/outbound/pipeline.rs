@@ -570,8 +570,8 @@ mod tests {
         assert_eq!(sent_after(&mut fixture, MAX_DELAY).await[3..], [(4, 4)]);
     }
 
-    /// A new leader's first entry is sent by a probe, and the next stream may send a write before that
-    /// entry is committed.
+    /// A new leader's first entry is sent by a probe, and the next stream may send a write before
+    /// that entry is committed.
     #[tokio::test(start_paused = true)]
     async fn commit_of_an_earlier_streams_entries_is_not_delayed() {
         let mut fixture = new_fixture();
@@ -611,8 +611,8 @@ mod tests {
         )
     }
 
-    /// Creates a stream that has sent as many of three full appends as it may. The follower is still
-    /// far behind after them.
+    /// Creates a stream that has sent as many of three full appends as it may. The follower is
+    /// still far behind after them.
     fn far_behind(window: &Window) -> Fixture {
         let mut fixture = fixture_with_lag(Lag::Large(None), window);
         (0..3).for_each(|n| {

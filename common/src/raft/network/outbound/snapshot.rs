@@ -124,7 +124,13 @@ pub(super) async fn send(
     };
     let vote = transfer.run().await?;
     shared.metrics.snapshots.record_completed(started.elapsed());
-    tracing::info!(?route, %store, bytes = transfer.content.len, elapsed = ?started.elapsed(), "sent snapshot");
+    tracing::info!(
+        ?route,
+        %store,
+        bytes = transfer.content.len,
+        elapsed = ?started.elapsed(),
+        "sent snapshot"
+    );
     Ok(convert::from_vote(vote))
 }
 
@@ -206,8 +212,12 @@ impl OutgoingTransfer<'_> {
             if is_permanent || stalled_attempts == MAX_STALLED_ATTEMPTS {
                 return Err(error);
             }
-            tracing::debug!(route = ?self.header.route, %error, received = self.acknowledged, "snapshot \
-                transfer interrupted, retrying");
+            tracing::debug!(
+                route = ?self.header.route,
+                %error,
+                received = self.acknowledged,
+                "snapshot transfer interrupted, retrying"
+            );
             clock::sleep(clock::jittered(RETRY_DELAY)).await;
         }
     }

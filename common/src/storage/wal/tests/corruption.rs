@@ -250,9 +250,10 @@ fn invalid_tail_of_synced_wal_file_is_corruption() {
         .write_all_at(b"\x01torn", last_end)
         .expect("write");
     std::fs::write(dir.path().join("1.jnl"), [0; 100]).expect("write");
-    assert!(
-        matches!(check(dir.path(), 1).expect("check the WAL"), WalCheckResult::Corrupt { offset, .. } if offset == last_end)
-    );
+    assert!(matches!(
+        check(dir.path(), 1).expect("check the WAL"),
+        WalCheckResult::Corrupt { offset, .. } if offset == last_end
+    ));
 }
 
 #[test]

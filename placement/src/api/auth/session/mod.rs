@@ -235,7 +235,9 @@ fn principal_json(admin: &AdminState, principal: Option<&Principal>) -> Value {
         "expires_ms": credential.and_then(|credential| credential.expires_ms),
         "may": {
             "read": may(AccessAction::Read, AccessTarget::Span(&everything)),
-            "write": credential.map_or(principal.is_some(), |credential| credential.permission >= Permission::ReadWrite),
+            "write": credential.map_or(principal.is_some(), |credential| {
+                credential.permission >= Permission::ReadWrite
+            }),
             "administer": may(AccessAction::Administer, AccessTarget::Cluster),
         },
     })

@@ -83,7 +83,9 @@ async fn send_long(
     loop {
         let part = tokio::select! {
             biased;
-            reason = poll_fn(|context| stream.poll_reset(context)) => return Err(h2::Error::from(reason?).into()),
+            reason = poll_fn(|context| stream.poll_reset(context)) => {
+                return Err(h2::Error::from(reason?).into())
+            }
             part = parts.next() => part.transpose()?,
         };
         let Some(mut part) = part else {
