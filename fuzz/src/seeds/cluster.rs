@@ -105,15 +105,15 @@ fn raft() -> Vec<Seed> {
     vec![
         encoded("append", "", &append.encode()),
         message(
-            "appended",
+            "append-response",
             "",
             &Ok::<_, RaftRejection>(AppendResponse::Conflict(Some(LAST))),
         ),
         message("vote", "", &vote),
-        message("vote-answer", "", &Ok::<_, RaftRejection>(response)),
+        message("vote-response", "", &Ok::<_, RaftRejection>(response)),
         message("transfer", "", &transfer),
         message(
-            "transfer-answer",
+            "transfer-response",
             "",
             &Ok::<_, RaftRejection>(raft::TransferResponse::LogBehind(None)),
         ),
@@ -125,7 +125,7 @@ fn raft() -> Vec<Seed> {
             },
         ),
         message(
-            "heartbeats-answer",
+            "heartbeats-response",
             "",
             &raft::HeartbeatBatchResponse { responses },
         ),
@@ -158,13 +158,13 @@ fn snapshots() -> Vec<Seed> {
         message("snapshot", "-chunk", &raft::SnapshotMessage::Chunk(chunk)),
         message("snapshot", "-install", &install),
         message(
-            "snapshot-answer",
+            "snapshot-response",
             "",
             &Ok::<_, RaftRejection>(raft::SnapshotAck::Received(4_096)),
         ),
         message(
-            "snapshot-answer",
-            "-refused",
+            "snapshot-response",
+            "-rejected",
             &Err::<raft::SnapshotAck, _>(RaftRejection::Snapshot("why".to_owned())),
         ),
     ]
@@ -296,7 +296,11 @@ fn placement_messages() -> Vec<Seed> {
     };
     vec![
         message("register", "", &register()),
-        message("registered", "", &Ok::<_, placement::Error>(registered)),
+        message(
+            "register-response",
+            "",
+            &Ok::<_, placement::Error>(registered),
+        ),
         message("heartbeat", "", &heartbeat(1)),
         message(
             "allocate-ids",
@@ -313,7 +317,7 @@ fn placement_messages() -> Vec<Seed> {
         ),
         message("map-event", "", &Ok::<_, placement::Error>(event)),
         message("join", "", &join()),
-        message("joined", "", &Ok::<_, placement::Error>(joined)),
+        message("join-response", "", &Ok::<_, placement::Error>(joined)),
         message("member-status", "", &status),
         message("access", "", &AccessUpdate::Rules(rules)),
     ]
@@ -372,9 +376,13 @@ fn steps() -> Vec<Seed> {
     };
     vec![
         step,
-        message("heartbeat-answer", "", &Ok::<_, placement::Error>(response)),
         message(
-            "step-answer",
+            "heartbeat-response",
+            "",
+            &Ok::<_, placement::Error>(response),
+        ),
+        message(
+            "step-response",
             "",
             &Err::<(), _>(placement::StepError::Busy("why".to_owned())),
         ),
@@ -429,22 +437,22 @@ fn stores() -> Vec<Seed> {
         replicas: vec![survivor],
     };
     vec![
-        message("absorb", "", &commit_merge),
+        message("commit-merge", "", &commit_merge),
         message(
-            "survey",
+            "recovery-status",
             "",
             &recovery::RecoveryStatusRequest {
                 ranges: vec![RangeId(5)],
             },
         ),
-        message("surveyed", "", &recovery_status),
-        message("sleep", "", &hibernate),
-        message("sleep-answer", "", &response),
-        message("here-i-am", "", &ping_response),
-        message("ask-support", "", &support_request),
-        message("supported", "", &support_response),
+        message("recovery-status-response", "", &recovery_status),
+        message("hibernate", "", &hibernate),
+        message("hibernate-response", "", &response),
+        message("ping-response", "", &ping_response),
+        message("support", "", &support_request),
+        message("support-response", "", &support_response),
         message(
-            "keep",
+            "feed-retain",
             "",
             &feed::FeedRetainRequest {
                 ranges: vec![(RangeId(5), 600_000)],

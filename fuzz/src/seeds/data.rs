@@ -164,10 +164,10 @@ fn reads() -> Vec<Seed> {
     };
     vec![
         message("get", "", &get),
-        message("get-answer", "", &Ok::<_, kv::Error>(response)),
+        message("get-response", "", &Ok::<_, kv::Error>(response)),
         message("explained-get", "", &Ok::<_, kv::Error>(explained)),
         message("scan", "", &scan),
-        message("scan-answer", "", &Ok::<_, kv::Error>(page)),
+        message("scan-response", "", &Ok::<_, kv::Error>(page)),
     ]
 }
 
@@ -206,10 +206,10 @@ fn writes() -> Vec<Seed> {
             &write(Condition::Revision(Revision(7)), Mutation::Delete),
         ),
         message("write", "-txn", &transaction),
-        message("once", "", &idempotent),
+        message("idempotent-write", "", &idempotent),
         message("explain-write", "", &explain),
         message("explained-write", "", &Ok::<_, kv::Error>(explained)),
-        message("write-answer", "", &Ok::<_, kv::Error>(committed)),
+        message("write-response", "", &Ok::<_, kv::Error>(committed)),
     ]
 }
 
@@ -252,11 +252,11 @@ fn feeds() -> Vec<Seed> {
     };
     vec![
         message("feed", "", &feed),
-        message("recall", "", &catch_up),
-        message("told", "", &Ok::<_, FeedError>(batch)),
+        message("feed-catch-up", "", &catch_up),
+        message("feed-batch", "", &Ok::<_, FeedError>(batch)),
         message(
-            "told",
-            "-forgotten",
+            "feed-batch",
+            "-compacted",
             &Err::<FeedBatch, _>(FeedError::Compacted),
         ),
     ]
@@ -292,7 +292,7 @@ fn errors() -> Vec<Seed> {
     ];
     let seeds = errors.map(|(name, error)| {
         message(
-            "write-answer",
+            "write-response",
             &format!("-{name}"),
             &Err::<WriteOutcome, _>(error),
         )

@@ -93,7 +93,7 @@ fn log() -> Vec<Seed> {
         ),
         Seed::new(
             "log",
-            "leaders",
+            "term-index",
             InputBuilder::new(log::LEADERS).rest(&records::encode_term_index(&[
                 LogId::new_term_index(3, 800),
                 LogId::new_term_index(5, 912),
@@ -127,7 +127,7 @@ fn wal_files() -> Vec<Seed> {
     let raw = wal::build_wal(&intact[1..]);
     vec![
         Seed::new("journal", "torn", list(&[0, 0, 0x40])),
-        Seed::new("journal", "damaged", list(&[0, 0x20, 0, 0])),
+        Seed::new("journal", "corrupt", list(&[0, 0x20, 0, 0])),
         Seed::new(
             "journal",
             "raw",
@@ -282,7 +282,7 @@ fn store_rows() -> Vec<Seed> {
     vec![
         seed("writes", store::COMMAND, &writes().encode()),
         seed("split", store::COMMAND, &split().encode()),
-        seed("absorb", store::COMMAND, &commit_merge().encode()),
+        seed("commit-merge", store::COMMAND, &commit_merge().encode()),
         seed(
             "freeze",
             store::COMMAND,
@@ -290,7 +290,7 @@ fn store_rows() -> Vec<Seed> {
         ),
         seed("range-row", store::RANGE_ROW, &range_row().encode()),
         seed("record", store::RECORD, &record()),
-        seed("key-token", store::KEY, &idempotency_row_key),
+        seed("key-idempotency", store::KEY, &idempotency_row_key),
         seed("key-range", store::KEY, &keys::range_row(RangeId(5))),
         seed("key-outcomes", store::KEY, &keys::outcomes(RangeId(5), 700)),
         seed("to-destroy", store::DESTROY_INTENT, &destroy_intent),

@@ -77,7 +77,7 @@ fn requests() -> Vec<Seed> {
     vec![
         http("path", http::PATH, "/v1/kv/a%2Fb%00%FF"),
         http("path-explain", http::PATH, "/v1/explain/a"),
-        http("path-seed", http::PATH, "/api/v1/users"),
+        http("path-compat", http::PATH, "/api/v1/users"),
         http(
             "scan",
             http::SCAN,

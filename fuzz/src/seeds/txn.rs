@@ -69,16 +69,16 @@ fn messages() -> Vec<Seed> {
         message("write", "-commit", &commit),
         message("write", "-lock", &lock),
         message("write", "-keep", &keep),
-        message("write-answer", "-locked", &Ok::<_, kv::Error>(locked)),
-        message("write-answer", "-decided", &Ok::<_, kv::Error>(decided)),
+        message("write-response", "-locked", &Ok::<_, kv::Error>(locked)),
+        message("write-response", "-decided", &Ok::<_, kv::Error>(decided)),
         message(
-            "write-answer",
-            "-met",
+            "write-response",
+            "-lock-conflict",
             &Err::<WriteOutcome, _>(lock_conflict),
         ),
         message(
-            "write-answer",
-            "-given-up",
+            "write-response",
+            "-aborted",
             &Err::<WriteOutcome, _>(aborted),
         ),
     ]
