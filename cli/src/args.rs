@@ -112,7 +112,7 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a local cluster with one process per member
+    /// Run a local cluster (placement driver, stores and routers) as separate processes
     Up(up::UpArgs),
     /// Run a placement driver member, or manage the members
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -128,7 +128,7 @@ pub(crate) enum Command {
     /// Inspect, split, merge and move ranges
     #[command(subcommand)]
     Range(admin::range::RangeCommand),
-    /// Inspect and cancel operators (scheduled range changes)
+    /// Inspect and cancel operators (splits, merges and moves in progress)
     #[command(subcommand)]
     Operator(admin::operator::OperatorCommand),
     /// Simulate adding, removing or losing stores (dry run)

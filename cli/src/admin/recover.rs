@@ -13,7 +13,7 @@ use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Range ID [default: all ranges that lost quorum with these stores]
+    /// Range ID [default: all ranges that lost quorum because of the lost stores]
     id: Option<u64>,
     /// ID of a permanently lost store; repeat for every lost store
     #[arg(long = "lost-store", required = true, value_name = "STORE")]

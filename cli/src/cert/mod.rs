@@ -1,8 +1,8 @@
 //! `holdfast cert`: creates and inspects TLS certificates for nodes and clients.
 //!
 //! [`authority`] implements the cluster's certificate authority (CA), [`files`] stores certificates
-//! and keys, and [`show`] prints them. `common::tls::identity` defines the identities encoded in
-//! certificates.
+//! and keys, and [`show`] prints them. `common::security::tls::identity` defines the identities
+//! encoded in certificates.
 
 mod authority;
 mod files;

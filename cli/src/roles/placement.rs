@@ -39,7 +39,7 @@ struct PlacementFlags {
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
-    /// All members, including this one (1, 3 or 5)
+    /// Name and RPC address of every member, including this one (1, 3 or 5 in total)
     #[arg(long, value_name = "NAME=RPC,NAME=RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,

@@ -17,7 +17,7 @@ pub(crate) struct RouterArgs {
 
 #[derive(Debug, Args, Serialize)]
 struct RouterFlags {
-    /// Listen address for client requests
+    /// Listen address for client requests, such as 127.0.0.1:7400 (no default)
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,

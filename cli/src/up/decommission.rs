@@ -154,7 +154,7 @@ mod tests {
             DecommissionStatus::Removed
         );
         assert_eq!(
-            parse(404, json!({"detail": "there is no store 4"})),
+            parse(404, json!({"detail": "store 4 not found"})),
             DecommissionStatus::Retry
         );
         assert!(matches!(

@@ -27,7 +27,7 @@ use crate::exit::CliResult;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct UpArgs {
-    /// Directory for the members' data and logs
+    /// Directory for the data and logs of all processes
     #[arg(long, value_name = "DIR", default_value = "holdfast-data")]
     data_dir: PathBuf,
     /// Number of stores
@@ -61,7 +61,7 @@ pub(crate) struct UpArgs {
     /// Use a temporary data directory that is deleted on exit
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
-    /// Automatically restart members that exit
+    /// Automatically restart processes that exit
     #[arg(long)]
     restart: bool,
 }

@@ -175,8 +175,8 @@ impl ActionKind {
 /// whichever router sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
-    /// The idempotency key, 1 to [`crate::types::limits::MAX_TOKEN_BYTES`] bytes. It is scoped to
-    /// the write's key: the same bytes on another key identify a different write.
+    /// The idempotency key, 1 to [`crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`] bytes. It is
+    /// scoped to the write's key: the same bytes on another key identify a different write.
     pub bytes: Bytes,
     /// Deduplication window in milliseconds, measured by the range's revisions. At least 1.
     pub window_ms: u64,
@@ -423,9 +423,10 @@ pub enum Error {
     /// The key is locked by an unfinished transaction.
     #[error("key is locked by an unfinished transaction")]
     Locked(Box<LockInfo>),
-    /// The transaction was aborted because it blocked other requests for too long. It can restart
-    /// with a start time above `floor`.
-    #[error("transaction aborted: it held locks for too long")]
+    /// The transaction started at or before the range's abort floor, usually because it or a later
+    /// transaction was aborted for blocking other requests. It can restart with a start time above
+    /// `floor`.
+    #[error("transaction aborted to unblock other requests")]
     TxnAborted {
         /// No transaction that started at or before this revision can commit any more.
         floor: Revision,

@@ -40,7 +40,7 @@ impl PageRequest {
     pub(super) fn start_id(&self) -> Result<Option<u64>, Problem> {
         let decode = |bytes: &Vec<u8>| <[u8; 8]>::try_from(&bytes[..]).map(u64::from_be_bytes);
         let from = self.from.as_ref().map(decode).transpose();
-        from.map_err(|_| Problem::invalid("cursor: not valid for this list"))
+        from.map_err(|_| Problem::invalid("invalid cursor for this list"))
     }
 
     /// Builds the response from `items`, which yields position and value pairs starting at this

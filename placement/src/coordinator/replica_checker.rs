@@ -2,7 +2,7 @@
 //! replica GC. These repairs need no operator. Performs no I/O.
 //!
 //! - An orphan replica, which is neither in its range's configuration nor in a running operator, is
-//!   destroyed. So is a replica of a range that was merged away, unless its left neighbour on the
+//!   destroyed. So is a replica of a range that was merged away, unless its left neighbor on the
 //!   same store may still have to apply the merge.
 //! - A replica of an abandoned Raft group (unsafe recovery restored the range from another
 //!   survivor) is fenced immediately, even if it is the leader.
@@ -148,7 +148,7 @@ fn is_orphan(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>
 /// safe to destroy.
 ///
 /// The bounds version of a key's range only grows, so an owner of the start key with a higher
-/// version is the successor. The left neighbour on the same store may still need this replica to
+/// version is the successor. The left neighbor on the same store may still need this replica to
 /// apply the merge, unless its bounds version has reached the owner's: a merged range has a higher
 /// version than both inputs.
 fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>) -> bool {

@@ -118,9 +118,13 @@ mod tests {
         state
     }
 
-    fn join(state: &mut ClusterState, store_number: u64, known: Option<u64>) -> Result<u64, Error> {
+    fn join(
+        state: &mut ClusterState,
+        store_number: u64,
+        store_id: Option<u64>,
+    ) -> Result<u64, Error> {
         let store = RegisterRequest {
-            identity: known.map(|id| (CLUSTER, StoreId(id))),
+            identity: store_id.map(|id| (CLUSTER, StoreId(id))),
             ..register(store_number, "a")
         };
         match apply(state, Command::RegisterStore { store, now_ms: 0 }) {

@@ -522,7 +522,7 @@ impl ClusterState {
         if let Some(previous) = superseded {
             let reason = match intent.kind {
                 OperatorKind::CreateFirst { .. } => {
-                    "its store left the cluster; reassigned to another store"
+                    "target store left the cluster; reassigned to another store"
                 }
                 _ => "superseded by unsafe recovery of the range",
             };
@@ -629,14 +629,14 @@ mod tests {
         }
     }
 
-    fn join_request(name: &str, directory_id: u64, known: Option<u64>) -> JoinRequest {
+    fn join_request(name: &str, directory_id: u64, member_id: Option<u64>) -> JoinRequest {
         let members = ["p", "q", "r"].map(str::to_owned).to_vec();
-        let known = known.map(|member_id| (CLUSTER, MemberId(member_id)));
+        let identity = member_id.map(|id| (CLUSTER, MemberId(id)));
         let (rpc_address, http_address) = (format!("{name}:1"), format!("{name}:2"));
         JoinRequest {
             name: name.to_owned(),
             members,
-            identity: known,
+            identity,
             directory_id,
             rpc_address,
             http_address,

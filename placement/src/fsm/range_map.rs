@@ -340,9 +340,9 @@ mod tests {
         let mut map = map(&[range(1, "a", "z", 1, 7)]);
         // A replica with stale membership reports a split.
         map.update(&range(1, "a", "m", 2, 3));
-        let known = map.get(RangeId(1)).unwrap();
+        let stored = map.get(RangeId(1)).unwrap();
         assert_eq!(
-            (known.epoch, known.replicas[0].id),
+            (stored.epoch, stored.replicas[0].id),
             (
                 Epoch {
                     bounds: 2,
@@ -351,7 +351,7 @@ mod tests {
                 ReplicaId(107)
             )
         );
-        assert_eq!(known.span.end(), &Bytes::from_static(b"m"));
+        assert_eq!(stored.span.end(), &Bytes::from_static(b"m"));
     }
 
     #[test]
@@ -468,12 +468,12 @@ mod tests {
                 map.validate()
                     .map_err(|error| TestCaseError::fail(error.to_string()))?;
                 prop_assert_eq!(update.changed, before != map);
-                for known in before.iter() {
+                for previous in before.iter() {
                     // A known range is either reported as removed or keeps at least its epoch.
-                    let now = map.get(known.id);
+                    let now = map.get(previous.id);
                     prop_assert!(now.map_or(
-                        update.removed.contains(&known.id),
-                        |now| now.epoch.is_at_least(known.epoch)
+                        update.removed.contains(&previous.id),
+                        |now| now.epoch.is_at_least(previous.epoch)
                     ));
                 }
             }
@@ -484,7 +484,7 @@ mod tests {
         #[test]
         fn without_merges_lookup_never_returns_an_older_owner(
             events in prop::collection::vec(event(), 1..30),
-            known in prop::collection::vec(any::<Index>(), 1..30),
+            reports in prop::collection::vec(any::<Index>(), 1..30),
             key in any::<u8>(),
         ) {
             let splits: Vec<_> = events
@@ -494,7 +494,7 @@ mod tests {
             let cluster = Cluster::from_events(&splits);
             let mut map = RangeMap::default();
             let mut newest: Option<&Descriptor> = None;
-            for index in &known {
+            for index in &reports {
                 let reported = &cluster.history[index.index(cluster.history.len())];
                 map.update(reported);
                 if reported.span.contains(&[key])

@@ -124,7 +124,7 @@ impl MemberList {
             let slot = (1..).map(MemberSlot).nth(entries.len());
             let member_id = slot.and_then(|slot| state.next_member_id(slot));
             let member_id =
-                member_id.ok_or_else(|| invalid(format!("no slot available for {name}")))?;
+                member_id.ok_or_else(|| invalid(format!("no member ID available for {name}")))?;
             reserved.push((member_id, MemberRecord::reserved(name, address)));
             entries.push(Some((name.to_owned(), address.to_owned())));
         }

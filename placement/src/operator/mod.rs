@@ -107,10 +107,10 @@ pub enum OperatorKind {
         /// The target store.
         to: StoreId,
     },
-    /// Merges the range into its left neighbour, after moving its replicas to the neighbour's
+    /// Merges the range into its left neighbor, after moving its replicas to the neighbor's
     /// stores.
     Merge {
-        /// The left neighbour.
+        /// The left neighbor.
         into: RangeId,
     },
     /// Unsafe recovery: restarts the range from a single survivor after permanent quorum loss.

@@ -88,7 +88,7 @@ fn split(
         && range.span.split_at(key).is_none()
     {
         return Err(conflict(format!(
-            "range {} {} already starts at {key} or does not contain it",
+            "cannot split range {} {} at {key}: the key is its start key or lies outside it",
             range.id, range.span
         )));
     }
@@ -135,7 +135,7 @@ fn move_replica(
     Ok(steps)
 }
 
-/// Plans a merge: moves the range's replicas to the left neighbour's stores, then merges it.
+/// Plans a merge: moves the range's replicas to the left neighbor's stores, then merges it.
 fn merge(
     state: &ClusterState,
     range: &Descriptor,
@@ -148,7 +148,7 @@ fn merge(
     let left = state.map.get(into).ok_or(PlanError::NoSuchRange(into))?;
     if left.span.join(&range.span).is_none() {
         return Err(conflict(format!(
-            "range {} is not the right neighbour of range {into}",
+            "range {} is not the right neighbor of range {into}",
             range.id
         )));
     }

@@ -67,7 +67,7 @@ pub enum OperatorStep {
         /// The removed replica.
         replica: Replica,
     },
-    /// Merges the range into its left neighbour, whose replicas are on the same stores.
+    /// Merges the range into its left neighbor, whose replicas are on the same stores.
     Merge {
         /// Bounds version that the range must have before the merge.
         bounds: u64,
@@ -210,8 +210,8 @@ impl OperatorStep {
                 StoreHealth::Suspect => false,
                 StoreHealth::Down => true,
             },
-            // If the range is not in the map, the left neighbour's log may have ended with their
-            // merge, so the range was recovered as part of the neighbour. A range created from
+            // If the range is not in the map, the left neighbor's log may have ended with their
+            // merge, so the range was recovered as part of the neighbor. A range created from
             // scratch has yet to appear.
             Self::Recover { request, .. } => match descriptor {
                 Some(_) => member(request.to).is_some(),

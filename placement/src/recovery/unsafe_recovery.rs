@@ -71,8 +71,8 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
             }
             StoreHealth::Suspect => {
                 return Err(format!(
-                    "store {store} has sent no heartbeat for only {} ms and counts as down after \
-                     {} ms: it may still return",
+                    "store {store} is not down yet (last heartbeat {} ms ago, down after \
+                     {} ms): it may still return",
                     view.heartbeat_age(*store),
                     view.state.settings.store_down_after_ms
                 ));
@@ -146,7 +146,7 @@ pub fn plan_empty_ranges(
         let stores = view.candidates(range).map(|store| store.id);
         let Some(store) = stores.min_by_key(|store| (load(*store), *store)) else {
             assessment.decision =
-                RecoveryDecision::Blocked("no eligible store for the range".to_owned());
+                RecoveryDecision::Blocked("no eligible target store".to_owned());
             continue;
         };
         *assigned.entry(store).or_default() += 1;

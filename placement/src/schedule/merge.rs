@@ -1,4 +1,4 @@
-//! The `merge` scheduler: merges small, cold ranges with a neighbour. Every range costs its stores
+//! The `merge` scheduler: merges small, cold ranges with a neighbor. Every range costs its stores
 //! tasks, memory and heartbeats, whatever its size.
 //!
 //! Two ranges are merged if one of them is small, their combined size is well below the split
@@ -86,7 +86,7 @@ fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats>
     })
 }
 
-/// Returns the reason to merge two neighbours, or `None` if they should not be merged.
+/// Returns the reason to merge two neighbors, or `None` if they should not be merged.
 fn merge_reason(
     left: &Descriptor,
     left_stats: &MergeStats,

@@ -1,10 +1,10 @@
 //! Store load: the total load of the ranges that a store leads, projected to when the running
 //! operators are done. Performs no I/O.
 //!
-//! Load is a single number, in load units per second (`common::load`). The schedulers decide by it,
-//! decisions show it relative to the mean, and `placement_store_score` exports it. Follower work is
-//! not included: reads go to leaders, and the cost of writes on followers is balanced along with
-//! the replicas.
+//! Load is a single number, in load units per second (`common::types::load`). The schedulers decide
+//! by it, decisions show it relative to the mean, and `holdfast_placement_store_score` exports it.
+//! Follower work is not included: reads go to leaders, and the cost of writes on followers is
+//! balanced along with the replicas.
 //!
 //! Three schedulers use it without undoing each other's work. `hot` moves load only off
 //! *overloaded* stores, and each of its changes narrows the gap between two stores.

@@ -3,7 +3,7 @@
 //!
 //! Time is divided into columns: one minute each for the last two hours and ten minutes each before
 //! that, one day in total. A column has one row per range, from the range's start key to the start
-//! of the next row. With more than [`MAX_ROWS`] ranges, the least loaded neighbours share a row.
+//! of the next row. With more than [`MAX_ROWS`] ranges, the least loaded neighbors share a row.
 //! Row boundaries can therefore differ between columns.
 //!
 //! A query uses the same buckets for all columns: the union of their boundaries, coalesced in the
@@ -291,7 +291,7 @@ fn distribute_metric(rows: &[HeatmapRow], buckets: &[Bytes], metric: HeatmapMetr
     values
 }
 
-/// Reduces the rows to at most [`MAX_ROWS`] by repeatedly merging the least loaded neighbours.
+/// Reduces the rows to at most [`MAX_ROWS`] by repeatedly merging the least loaded neighbors.
 fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
     while rows.len() > MAX_ROWS {
         // Each sweep merges pairs whose load is among the `excess` lowest, so a few sweeps suffice

@@ -97,11 +97,11 @@ pub(super) async fn register(
     placement: &PlacementClient,
     number: u64,
     address: &str,
-    known: Option<(ClusterId, StoreId)>,
+    identity: Option<(ClusterId, StoreId)>,
 ) -> Result<RegisterResponse, holdfast_common::placement_client::Error> {
     let register = RegisterRequest {
         name: format!("store-{number}"),
-        identity: known,
+        identity,
         directory_id: 1_000 + number,
         rpc_address: address.to_owned(),
         http_address: address.to_owned(),

@@ -49,10 +49,10 @@ async fn send_heartbeat(
 async fn register_store(
     placement: &TestPlacement,
     number: u64,
-    known: Option<ClusterId>,
+    cluster: Option<ClusterId>,
 ) -> Result<RegisterResponse, PlacementError> {
     let store = RegisterRequest {
-        identity: known.map(|cluster| (cluster, StoreId(number))),
+        identity: cluster.map(|cluster| (cluster, StoreId(number))),
         ..register(number, "a")
     };
     call_as_store(placement, number, method::PLACEMENT_REGISTER, &store).await

@@ -81,13 +81,13 @@ async fn first_range_is_created_and_replicated_as_stores_join() {
         (&json!("store-2"), &json!("up"), &json!(1))
     );
     let decisions = placement.get(0, "/v1/decisions").await;
-    let taken = decisions["items"]
+    let taken_count = decisions["items"]
         .as_array()
         .unwrap()
         .iter()
         .filter(|decision| decision["verdict"] == "taken")
         .count();
-    assert_eq!(taken, 2, "{decisions}");
+    assert_eq!(taken_count, 2, "{decisions}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,7 +137,7 @@ pub(crate) enum AttemptFailure {
     #[error("the key is locked by an unfinished transaction")]
     Locked,
     /// The transaction was aborted to unblock other requests. Not applied.
-    #[error("transaction aborted: it held locks for too long")]
+    #[error("transaction aborted to unblock other requests")]
     TxnAborted {
         /// Only transactions that start after this timestamp can commit.
         floor: Revision,

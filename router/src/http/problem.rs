@@ -221,7 +221,7 @@ impl Problem {
 
     /// Returns a 404 for a path without a route.
     pub(crate) fn unknown_path() -> Self {
-        Self::new(ProblemCode::UnknownPath, "no route matches this path")
+        Self::new(ProblemCode::UnknownPath, "no endpoint matches this path")
     }
 
     /// Returns a 429 for a request that does not fit the memory budget for bodies.

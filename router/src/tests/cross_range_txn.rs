@@ -298,15 +298,15 @@ async fn aborted_txn_restarts_with_later_timestamp() {
     write_both(&mut client, &[]).await;
     assert_committed_once(&cluster).await;
     let state = cluster.state.lock();
-    let begun: Vec<_> = state
+    let start_times: Vec<_> = state
         .transactions
         .lockers
         .iter()
         .map(|txn| txn.started_at)
         .collect();
     assert!(
-        begun.len() == 2 && begun[0] < far_ahead && begun[1] > far_ahead,
-        "{begun:?}"
+        start_times.len() == 2 && start_times[0] < far_ahead && start_times[1] > far_ahead,
+        "{start_times:?}"
     );
 }
 

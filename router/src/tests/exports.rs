@@ -112,13 +112,13 @@ async fn snapshot_invalidated_by_a_write_is_released_and_retried() {
 /// with these actions still to apply.
 fn lock(
     cluster: &MockCluster,
-    begun: u64,
+    started_at: u64,
     keys: &[&'static str],
     pending: Vec<(&'static str, ActionKind)>,
 ) {
     let key = |name: &'static str| Key::new(name).expect("valid key");
     let txn = TxnId {
-        started_at: Revision(begun),
+        started_at: Revision(started_at),
         router: 99,
     };
     let mut state = cluster.state.lock();

@@ -1,4 +1,4 @@
-//! Tests of HTTP behaviour: protocol versions, methods, gzip, request IDs, staleness, explain, CSRF
+//! Tests of HTTP behavior: protocol versions, methods, gzip, request IDs, staleness, explain, CSRF
 //! protection, count and range delete.
 
 use std::io::Read;

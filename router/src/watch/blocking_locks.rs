@@ -53,20 +53,20 @@ mod tests {
     #[test]
     fn holder_reported_past_timeout_is_overdue() {
         let to_holders = |txns: &[u64]| -> Vec<LockInfo> {
-            let holder = |begun: &u64| LockInfo {
+            let holder = |started_at: &u64| LockInfo {
                 key: Key::new("k").expect("valid key"),
                 txn: TxnId {
-                    started_at: Revision(*begun),
+                    started_at: Revision(*started_at),
                     router: 1,
                 },
                 anchor: Key::new("a").expect("valid key"),
             };
             txns.iter().map(holder).collect()
         };
-        let (mut locks, begun) = (BlockingLocks::default(), clock::now());
+        let (mut locks, start) = (BlockingLocks::default(), clock::now());
         let mut overdue = |txns: &[u64], after: Duration| -> Vec<u64> {
             let txns = to_holders(txns);
-            let overdue = locks.update(&txns, begun + after);
+            let overdue = locks.update(&txns, start + after);
             overdue
                 .iter()
                 .map(|holder| holder.txn.started_at.0)

@@ -1,4 +1,5 @@
-//! One range's share of a watch: the span to request and the progress made on it. Performs no I/O.
+//! A watch's subscription to one range: the key span to request and the delivery progress. Performs
+//! no I/O.
 //!
 //! After a merge, one side may have been delivered further than the other. The lagging side is then
 //! caught up separately, and only as far as the rest. From there a single stream delivers the whole

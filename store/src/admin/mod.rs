@@ -57,7 +57,7 @@ impl Host {
                 let execution = clock::timeout(STEP_TIMEOUT, replica.execute_step(leader_step));
                 execution.await.unwrap_or_else(|_| {
                     Err(StepError::Busy(
-                        "the step timed out and will be retried".to_owned(),
+                        "the operator step timed out and will be retried".to_owned(),
                     ))
                 })
             }
@@ -146,10 +146,10 @@ fn step_error(
             ForwardReason::NotLeader => StepError::NotLeader(range),
         },
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            busy("leadership was lost during the step")
+            busy("leadership was lost during the operator step")
         }
         RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => {
-            busy("the membership changed during the step")
+            busy("the membership changed during the operator step")
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
             ChangeMembershipError::InProgress(_)

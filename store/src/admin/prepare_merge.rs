@@ -1,7 +1,7 @@
-//! Source side of a range merge (`PrepareMerge`, `RollbackMerge`), driven by the source's leader
-//! (`docs/internals/split-merge.md`).
+//! Source side of a range merge (TiKV's `PrepareMerge` and `RollbackMerge`), driven by the source's
+//! leader (`docs/internals/split-merge.md`).
 //!
-//! The next action depends only on the range's [`MergeState`] state and on whether this leader
+//! The next action depends only on the range's [`MergeState`] and on whether this leader
 //! started the merge. So any leader of a range that is frozen or has yielded can continue.
 
 use std::collections::BTreeMap;
@@ -127,8 +127,11 @@ impl Replica {
             .await?;
         result.map_err(|error| StepError::Busy(error.to_string()))?;
         self.await_commit_merge(frozen).await?;
-        tracing::info!(range = %self.range, frozen_ms = started.elapsed().as_millis() as u64, "merged \
-            this range into its left neighbour");
+        tracing::info!(
+            range = %self.range,
+            frozen_ms = started.elapsed().as_millis() as u64,
+            "merged this range into its left neighbour"
+        );
         Ok(())
     }
 

@@ -9,7 +9,8 @@
 //! ```text
 //! version u8 = 3 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
 //! | bounds version u64 | start (u16 + bytes) | end (u16 + bytes)
-//! | membership's log id | configs u8 × (voters u16 × replica u64) | nodes u16 × (replica u64, store u64)
+//! | membership's log id | configs u8 × (voters u16 × replica u64)
+//! | nodes u16 × (replica u64, store u64)
 //! | sessions u16 × (session u64, floor u64, since u64, used ms u64)
 //! | merge u8 (0 none, 1 frozen, 2 yielded), log index of the freeze u64
 //! | transaction watermark: floor u64, committed u64
@@ -37,7 +38,7 @@ use crate::storage::corruption::Corruption;
 const VERSION: u8 = 3;
 const OBJECT: &str = "range row";
 
-/// Encoded size of a log id.
+/// Encoded size of a log ID.
 const LOG_ID_BYTES: usize = 17;
 /// Size of the fixed-length fields: everything except the span, the membership and the sessions.
 const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 2 * 8;
@@ -69,7 +70,7 @@ pub struct RangeRow {
     pub keys: u64,
     /// The sessions whose write outcomes are retained for deduplication.
     pub session_floors: Vec<SessionMeta>,
-    /// State of the range's merge into its left neighbor.
+    /// State of the range's merge into its left neighbour.
     pub merge: MergeState,
     /// Watermarks for the cross-range transactions that can no longer commit here.
     pub txn_watermarks: TxnWatermarks,
@@ -97,7 +98,7 @@ impl From<StoredMembership> for EncodedMembership {
     }
 }
 
-/// Encodes the range row for `state` at log id `applied` with `membership`.
+/// Encodes the range row for `state` at log ID `applied` with `membership`.
 pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMembership) -> Bytes {
     encode_with_membership(state, applied, &membership.clone().into())
 }
@@ -277,7 +278,7 @@ pub fn membership_epoch(membership: &StoredMembership) -> u64 {
         .map_or(0, |log_id| log_id.index)
 }
 
-/// Returns the replicas of a membership, ordered by id. In a joint configuration, voters that are
+/// Returns the replicas of a membership, ordered by ID. In a joint configuration, voters that are
 /// only in the old configuration are outgoing.
 pub fn replicas(membership: &Membership) -> Vec<Replica> {
     let configs = membership.get_joint_config();
@@ -330,7 +331,7 @@ fn read_log_id(reader: &mut Reader) -> Result<Option<LogId>, Corruption> {
     match present {
         0 => Ok(None),
         1 => Ok(Some(LogId::new_term_index(term, index))),
-        other => Err(reader.corruption(format!("invalid log id tag {other}"))),
+        other => Err(reader.corruption(format!("invalid log ID tag {other}"))),
     }
 }
 

@@ -94,7 +94,7 @@ impl RangeState {
             ));
         }
         if !descriptor.replicas.is_sorted_by(|a, b| a.id < b.id) {
-            return Err("replicas are not ordered by id".into());
+            return Err("replicas are not ordered by ID".into());
         }
         self.idempotency.validate(&descriptor.span)?;
         self.transactions.validate(&descriptor.span)?;

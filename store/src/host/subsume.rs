@@ -1,4 +1,4 @@
-//! The host's part of [subsumption](crate::lifecycle::subsume): removes the source replica of a
+//! This store's part of [subsumption](crate::lifecycle::subsume): removes the source replica of a
 //! merge, either when the merge is applied locally or when a snapshot that includes the merge
 //! displaces it.
 

@@ -1,5 +1,5 @@
-//! The host's part of [unsafe recovery](crate::lifecycle::unsafe_recovery): surveys surviving
-//! replicas and replaces the chosen one.
+//! Runs [unsafe recovery](crate::lifecycle::unsafe_recovery) on this store: reports the state of a
+//! surviving replica, and replaces the survivor that was chosen to continue the range.
 
 use std::sync::Arc;
 use std::time::Duration;

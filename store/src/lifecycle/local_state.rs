@@ -4,10 +4,10 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `tombstone/` replica id (8 bytes, big endian) | version u8 = 1, range u64 |
-//! | `destroying/` range id, replica id (8 + 8 bytes, big endian) | version u8 = 1, has span u8, start and end (u16 + bytes) |
-//! | `takeover/` range id, replica id (8 + 8 bytes, big endian) | version u8 = 1 |
-//! | `recovering/` range id (8 bytes, big endian) | version u8 = 1, from and to u64, epoch u64 + u64, start and end (u16 + bytes) |
+//! | `tombstone/` replica ID (8 bytes, big endian) | version u8 = 1, range u64 |
+//! | `destroying/` range ID, replica ID (8 + 8 bytes, big endian) | version u8 = 1, has span u8, start and end (u16 + bytes) |
+//! | `takeover/` range ID, replica ID (8 + 8 bytes, big endian) | version u8 = 1 |
+//! | `recovering/` range ID (8 bytes, big endian) | version u8 = 1, from and to u64, epoch u64 + u64, start and end (u16 + bytes) |
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;

@@ -1,9 +1,9 @@
 //! Crash recovery at startup: completes interrupted operations, checks that the data engine and the
 //! Raft log are consistent, and lists the replicas to start.
 //!
-//! Data writes are not synced, so after a power failure the data may be behind the log, which is
-//! then replayed. Two conditions are fatal: data that is older than the start of the retained log
-//! ([`Error::DataBehindLog`]), and two ranges that overlap.
+//! Data is not synced on each write, so after a power failure the data may be behind the log, which
+//! is then replayed. Two conditions are fatal: data that is older than the start of the retained
+//! log ([`Error::DataBehindLog`]), and two ranges that overlap.
 
 use holdfast_common::raft::log::{LogBounds, LogEngine};
 use holdfast_common::raft::types::LogId;
@@ -90,9 +90,9 @@ pub struct StoredReplica {
 /// The replicas found on disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalReplicas {
-    /// Replicas with data, ordered by range ID.
+    /// Replicas to start that have data, ordered by range ID.
     pub initialized: Vec<StoredReplica>,
-    /// Replicas that have a vote or a log but are still waiting for their first snapshot.
+    /// Replicas to start that have a vote or a log but are still waiting for their first snapshot.
     pub uninitialized: Vec<(RangeId, ReplicaId)>,
     /// Split children whose data was lost in a power failure. They must not be started: the parent
     /// will apply the split again and recreate them, with their existing log and vote.

@@ -101,7 +101,7 @@ pub async fn resume(
         let host = Arc::new(StartupHost {
             engine: engine.clone(),
             log: log.clone(),
-            ledger: local_state.clone(),
+            local_state: local_state.clone(),
             store,
         });
         replace_survivor(engine, log, local_state, store, host, range, &intent).await?;
@@ -288,7 +288,7 @@ fn missing_row(range: RangeId) -> Corruption {
 struct StartupHost {
     engine: Engine,
     log: LogEngine,
-    ledger: LocalState,
+    local_state: LocalState,
     store: StoreId,
 }
 
@@ -309,17 +309,17 @@ impl RangeHost for StartupHost {
 
     fn before_merge<'a>(
         &'a self,
-        absorb: &'a CommitMerge,
+        commit_merge: &'a CommitMerge,
     ) -> BoxFuture<'a, io::Result<RangeState>> {
         let host = Arc::new(self.clone());
         async move {
             let ctx = SubsumeContext {
                 engine: &self.engine,
                 log: &self.log,
-                local_state: &self.ledger,
+                local_state: &self.local_state,
                 store: self.store,
             };
-            subsume::prepare_subsume(ctx, host, absorb).await
+            subsume::prepare_subsume(ctx, host, commit_merge).await
         }
         .boxed()
     }
@@ -327,11 +327,11 @@ impl RangeHost for StartupHost {
     fn after_merge(&self, _: RangeId) {}
 
     fn is_tombstoned(&self, replica: ReplicaId) -> bool {
-        self.ledger.is_tombstoned(replica)
+        self.local_state.is_tombstoned(replica)
     }
 
     fn find_overlap(&self, _: ReplicaId, span: &Span) -> Option<RangeId> {
-        self.ledger.overlapping_intent(span)
+        self.local_state.overlapping_intent(span)
     }
 
     fn descriptor_changed(&self, _: RangeId) {}

@@ -213,11 +213,13 @@ struct Handles {
 static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
     Handles {
     ops: OPS.map(|op| {
-        OP_RESULTS.map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
+        OP_RESULTS
+            .map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
     }),
     durations: OPS.map(|op| histogram!("holdfast_store_op_duration_seconds", "op" => op)),
     reads: PATHS.map(|path| histogram!("holdfast_raft_read_seconds", "path" => path)),
-    proposals: PROPOSALS.map(|result| counter!("holdfast_raft_proposals_total", "result" => result)),
+    proposals: PROPOSALS
+        .map(|result| counter!("holdfast_raft_proposals_total", "result" => result)),
     propose_wait: histogram!("holdfast_raft_propose_wait_seconds"),
     entry_writes: histogram!("holdfast_raft_proposal_entries"),
     groups: STATES.map(|state| gauge!("holdfast_raft_groups", "state" => state)),
@@ -225,7 +227,8 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
     apply_wait: histogram!("holdfast_raft_apply_wait_seconds"),
     apply: histogram!("holdfast_raft_apply_seconds"),
     roles: ROLES.map(|to| counter!("holdfast_raft_state_changes_total", "to" => to)),
-    elections: ELECTIONS.map(|result| counter!("holdfast_raft_elections_total", "result" => result)),
+    elections: ELECTIONS
+        .map(|result| counter!("holdfast_raft_elections_total", "result" => result)),
     capacity: ["total", "used", "available"]
         .map(|kind| gauge!("holdfast_store_capacity_bytes", "kind" => kind)),
     splits: SPLITS.map(|reason| counter!("holdfast_range_splits_total", "reason" => reason)),
@@ -238,9 +241,9 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
     write_delay: histogram!("holdfast_engine_write_delay_seconds"),
     read_pool_rows: counter!("holdfast_engine_read_pool_rows_total"),
     cache_requests: CACHES.map(|cache| {
-        ["hit", "miss"].map(
-            |result| counter!("holdfast_engine_cache_requests_total", "cache" => cache, "result" => result),
-        )
+        ["hit", "miss"].map(|result| {
+            counter!("holdfast_engine_cache_requests_total", "cache" => cache, "result" => result)
+        })
     }),
     range_size: histogram!("holdfast_range_size_bytes"),
     expired: counter!("holdfast_store_expired_records_total"),

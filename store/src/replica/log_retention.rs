@@ -33,8 +33,8 @@ const CHECKPOINT_BYTES: u64 = 4 << 20;
 /// When one replica's checkpoint is due, others that have reached their threshold divided by this
 /// value share its sync.
 const PIGGYBACK_DIVISOR: u64 = 4;
-/// Number of entries always retained, for a follower that falls briefly behind or that the next
-/// leader must catch up.
+/// Number of entries retained even if no follower lags, for a follower that falls briefly behind or
+/// that the next leader must catch up.
 const KEEP_ENTRIES: LogEntryCount = log_entries(1_000, 20);
 /// The same limit in bytes.
 const KEEP_BYTES: u64 = 4 << 20;

@@ -71,6 +71,10 @@ async fn transfer_leader(replica: Arc<Replica>) {
         return;
     };
     if let Err(error) = replica.transfer_leader(to).await {
-        tracing::info!(range = %replica.range, %error, "leader transfer failed during shutdown");
+        tracing::info!(
+            range = %replica.range,
+            %error,
+            "leadership transfer failed during shutdown"
+        );
     }
 }

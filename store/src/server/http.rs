@@ -180,7 +180,9 @@ fn describe(replica: &Replica) -> Value {
         "term": status.term,
         "is_leader": status.is_leader,
         "leader": replica.leader(),
-        "applied": view.applied.map(|applied| json!({"term": applied.leader_id.term, "index": applied.index})),
+        "applied": view.applied.map(|applied| json!({
+            "term": applied.leader_id.term, "index": applied.index,
+        })),
         "last_revision": view.last_revision.to_string(),
         "size_bytes": view.size_bytes,
         "keys": view.keys,

@@ -46,7 +46,10 @@ pub enum Error {
         source: io::Error,
     },
     /// Another process holds the directory lock.
-    #[error("{} is in use by another process: stop that process or choose another directory", .0.display())]
+    #[error(
+        "{} is in use by another process: stop that process or choose another directory",
+        .0.display()
+    )]
     InUse(PathBuf),
     /// The directory contains data but no `IDENTITY` file.
     #[error(
@@ -531,11 +534,11 @@ mod tests {
         let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
         first.record_registration(CLUSTER, STORE).unwrap();
         let nonce = first.nonce();
-        let found = CorruptionReport {
+        let report = CorruptionReport {
             file: None,
             reason: "a flipped bit".to_owned(),
         };
-        first.quarantine(found).unwrap();
+        first.quarantine(report).unwrap();
         assert!(matches!(
             DataDir::move_to_quarantine(
                 dir.path(),

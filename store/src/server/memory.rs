@@ -67,7 +67,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Shrinks the memtables by up to a quarter, depending on the store id. Replicas of the same
+    /// Shrinks the memtables by up to a quarter, depending on the store ID. Replicas of the same
     /// ranges fill their memtables at the same rate, and would otherwise flush, compact and delete
     /// files at the same time. Staggering keeps a quorum at full speed most of the time.
     pub(crate) fn stagger_memtables(mut self, store: StoreId) -> Self {

@@ -80,7 +80,12 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     };
     // Setting a new cell cannot fail.
     let _ = cluster.set(cluster_id);
-    tracing::info!(cluster = %cluster_id, store = %store_id, name = config.name, "store identity established");
+    tracing::info!(
+        cluster = %cluster_id,
+        store = %store_id,
+        name = config.name,
+        "store identity established"
+    );
 
     let store_client = client.with_node_id(store_id.0);
     let start_result =
@@ -99,7 +104,13 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
-        exit = placement::client::run(&store.host, placement, (registration, is_new), emergency_split_after, shutdown) => exit,
+        exit = placement::client::run(
+            &store.host,
+            placement,
+            (registration, is_new),
+            emergency_split_after,
+            shutdown,
+        ) => exit,
     };
     store.stop().await;
     client.close();

@@ -44,7 +44,7 @@ const PROGRESS_INTERVAL_ROWS: u64 = 16_384;
 /// Contents of a store's data directory and the corruption found in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct VerifyReport {
-    /// The store's id, if it ever registered.
+    /// The store's ID, if it ever registered.
     pub store: Option<u64>,
     /// Number of SST files in both databases.
     pub ssts: u64,
@@ -266,10 +266,10 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
 
     /// Checks that each Raft log still has the entries that the data has not applied.
     fn verify_log_coverage(&mut self, rows: &BTreeMap<RangeId, RangeRow>, log: &LogEngine) {
-        let Some(ledger) = self.report.ok_or_record(LocalState::open(log.clone())) else {
+        let Some(local_state) = self.report.ok_or_record(LocalState::open(log.clone())) else {
             return;
         };
-        let alive = |replica: &ReplicaId| !ledger.is_tombstoned(*replica);
+        let alive = |replica: &ReplicaId| !local_state.is_tombstoned(*replica);
         for (range, row) in rows.iter().filter(|(_, row)| alive(&row.replica)) {
             // An unreadable log was already reported.
             if let Ok(bounds) = log.log_bounds(*range, row.replica) {

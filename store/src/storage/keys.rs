@@ -2,16 +2,16 @@
 //!
 //! | tag | rest of the key | value |
 //! |---|---|---|
-//! | `0x01` | range id (8 bytes, big endian) | [range row](crate::fsm::range_row): descriptor and apply state of a replica |
+//! | `0x01` | range ID (8 bytes, big endian) | [range row](crate::fsm::range_row): descriptor and apply state of a replica |
 //! | `0x02` | user key | [record](crate::storage::record): header and value |
-//! | `0x03` | range id, log index (8 + 8 bytes, big endian) | [outcomes](crate::fsm::sessions) of that entry's writes |
+//! | `0x03` | range ID, log index (8 + 8 bytes, big endian) | [outcomes](crate::fsm::sessions) of that entry's writes |
 //! | `0x04` | escaped user key, idempotency key | [result of the idempotent write](crate::fsm::idempotency) |
 //! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
-//! | `0x06` | escaped anchor key, transaction id (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
+//! | `0x06` | escaped anchor key, transaction ID (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
 //!
 //! Tag `0x00` is reserved for the engine's per-batch sequence marker.
 //!
-//! Records, idempotency keys, locks and decisions carry no range id. All ranges share one ordered
+//! Records, idempotency keys, locks and decisions carry no range ID. All ranges share one ordered
 //! key space, so a split moves no data. Tags are stable for the life of the format
 //! (`docs/internals/disk-format.md`).
 
@@ -47,7 +47,7 @@ pub fn is_range_metadata(tag: u8) -> bool {
 pub const RANGE_KEY_BYTES: usize = 9;
 /// Length of an outcome row's key.
 pub const OUTCOMES_KEY_BYTES: usize = 17;
-/// Length of the transaction id in a decision's key.
+/// Length of the transaction ID in a decision's key.
 const TXN_ID_BYTES: usize = 16;
 
 /// A half-open interval of stored keys, `[start, end)`. Unlike a span of user keys, it is never
@@ -74,7 +74,7 @@ pub fn range_row(range: RangeId) -> [u8; RANGE_KEY_BYTES] {
     key
 }
 
-/// Returns the range id in a range row's key, or `None` for any other key.
+/// Returns the range ID in a range row's key, or `None` for any other key.
 pub fn decode_range_row_key(key: &[u8]) -> Option<RangeId> {
     let (&tag, rest) = key.split_first()?;
     let id = <[u8; 8]>::try_from(rest).ok()?;
@@ -178,7 +178,7 @@ pub fn decision(anchor: &[u8], txn: TxnId) -> Bytes {
     escape_with_suffix(DECISION, anchor, &id)
 }
 
-/// Splits a decision's key into the anchor and the transaction id.
+/// Splits a decision's key into the anchor and the transaction ID.
 pub fn decode_decision_key(key: &[u8]) -> Option<(Bytes, TxnId)> {
     let (anchor, id) = unescape(DECISION, key)?;
     let id = u128::from_be_bytes(<[u8; TXN_ID_BYTES]>::try_from(id).ok()?);

@@ -91,7 +91,7 @@ impl Cluster {
         self.store(store).host.ctx.engine.write(batch);
     }
 
-    /// Returns the ids of the stores that report diverged replicas.
+    /// Returns the IDs of the stores that report diverged replicas.
     fn stores_reporting_divergence(&self) -> Vec<u64> {
         let reports_divergence = |store: &Store| !store.host.diverged_ranges().is_empty();
         let stores_reporting_divergence = self
@@ -251,11 +251,11 @@ async fn unreachable_replica_makes_the_check_inconclusive() {
     cluster.isolate(unreachable).await;
     let report = cluster.check_consistency(FIRST).await;
     assert_eq!(report.outcome, CheckOutcome::Inconclusive, "{report:?}");
-    let known = report
+    let with_checksum = report
         .replicas
         .iter()
         .filter(|member| member.checksum.is_ok());
-    assert_eq!(known.count(), 2, "{report:?}");
+    assert_eq!(with_checksum.count(), 2, "{report:?}");
     cluster.connect_all().await;
     cluster.await_consistent(FIRST).await;
     cluster.stop_all().await;

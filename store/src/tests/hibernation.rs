@@ -385,7 +385,10 @@ async fn redirect_wakes_first_successor_before_failure_detector() {
             successor.leader_store_and_rank().unwrap(),
         );
         let liveness = hibernation.liveness.status(store, clock::now());
-        matches!(liveness, LivenessStatus::Suspected(since) if since >= rank * hibernation.heartbeat_interval)
+        matches!(
+            liveness,
+            LivenessStatus::Suspected(since) if since >= rank * hibernation.heartbeat_interval
+        )
     };
     while !successors.iter().all(has_lost_leader) {
         std::thread::sleep(Duration::from_millis(10));

@@ -114,7 +114,10 @@ async fn write_locked_key_is_blocked_until_released() {
     );
     let blocked = read("c", Consistency::Linearizable).await;
     assert!(
-        matches!(&blocked, Err(Error::Locked(holder)) if holder.txn == TXN && holder.anchor == key("Z")),
+        matches!(
+            &blocked,
+            Err(Error::Locked(holder)) if holder.txn == TXN && holder.anchor == key("Z")
+        ),
         "{blocked:?}"
     );
     let stale = read("c", Consistency::Stale).await.unwrap();

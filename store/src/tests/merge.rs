@@ -289,7 +289,10 @@ async fn write_logged_after_freeze_is_not_applied() {
     let response = replica.raft.client_write(command).await.unwrap();
     let responses = response.data.0;
     assert!(
-        matches!(&responses, ApplyResult::Writes(responses) if matches!(responses[..], [Err(Error::NotReady(_))])),
+        matches!(
+            &responses,
+            ApplyResult::Writes(responses) if matches!(responses[..], [Err(Error::NotReady(_))])
+        ),
         "{responses:?}"
     );
     cluster.pause_merges(false);

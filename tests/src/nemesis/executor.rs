@@ -297,7 +297,7 @@ impl<'a> Nemesis<'a> {
             .find(|store| store["id"] == id)
             .context("the leader's store is not listed")?;
         let name = store["name"].as_str().context("store has no `name`")?;
-        self.cluster.find_by_name(name).context("unknown store")
+        self.cluster.find_by_name(name).context("store not found")
     }
 
     /// Sends a GET to each placement member until one responds.

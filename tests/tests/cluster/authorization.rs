@@ -423,12 +423,12 @@ fn assert_no_secret_logged(cluster: &TlsCluster, tokens: &[String]) -> anyhow::R
     for (member, log) in cluster.logs()? {
         ensure!(log.contains("DEBUG"), "{member} did not log at debug level");
         // Even the beginning of a token is a leak.
-        let found = log.lines().find(|line| {
+        let leak = log.lines().find(|line| {
             secrets
                 .iter()
                 .any(|secret| line.contains(&secret[..secret.len().min(20)]))
         });
-        ensure!(found.is_none(), "{member} logs a secret: {found:?}");
+        ensure!(leak.is_none(), "{member} logs a secret: {leak:?}");
         let audited = log
             .lines()
             .any(|line| line.contains("audit") && line.contains("forbidden"));

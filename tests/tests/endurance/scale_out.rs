@@ -37,10 +37,10 @@ fn is_balanced(counts: impl Iterator<Item = usize>, mean: usize) -> bool {
 async fn taken_decisions(admin: &Admin) -> anyhow::Result<BTreeMap<u64, String>> {
     let page = admin.get("/v1/decisions?limit=500").await?;
     let decisions = page["items"].as_array().cloned().unwrap_or_default();
-    let taken = decisions
+    let taken_decisions = decisions
         .iter()
         .filter(|decision| decision["verdict"] == "taken");
-    let described = taken.map(|decision| {
+    let described = taken_decisions.map(|decision| {
         let description = format!(
             "{} {}: {}",
             decision["scheduler"], decision["kind"], decision["why"]

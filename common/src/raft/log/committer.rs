@@ -2,7 +2,7 @@
 //! and one fsync.
 //!
 //! fjall has no group commit, so callers that sync individually would queue up behind each other's
-//! fsyncs. Instead, all writes of the process (appends, truncations, votes and purges of all
+//! fsyncs. Instead, all writes to the log database (appends, truncations, votes and purges of all
 //! groups, and local records) go through one queue. This thread commits them in arrival order,
 //! batching those that arrived during the previous fsync. Raft requires votes and appends to be
 //! persisted in order. The WAL is also replayed in order, so a crash always preserves a prefix of

@@ -10,20 +10,20 @@ use crate::storage::wal;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A write, fsync or read failed. The state on disk is unknown until the log is reopened.
-    #[error("raft log failed: {0}")]
+    #[error("Raft log failed: {0}")]
     Failed(String),
 
     /// The database returned corrupt data. Fatal like [`Error::Failed`]; in addition, the directory
     /// must not be used again.
-    #[error("raft log is corrupt: {0}")]
+    #[error("Raft log is corrupt: {0}")]
     CorruptDatabase(String),
 
     /// The log was closed.
-    #[error("raft log is closed")]
+    #[error("Raft log is closed")]
     Closed,
 
     /// A group's stored records are malformed or missing.
-    #[error("raft log of {group} is corrupt: {reason}")]
+    #[error("Raft log of {group} is corrupt: {reason}")]
     CorruptGroup {
         /// The affected group.
         group: GroupId,
@@ -32,12 +32,12 @@ pub enum Error {
     },
 
     /// The replica's log has been dropped or is being dropped.
-    #[error("raft log of {0} has been dropped")]
+    #[error("Raft log of {0} has been dropped")]
     Dropped(GroupId),
 
     /// The appended entries do not directly follow the end of the log.
     #[error(
-        "out-of-order append to the raft log of {group}: last index is {last:?}, got index {index}"
+        "out-of-order append to the Raft log of {group}: last index is {last:?}, got index {index}"
     )]
     OutOfOrder {
         /// The affected group.

@@ -113,7 +113,7 @@ impl GroupLog {
             let Some(last) = state.last.filter(conflicts) else {
                 return Ok(None);
             };
-            tracing::info!(range = %self.group.id.range, %last, %applied, "resetting the raft log: \
+            tracing::info!(range = %self.group.id.range, %last, %applied, "resetting the Raft log: \
                 its uncommitted tail conflicts with the applied state");
             let mut rows = state.truncate_after(None);
             rows.extend(state.purge(applied));

@@ -36,7 +36,7 @@ impl LogHealth {
     /// Records a failure and notifies subscribers. Only the first failure is kept.
     pub(super) fn fail(&self, error: Error) {
         if self.failure.set(error.clone()).is_ok() {
-            tracing::error!(%error, "raft log failed; all further writes will fail");
+            tracing::error!(%error, "Raft log failed; all further writes will fail");
             self.failure_tx.send_replace(Some(error));
         }
     }

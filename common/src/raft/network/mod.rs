@@ -3,7 +3,7 @@
 //!
 //! [`Outbound`] sends the messages of all Raft groups in this process, and gives each group a
 //! [`GroupNetwork`] for openraft. [`Inbound`] receives messages and dispatches them to the group
-//! that it finds through [`RaftGroups`]. The process's [`net::Service`](crate::rpc::Service)
+//! that it finds through [`RaftGroups`]. The process's [`rpc::Service`](crate::rpc::Service)
 //! forwards the methods for which [`is_raft`] returns true. Stores (many groups) and placement
 //! members (one group) use the same code.
 //!

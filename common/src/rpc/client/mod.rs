@@ -304,7 +304,7 @@ fn call_on(
     };
     link.submit_at(now, call);
     Call {
-        answer: response,
+        response,
         addr: link.addr().clone(),
     }
 }
@@ -313,7 +313,7 @@ fn call_on(
 #[must_use = "the result of a call must be checked"]
 #[derive(Debug)]
 pub struct Call {
-    answer: oneshot::Receiver<RpcResult>,
+    response: oneshot::Receiver<RpcResult>,
     addr: Arc<str>,
 }
 
@@ -321,7 +321,7 @@ impl Future for Call {
     type Output = Result<Bytes, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let response = ready!(Pin::new(&mut self.answer).poll(context));
+        let response = ready!(Pin::new(&mut self.response).poll(context));
         // Every waiter is sent a result, unless a runtime that is shutting down drops it first.
         let lost = |_| {
             Err(Error::ConnectionLost {

@@ -276,7 +276,7 @@ async fn stream_accepts_unary_response_but_not_vice_versa() {
 }
 
 #[tokio::test]
-async fn streams_beyond_the_bound_are_refused() {
+async fn streams_beyond_the_bound_are_rejected() {
     let mut server = TestServer::start_with(|config| config.max_streams = 1).await;
     let client = client();
     let (_reader, writer) = open(&mut server, &client).await;

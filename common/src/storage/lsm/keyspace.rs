@@ -1,4 +1,5 @@
-//! One keyspace: its current [`Version`], and the cleanup of older versions and of orphaned SSTs.
+//! An LSM keyspace (column family): its current [`Version`], and the cleanup of older versions and
+//! of orphaned SSTs.
 
 use std::collections::HashSet;
 use std::sync::Arc;

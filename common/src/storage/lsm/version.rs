@@ -102,7 +102,7 @@ impl Version {
             .find_map(|memtable| memtable.get(key, seqno))
         {
             None => (self.search_ssts)(key, seqno)?,
-            found => found,
+            entry => entry,
         };
         let live = entry.filter(|entry| !entry.is_tombstone());
         Ok(live.map(|entry| entry.value.into()))

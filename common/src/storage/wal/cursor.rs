@@ -91,12 +91,12 @@ impl<'a> FileCursor<'a> {
             if buffered.is_empty() {
                 return Ok(false);
             }
-            let (found, skipped) = match buffered.iter().position(|&byte| predicate(byte)) {
+            let (is_match, skipped) = match buffered.iter().position(|&byte| predicate(byte)) {
                 Some(offset) => (true, offset),
                 None => (false, buffered.len()),
             };
             self.position += skipped as u64;
-            if found {
+            if is_match {
                 return Ok(true);
             }
         }

@@ -90,25 +90,25 @@ pub(super) fn check(
     keyspaces: usize,
     has_wal_data: bool,
 ) -> Result<Option<FileCorruption>, OpenError> {
-    let result = read_manifests(dir, has_wal_data).and_then(|found| {
-        let user_keyspaces = found
+    let result = read_manifests(dir, has_wal_data).and_then(|manifests| {
+        let user_keyspaces = manifests
             .iter()
             .filter(|keyspace| keyspace.id != META_KEYSPACE)
             .count();
-        let is_used = has_wal_data || found.iter().any(KeyspaceManifest::is_used);
-        if is_used && (user_keyspaces < keyspaces || found.len() == user_keyspaces) {
+        let is_used = has_wal_data || manifests.iter().any(KeyspaceManifest::is_used);
+        if is_used && (user_keyspaces < keyspaces || manifests.len() == user_keyspaces) {
             return Err(corruption(
                 &dir.join(KEYSPACES_DIR),
                 "a keyspace is missing",
             ));
         }
-        for sst in found
+        for sst in manifests
             .iter()
-            .filter(|found| found.id == META_KEYSPACE)
+            .filter(|keyspace| keyspace.id == META_KEYSPACE)
             .flat_map(|meta| &meta.ssts)
         {
-            if let Some(found) = verify_sst(sst, |_| {})? {
-                return Err(ManifestError::Corrupt(found));
+            if let Some(corruption) = verify_sst(sst, |_| {})? {
+                return Err(ManifestError::Corrupt(corruption));
             }
         }
         Ok(())

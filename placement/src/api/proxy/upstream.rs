@@ -85,7 +85,7 @@ pub(crate) async fn control(
     request: Request,
 ) -> Result<Response, Problem> {
     let address = admin.upstreams.control.as_deref().ok_or_else(|| {
-        Problem::not_found("no launcher runs this cluster: its processes are managed externally")
+        Problem::not_found("no launcher: this cluster was not started by `holdfast up`")
     })?;
     // The launcher listens on loopback, without TLS.
     let connection = ProxyConnection::connect(address, None)

@@ -1,5 +1,4 @@
-//! Handlers for cluster status, and for adding and removing placement members and transferring
-//! leadership between them.
+//! Handlers for cluster status, and for placement membership changes and leadership transfers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

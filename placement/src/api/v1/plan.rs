@@ -87,7 +87,9 @@ pub(crate) fn scenario(request: PlanRequest) -> Result<Scenario, Problem> {
 /// Parses `store=ID` or a label such as `zone=b`.
 fn parse_failure(spec: &str) -> Result<FailureTarget, Problem> {
     let (name, value) = spec.split_once('=').ok_or_else(|| {
-        Problem::invalid(format!("fail: {spec:?} is neither store=ID nor a label"))
+        Problem::invalid(format!(
+            "fail must be store=ID or a label such as zone=a, got {spec:?}"
+        ))
     })?;
     if name == "store" {
         return Ok(FailureTarget::Store(StoreId(query::parse_number(

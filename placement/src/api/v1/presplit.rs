@@ -165,7 +165,7 @@ async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<St
         max_done = max_done.max(done);
         if idle_rounds > MAX_IDLE_ROUNDS {
             errors.push(format!(
-                "ranges were not split at {} keys",
+                "{} split keys were not applied",
                 keys.len() - done
             ));
             return errors;

@@ -1,3 +1,3 @@
-//! Tests.
+//! Tests of operator planning and execution.
 
 mod traces;

@@ -369,7 +369,7 @@ fn removed_leader_transfers_to_least_lagging_voter() {
 
 /// Returns a cluster with ranges 1 and 5, split at `m`. The replicas of range 5 are on stores 1, 3
 /// and 4.
-fn misaligned_neighbours() -> MockCluster {
+fn misaligned_neighbors() -> MockCluster {
     let mut cluster = replicated_cluster();
     let at = Some(Key::new("m").unwrap());
     cluster.start(1, OperatorKind::Split { at }).unwrap();
@@ -388,7 +388,7 @@ fn misaligned_neighbours() -> MockCluster {
 
 #[test]
 fn merge_colocates_replicas_first() {
-    let mut cluster = misaligned_neighbours();
+    let mut cluster = misaligned_neighbors();
     let into = RangeId(1);
     let id = cluster.start(5, OperatorKind::Merge { into }).unwrap();
     assert!(cluster.view().has_operator(RangeId(1)) && cluster.view().has_operator(RangeId(5)));
@@ -399,7 +399,7 @@ fn merge_colocates_replicas_first() {
             "store 1: add learner 10 on store 2",
             "store 1: promote [(10)], remove [(9)]",
             "store 4: destroy replica 9",
-            "store 1: merge range 5 into its left neighbour",
+            "store 1: merge range 5 into its left neighbor",
         ]
     );
     assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
@@ -410,7 +410,7 @@ fn merge_colocates_replicas_first() {
 
 #[test]
 fn merge_requires_adjacency_and_locks_both_ranges() {
-    let mut cluster = misaligned_neighbours();
+    let mut cluster = misaligned_neighbors();
     let at = Some(Key::new("t").unwrap());
     cluster.start(5, OperatorKind::Split { at }).unwrap();
     cluster.run();
@@ -434,7 +434,7 @@ fn merge_requires_adjacency_and_locks_both_ranges() {
 
 #[test]
 fn merge_fails_on_rollback_or_down_store() {
-    let mut cluster = misaligned_neighbours();
+    let mut cluster = misaligned_neighbors();
     cluster
         .start(
             5,

@@ -1,4 +1,4 @@
-//! Tests.
+//! Tests of the schedulers.
 
 mod balance;
 mod convergence;

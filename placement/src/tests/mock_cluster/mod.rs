@@ -237,7 +237,7 @@ fn describe(step: &Step) -> String {
             at.as_ref().map_or("the middle".into(), ToString::to_string)
         ),
         Step::DestroyReplica { replica, .. } => format!("destroy replica {replica}"),
-        Step::Merge { range, .. } => format!("merge range {range} into its left neighbour"),
+        Step::Merge { range, .. } => format!("merge range {range} into its left neighbor"),
         Step::Recover { request, .. } => format!(
             "recover from replica {} as replica {}",
             request.from, request.to

@@ -385,7 +385,7 @@ impl MockStores {
         }
     }
 
-    /// Merges the range into its left neighbour, if both are on the same stores and all its
+    /// Merges the range into its left neighbor, if both are on the same stores and all its
     /// replicas are live.
     fn merge(&mut self, source: RangeId, bounds: u64) {
         let right = self.ranges[&source].descriptor.clone();

@@ -1,7 +1,7 @@
 //! The ranges that this store knows to have diverged replicas. Performs no I/O.
 //!
 //! An entry stays until a later check finds all replicas consistent, or until the diverged replicas
-//! have left the range. Replica ids are never reused, so a replacement is never mistaken for the
+//! have left the range. Replica IDs are never reused, so a replacement is never mistaken for the
 //! diverged replica.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
 
 /// The latest divergence report of each range. Holds at most [`MAX_DIVERGED_RANGES`]; the highest
-/// range ids are dropped first.
+/// range IDs are dropped first.
 #[derive(Debug, Default)]
 pub(crate) struct Divergences {
     reports: BTreeMap<RangeId, CheckReport>,

@@ -9,7 +9,7 @@ use holdfast_common::types::ids::ReplicaId;
 /// Maximum number of replicas with a cached result.
 const MAX_RESULTS: usize = 1_024;
 
-/// The id and status of each replica's latest check.
+/// The ID and status of each replica's latest check.
 #[derive(Debug, Default)]
 pub(crate) struct ChecksumResults {
     last: HashMap<ReplicaId, (u64, ChecksumStatus)>,

@@ -30,7 +30,7 @@ pub enum SplitRejection {
     #[error("a membership change is in progress")]
     JointConfig,
     /// The new replica IDs do not match the range's members.
-    #[error("the new replica ids do not match the range's members: {0}")]
+    #[error("the new replica IDs do not match the range's members: {0}")]
     InvalidReplicas(String),
     /// The range is being merged into its left neighbour.
     #[error("the range is being merged")]

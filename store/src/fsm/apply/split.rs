@@ -133,15 +133,15 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
     }
     let reject = |reason: &str| SplitRejection::InvalidReplicas(reason.to_owned());
     if !split.right.is_some() || split.right == parent.id {
-        return Err(reject("the right half needs a new range id"));
+        return Err(reject("the right half needs a new range ID"));
     }
     let ids: BTreeMap<StoreId, ReplicaId> = split.replicas.iter().copied().collect();
     let distinct: BTreeSet<ReplicaId> = ids.values().copied().filter(|id| id.is_some()).collect();
     if ids.len() != split.replicas.len() || distinct.len() != ids.len() {
-        return Err(reject("stores and replica ids must be distinct"));
+        return Err(reject("stores and replica IDs must be distinct"));
     }
     if ids.len() != parent.replicas.len() {
-        return Err(reject("one replica id is needed for each member"));
+        return Err(reject("one replica ID is needed for each member"));
     }
     let child = parent.replicas.iter().map(|replica| {
         let id = *ids.get(&replica.store)?;
@@ -153,14 +153,14 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
     });
     let mut child = child
         .collect::<Option<Vec<_>>>()
-        .ok_or_else(|| reject("a member's store has no replica id"))?;
+        .ok_or_else(|| reject("a member's store has no replica ID"))?;
     if !child.iter().any(|replica| replica.role == Role::Voter) {
         return Err(reject("the range has no voters"));
     }
     child.sort_unstable_by_key(|replica| replica.id);
     if !child.is_sorted_by(|a, b| a.id < b.id) {
         return Err(reject(
-            "two members are on the same store and would share a replica id",
+            "two members are on the same store and would share a replica ID",
         ));
     }
     Ok(child)

@@ -439,7 +439,10 @@ mod tests {
     proptest! {
         #[test]
         fn replaying_changes_reproduces_the_records(
-            entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..40),
+            entries in prop::collection::vec(
+                (0u64..40, prop::collection::vec(any_write(), 1..8)),
+                1..40,
+            ),
         ) {
             let mut range = MirroredRange::new();
             for (ms, writes) in entries {

@@ -292,7 +292,7 @@ impl ChangeFeed {
         }
     }
 
-    /// Registers a watcher and returns its id and wake-up signal.
+    /// Registers a watcher and returns its ID and wake-up signal.
     pub(crate) fn add_watcher(&self, span: &Span) -> (u64, Arc<Notify>) {
         self.state.lock().watchers.add(span)
     }

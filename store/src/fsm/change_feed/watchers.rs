@@ -12,7 +12,7 @@ use super::EntryChanges;
 /// The watchers registered with one feed.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
-    /// The last watcher id assigned.
+    /// The last watcher ID assigned.
     last_id: u64,
     by_id: BTreeMap<u64, WatcherState>,
 }
@@ -29,7 +29,7 @@ struct WatcherState {
 }
 
 impl Watchers {
-    /// Registers a watcher and returns its id and wake-up signal.
+    /// Registers a watcher and returns its ID and wake-up signal.
     pub(super) fn add(&mut self, span: &Span) -> (u64, Arc<Notify>) {
         let notify = Arc::new(Notify::new());
         let watcher = WatcherState {

@@ -272,7 +272,7 @@ impl Write {
             mutation & FLAG_DONE_BELOW != 0,
         );
         if has_done_below && !has_idempotency_key {
-            return Err(reader.corruption("done watermark without an idempotency key"));
+            return Err(reader.corruption("`done_below` without an idempotency key"));
         }
         let mutation = match mutation & !(FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW) {
             1 => {

@@ -175,7 +175,10 @@ proptest! {
     }
 
     #[test]
-    fn truncated_command_is_rejected(command in any_command(), len in any::<prop::sample::Index>()) {
+    fn truncated_command_is_rejected(
+        command in any_command(),
+        len in any::<prop::sample::Index>(),
+    ) {
         let encoded = command.encode();
         let len = len.index(encoded.len());
         prop_assert!(Command::decode(&encoded.slice(..len)).is_err());

@@ -501,11 +501,21 @@ mod tests {
         fn valid_writes_decode_and_apply(
             (kind, condition, inner_condition) in (0u8..7, 0u8..6, 0u8..4),
             (value, expected_len) in (any_length(), any_length()),
-            list in (select(vec![1, MAX_TXN_ITEMS - 1, MAX_TXN_ITEMS]), select(vec![4, MAX_KEY_BYTES])),
-            id_len in select(vec![None, Some(0), Some(1), Some(MAX_IDEMPOTENCY_KEY_BYTES), Some(MAX_IDEMPOTENCY_KEY_BYTES + 1)]),
+            list in (
+                select(vec![1, MAX_TXN_ITEMS - 1, MAX_TXN_ITEMS]),
+                select(vec![4, MAX_KEY_BYTES]),
+            ),
+            id_len in select(vec![
+                None,
+                Some(0),
+                Some(1),
+                Some(MAX_IDEMPOTENCY_KEY_BYTES),
+                Some(MAX_IDEMPOTENCY_KEY_BYTES + 1),
+            ]),
             (session, number) in (0u64..2, select(vec![0, 1, u64::MAX])),
         ) {
-            let mutation = mutation_of(kind, value, condition_of(inner_condition, expected_len), list);
+            let mutation =
+                mutation_of(kind, value, condition_of(inner_condition, expected_len), list);
             let request = Write {
                 session: SessionId(session),
                 sequence: number,

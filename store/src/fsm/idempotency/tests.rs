@@ -436,14 +436,24 @@ fn corrupt_rows_are_rejected() {
 proptest! {
     /// After every step, the table rebuilt from its rows equals the one in memory.
     #[test]
-    fn memory_and_rows_agree(steps in prop::collection::vec((0u64..40, 0u8..4, 0u8..4, 1u64..60, 0u128..2, 0u64..9), 0..60)) {
+    fn memory_and_rows_agree(
+        steps in prop::collection::vec(
+            (0u64..40, 0u8..4, 0u8..4, 1u64..60, 0u128..2, 0u64..9),
+            0..60,
+        ),
+    ) {
         let mut table = Fixture::default();
         let (mut now_ms, mut number) = (0, 0);
         for (wait, key, id, window_ms, fingerprint, in_flight) in steps {
             now_ms += wait;
             table.write(now_ms, &key.to_string(), &id.to_string(), window_ms, fingerprint);
             number += 1;
-            table.write_numbered(now_ms, &key.to_string(), number, (number + 1).saturating_sub(in_flight));
+            table.write_numbered(
+                now_ms,
+                &key.to_string(),
+                number,
+                (number + 1).saturating_sub(in_flight),
+            );
         }
     }
 }

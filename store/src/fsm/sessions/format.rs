@@ -142,7 +142,7 @@ pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>
             reader.u64()?,
         );
         if !session.is_some() {
-            return Err(reader.corruption("invalid session id 0"));
+            return Err(reader.corruption("invalid session ID 0"));
         }
         metas.push(SessionMeta {
             session,

@@ -19,7 +19,7 @@
 //!
 //! A duplicate that arrives after its session was evicted would be applied again. Router deadlines
 //! end a write about an hour before its session counts as idle. Cross-range commits are protected
-//! even after an eviction ([`crate::fsm::transactions::Mark`]).
+//! even after an eviction ([`crate::fsm::transactions::TxnWatermarks`]).
 
 mod format;
 mod outcome_index;

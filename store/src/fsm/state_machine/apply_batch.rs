@@ -52,7 +52,10 @@ impl ApplyBatch {
     /// seeing the locks on the rest.
     fn ends_with_lock(&self) -> bool {
         let is_lock = |write: &Write| matches!(write.mutation, Mutation::Step(TxnStep::Lock(_)));
-        matches!(self.entries.last(), Some((_, Command::Writes { writes, .. })) if writes.iter().any(is_lock))
+        matches!(
+            self.entries.last(),
+            Some((_, Command::Writes { writes, .. })) if writes.iter().any(is_lock)
+        )
     }
 
     pub(super) fn push(&mut self, log_id: LogId, command: Command, bytes: usize) {

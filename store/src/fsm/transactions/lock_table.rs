@@ -269,13 +269,16 @@ mod tests {
             let near = model.range(key(at)..).next().or_else(|| model.first_key_value());
             prop_assert_eq!(locks.next_wrapping(&key(at)), near);
             let span = Span::new(key(at), key(at + length)).unwrap();
-            let mut blocking = model.range(key(at)..key(at + length)).filter(|(_, lock)| lock.blocks_reads);
+            let mut blocking =
+                model.range(key(at)..key(at + length)).filter(|(_, lock)| lock.blocks_reads);
             prop_assert_eq!(locks.first_blocking_read(&span, true), blocking.clone().next_back());
             prop_assert_eq!(locks.first_blocking_read(&span, false), blocking.next());
 
             let mut left = locks.clone();
             let right = left.split_off(&key(at));
-            prop_assert!(left.iter().eq(model.range(..key(at))) && right.iter().eq(model.range(key(at)..)));
+            prop_assert!(
+                left.iter().eq(model.range(..key(at))) && right.iter().eq(model.range(key(at)..))
+            );
             left.merge(&right);
             prop_assert_eq!(left, locks);
         }

@@ -2,7 +2,7 @@
 //! specific to one replica.
 //!
 //! The rows and their order are those of a Raft snapshot: the range row, records, outcomes,
-//! idempotency keys, locks and decisions. The replica id is the only field of the range row that
+//! idempotency keys, locks and decisions. The replica ID is the only field of the range row that
 //! differs between replicas, so it is hashed as zero. Expired records are included, because only
 //! log entries delete them.
 

@@ -34,6 +34,7 @@ struct FortifiersInner {
 impl Replica {
     /// Returns the age of the latest quorum support for this hibernated leader in the term of
     /// `status`. If there is no valid support, queues a fortification request and returns `None`.
+    /// An active replica returns `None` without a request.
     pub(crate) fn fortified_ack_age(&self, status: &LeaderStatus) -> Option<Duration> {
         if !self.is_hibernated() {
             return None;
@@ -130,9 +131,9 @@ impl Replica {
         };
         let follower = request.route.to;
         self.if_still_hibernated(&state, || {
-            let mut known = self.fortifiers.0.lock();
-            known.followers.retain(|(known, _)| *known != follower);
-            known.followers.push((follower, epoch));
+            let mut fortifiers = self.fortifiers.0.lock();
+            fortifiers.followers.retain(|(id, _)| *id != follower);
+            fortifiers.followers.push((follower, epoch));
             true
         });
     }

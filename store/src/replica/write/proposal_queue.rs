@@ -3,7 +3,7 @@
 //! At most [`MAX_IN_FLIGHT`] entries per range are proposed but not completed. Writes that arrive
 //! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
 //! grow with load. A second in-flight entry hides the fsync latency of the first. In measurements,
-//! more only increased tail latency.
+//! more than two only increased tail latency.
 
 use std::collections::VecDeque;
 

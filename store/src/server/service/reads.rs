@@ -73,8 +73,8 @@ fn serve_batch(reads: Vec<(Arc<Replica>, PendingRead)>, arrived: Instant) {
     }
 }
 
-/// See [`Replica::join_round`]. Not inlined: a ReadIndex round spawns a task whose future is built
-/// on the stack, and lease reads should not pay for that.
+/// See [`Replica::enqueue_read_index`]. Not inlined: a ReadIndex round spawns a task whose future
+/// is built on the stack, and lease reads should not pay for that.
 #[inline(never)]
 fn queue_read_index(replica: &Arc<Replica>, read: PendingRead) {
     match replica.is_serving_leader() {

@@ -94,6 +94,6 @@ pub enum OpenError {
         error: fjall::Error,
     },
     /// The data thread could not be started.
-    #[error("failed to start the data thread: {0}")]
+    #[error("failed to start the data engine's commit thread: {0}")]
     Thread(io::Error),
 }

@@ -1,4 +1,5 @@
-//! Reads from a captured export snapshot: an engine snapshot plus the ranges that it covers.
+//! Serves reads from an export snapshot, which is an engine snapshot plus the ranges that it
+//! covers.
 
 use holdfast_common::proto::export_snapshot::{ExportPage, ExportSnapshotError};
 use holdfast_common::proto::txn::{SecondaryActions, TxnId};

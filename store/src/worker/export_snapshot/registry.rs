@@ -51,7 +51,7 @@ impl<H, T> Drop for ExportEntry<H, T> {
     }
 }
 
-/// Export snapshots by id. `H` holds paused ranges and `T` a captured snapshot.
+/// Export snapshots by ID. `H` holds paused ranges and `T` a captured snapshot.
 pub(super) struct ExportRegistry<H, T> {
     entries: HashMap<ExportSnapshotId, ExportEntry<H, T>>,
     is_closed: bool,

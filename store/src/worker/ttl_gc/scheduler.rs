@@ -201,9 +201,9 @@ mod tests {
             scheduler.next(&candidates, after(started, 600), 9_000),
             Some(RangeId(2))
         );
-        let known = [watched(1, NEVER), unwatched(2, NEVER)];
+        let no_expiry = [watched(1, NEVER), unwatched(2, NEVER)];
         assert_eq!(
-            scheduler.next(&known, after(started, 100_000), u64::MAX - 1),
+            scheduler.next(&no_expiry, after(started, 100_000), u64::MAX - 1),
             None
         );
     }

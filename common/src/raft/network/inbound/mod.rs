@@ -148,7 +148,7 @@ where
 
     /// Serves a request for which [`is_raft`] is true, and rejects any other. Never blocks. Must be
     /// called within a tokio runtime, and in order for the requests of one connection, as
-    /// [`net::Service::call`](crate::rpc::Service::call) is.
+    /// [`rpc::Service::call`](crate::rpc::Service::call) is.
     pub fn handle(&self, request: Request, reply: Reply) {
         match request.method {
             method::RAFT_APPEND => self.handle_append(request, reply),

@@ -173,7 +173,7 @@ where
             // The sender will offer the snapshot again and learn where to resume.
             _ => Err((
                 command.into_reply(),
-                RaftRejection::Snapshot("no such transfer is in progress".to_owned()),
+                RaftRejection::Snapshot("no such snapshot transfer is in progress".to_owned()),
             )),
         }
     }

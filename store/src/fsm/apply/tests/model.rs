@@ -110,7 +110,10 @@ fn any_write() -> impl Strategy<Value = Write> {
 proptest! {
     #[test]
     fn apply_matches_the_model(
-        entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..40),
+        entries in prop::collection::vec(
+            (0u64..40, prop::collection::vec(any_write(), 1..8)),
+            1..40,
+        ),
     ) {
         let (mut range, mut model) = (TestRange::new(Span::everything()), Model::default());
         for (ms, writes) in entries {
@@ -126,7 +129,10 @@ proptest! {
                 .collect();
             prop_assert_eq!(&decoded, &model.records);
             let size: usize = records.iter().map(|(key, stored)| key.len() + stored.len()).sum();
-            prop_assert_eq!((range.state.keys, range.state.size_bytes), (records.len() as u64, size as u64));
+            prop_assert_eq!(
+                (range.state.keys, range.state.size_bytes),
+                (records.len() as u64, size as u64)
+            );
         }
     }
 
@@ -134,16 +140,22 @@ proptest! {
     /// reloads it.
     #[test]
     fn replicas_agree(
-        entries in prop::collection::vec((0u64..40, prop::collection::vec(any_write(), 1..8)), 1..20),
+        entries in prop::collection::vec(
+            (0u64..40, prop::collection::vec(any_write(), 1..8)),
+            1..20,
+        ),
     ) {
-        let (mut one, mut two) = (TestRange::new(Span::everything()), TestRange::new(Span::everything()));
+        let (mut one, mut two) =
+            (TestRange::new(Span::everything()), TestRange::new(Span::everything()));
         for (ms, writes) in entries {
             let command = Command::Writes { timestamp: Revision::at_millis(ms), writes };
             let copy = Command::decode(&command.encode()).unwrap();
             prop_assert_eq!(one.apply(&command).result, two.apply(&copy).result);
             // The second replica restarts after each entry.
             let rows = two.rows.0.borrow().clone();
-            let rows = rows.iter().filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
+            let rows = rows
+                .iter()
+                .filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
             two.state.sessions = SessionTable::rebuild(two.state.sessions.metas(), rows).unwrap();
             prop_assert_eq!(&one.state, &two.state);
             prop_assert_eq!(&*one.rows.0.borrow(), &*two.rows.0.borrow());

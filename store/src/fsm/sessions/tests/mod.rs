@@ -318,10 +318,21 @@ mod random {
             let mut fixture = Fixture::default();
             let mut admitted = std::collections::BTreeSet::new();
             for (index, entry) in entries.iter().enumerate() {
-                let write_ids: Vec<_> = entry.iter().map(|(session, sequence, below)| write_id(*session, *sequence, *below)).collect();
-                for (admission, write) in fixture.apply_entry(index as u64 + 1, index as u64, &write_ids).into_iter().zip(&write_ids) {
+                let write_ids: Vec<_> = entry
+                    .iter()
+                    .map(|(session, sequence, below)| write_id(*session, *sequence, *below))
+                    .collect();
+                for (admission, write) in fixture
+                    .apply_entry(index as u64 + 1, index as u64, &write_ids)
+                    .into_iter()
+                    .zip(&write_ids)
+                {
                     if admission == SessionAdmission::New {
-                        prop_assert!(admitted.insert((write.session, write.sequence)), "{:?} admitted twice", write);
+                        prop_assert!(
+                            admitted.insert((write.session, write.sequence)),
+                            "{:?} admitted twice",
+                            write
+                        );
                     }
                 }
             }
