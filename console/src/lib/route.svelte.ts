@@ -16,7 +16,7 @@ class Route {
         link.origin === location.origin &&
         !link.target &&
         !link.hasAttribute('download') &&
-        !link.dataset.external;
+        !link.hasAttribute('data-external');
       if (
         !isInternal ||
         event.defaultPrevented ||

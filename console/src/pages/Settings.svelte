@@ -15,7 +15,7 @@
       'Voters per range, 1 to 7. ' +
       'An even number tolerates no more failures than the odd number below it.',
     split_bytes: 'Size above which a range is split.',
-    merge_bytes: 'Size below which a range is merged with its neighbour.',
+    merge_bytes: 'Size below which a range is merged with its neighbor.',
     heartbeat_interval_ms: 'Interval between store heartbeats.',
     store_suspect_after_ms:
       'Time without a heartbeat before a store is suspect and receives no leaders.',
@@ -27,7 +27,7 @@
       'Maximum number of running operators that move data to or from one store.',
     repair: 'Adds or removes replicas to match the replication factor.',
     split: 'Splits ranges that exceed the split size.',
-    merge: 'Merges small ranges with their neighbours.',
+    merge: 'Merges small ranges with their neighbors.',
     balance: 'Balances replicas across stores.',
     balance_leaders: 'Balances leaders across stores.',
     evacuate: 'Moves leaders and replicas off draining or decommissioning stores.',
