@@ -167,7 +167,7 @@ console:
 browser-test:
     HOLDFAST="${HOLDFAST:-{{release}}}" npm run browser
 
-# Check licences, sources, bans and RustSec advisories (needs network access); installs cargo-deny
+# Check licenses, sources, bans and RustSec advisories (needs network access); installs cargo-deny
 deny:
     cargo deny --version >/dev/null 2>&1 || cargo install --locked cargo-deny
     cargo deny --locked check

@@ -228,7 +228,7 @@ impl RangeHost for NoopHost {
     }
     fn after_split(&self, _: SplitChild) {}
     fn before_merge<'a>(&'a self, _: &'a CommitMerge) -> BoxFuture<'a, io::Result<RangeState>> {
-        Box::pin(async { Err(io::Error::other("the range has no neighbour")) })
+        Box::pin(async { Err(io::Error::other("the range has no neighbor")) })
     }
     fn after_merge(&self, _: RangeId) {}
     fn is_tombstoned(&self, _: ReplicaId) -> bool {

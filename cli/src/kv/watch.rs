@@ -18,7 +18,7 @@ pub(crate) struct WatchArgs {
     /// Print only keys
     #[arg(long)]
     keys_only: bool,
-    /// Resume after this cursor, taken from the "token" field in the JSON output of an earlier
+    /// Resume after this cursor, taken from the "cursor" field in the JSON output of an earlier
     /// watch; exits with code 4 if the history was compacted
     #[arg(long, value_name = "CURSOR")]
     after: Option<String>,
@@ -73,7 +73,7 @@ fn to_json(event: &WatchEvent, keys_only: bool, cursor: Option<&str>) -> CliResu
     {
         encoded["expires_ms"] = expires_ms.into();
     }
-    encoded["token"] = cursor.into();
+    encoded["cursor"] = cursor.into();
     Ok(encoded)
 }
 
@@ -119,10 +119,10 @@ mod tests {
             "key": "k\n",
             "revision": "7",
             "expires_ms": 1_700,
-            "token": "t",
+            "cursor": "t",
         });
         assert_eq!(to_json(&put, true, Some("t")).unwrap(), expected);
-        let expected = json!({"event": "expire", "key": "k\n", "revision": "7", "token": null});
+        let expected = json!({"event": "expire", "key": "k\n", "revision": "7", "cursor": null});
         assert_eq!(
             to_json(&event(WatchEventKind::Expired), false, None).unwrap(),
             expected

@@ -259,8 +259,8 @@ impl MemberSet {
                 .filter_map(|entry| Some((entry.name.clone(), entry.pid?)))
                 .collect()
         };
-        let signalled = running(&self.file);
-        for (_, pid) in &signalled {
+        let signaled = running(&self.file);
+        for (_, pid) in &signaled {
             member::signal(*pid, Signal::TERM);
         }
         if clock::timeout(STOP_TIMEOUT, self.wait_for_exits(names))
@@ -275,7 +275,7 @@ impl MemberSet {
             }
             self.wait_for_exits(names).await?;
         }
-        for (name, _) in signalled {
+        for (name, _) in signaled {
             self.update(&name, |entry| entry.state = ProcessState::Stopped);
         }
         Ok(())
@@ -359,7 +359,7 @@ mod tests {
     async fn exit_during_another_stop_is_reported_later() {
         let dir = tempfile::tempdir().unwrap();
         let mut members = members(dir.path());
-        // These PIDs do not exist, so no process is signalled.
+        // These PIDs do not exist, so no process is signaled.
         for (name, pid) in [("router-1", u32::MAX), ("store-1", u32::MAX - 1)] {
             members.update(name, |entry| entry.pid = Some(pid));
             members.exit_tx.send(member_exit(name, pid)).await.unwrap();

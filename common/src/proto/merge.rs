@@ -1,4 +1,4 @@
-//! Range merge messages between the leaders of the source range and its left neighbour, the target
+//! Range merge messages between the leaders of the source range and its left neighbor, the target
 //! (`docs/internals/split-merge.md`).
 
 use bytes::Bytes;

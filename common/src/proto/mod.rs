@@ -81,7 +81,8 @@ pub mod method {
     /// [`super::placement::JoinRequest`] → `Result<JoinResponse, placement::Error>`, between
     /// placement members.
     pub const PLACEMENT_JOIN: u16 = 0x0305;
-    /// [`super::placement::Probe`] → [`super::placement::MemberStatus`], between placement members.
+    /// [`super::placement::ProbeRequest`] → [`super::placement::MemberStatus`], between placement
+    /// members.
     pub const PLACEMENT_PROBE: u16 = 0x0306;
     /// [`super::access::WatchAccessRequest`] → a stream of [`super::access::AccessUpdate`]: the
     /// full rules initially and after each change, and keepalives in between.
@@ -104,12 +105,12 @@ pub mod method {
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
     /// [`super::merge::CommitMergeRequest`] → `Result<(), StepError>`, from the leader of the merge
-    /// source to the leader of its left neighbour.
+    /// source to the leader of its left neighbor.
     pub const STORE_COMMIT_MERGE: u16 = 0x0402;
     /// [`super::recovery::RecoveryStatusRequest`] → [`super::recovery::RecoveryStatusResponse`],
     /// from the placement driver to a store.
     pub const STORE_RECOVERY_STATUS: u16 = 0x0403;
-    /// [`super::hibernation::Wake`] → `()`, between stores.
+    /// [`super::hibernation::WakeRequest`] → `()`, between stores.
     pub const STORE_WAKE: u16 = 0x0405;
     /// [`super::hibernation::PingRequest`] → [`super::hibernation::PingResponse`], between stores.
     pub const STORE_PING: u16 = 0x0406;

@@ -414,7 +414,7 @@ pub enum Step {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Makes the leader merge the range into its left neighbour, which must be on the same stores
+    /// Makes the leader merge the range into its left neighbor, which must be on the same stores
     /// (`docs/internals/split-merge.md`).
     Merge {
         /// The source range, which ceases to exist.

@@ -5,7 +5,7 @@
 //! flushed, a new SST in a lower level is compaction output, and a removed SST was compaction
 //! input. SSTs that are created and deleted between two listings are missed.
 //!
-//! [`CompactionBacklog`] estimates the pending compaction bytes, modelled on fjall's leveled
+//! [`CompactionBacklog`] estimates the pending compaction bytes, modeled on fjall's leveled
 //! compaction with default settings. Flushes write SSTs to level 0. The other levels fill from the
 //! last one upwards, so their target sizes are counted from the first non-empty level.
 

@@ -130,7 +130,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Installs the global recorder and publishes the build information, labelled with `role`.
+    /// Installs the global recorder and publishes the build information, labeled with `role`.
     pub fn install(role: &'static str) -> Result<Self, Error> {
         let recorder = Arc::new(MetricsRecorder::new());
         metrics::set_global_recorder(recorder.clone()).map_err(|_| Error::Metrics)?;

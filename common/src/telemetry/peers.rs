@@ -17,8 +17,8 @@ pub fn peer_label(store: StoreId) -> String {
     label(&mut PEERS.lock(), store)
 }
 
-fn label(labelled: &mut BTreeSet<StoreId>, store: StoreId) -> String {
-    if labelled.contains(&store) || (labelled.len() < MAX_PEERS && labelled.insert(store)) {
+fn label(labeled: &mut BTreeSet<StoreId>, store: StoreId) -> String {
+    if labeled.contains(&store) || (labeled.len() < MAX_PEERS && labeled.insert(store)) {
         store.to_string()
     } else {
         "other".to_owned()
@@ -31,12 +31,12 @@ mod tests {
 
     #[test]
     fn peers_over_the_limit_share_a_label() {
-        let mut labelled = BTreeSet::new();
+        let mut labeled = BTreeSet::new();
         for store in 1..=MAX_PEERS as u64 {
-            assert_eq!(label(&mut labelled, StoreId(store)), store.to_string());
+            assert_eq!(label(&mut labeled, StoreId(store)), store.to_string());
         }
-        assert_eq!(label(&mut labelled, StoreId(1_000)), "other");
-        assert_eq!(label(&mut labelled, StoreId(1)), "1");
-        assert_eq!(labelled.len(), MAX_PEERS);
+        assert_eq!(label(&mut labeled, StoreId(1_000)), "other");
+        assert_eq!(label(&mut labeled, StoreId(1)), "1");
+        assert_eq!(labeled.len(), MAX_PEERS);
     }
 }

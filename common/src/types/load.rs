@@ -16,12 +16,12 @@ const WRITE_UNITS: u64 = 2;
 /// Number of bytes that cost one unit.
 pub const UNIT_BYTES: u64 = 4 << 10;
 
-/// Returns the cost in units of `reads` reads totalling `bytes` bytes.
+/// Returns the cost in units of `reads` reads totaling `bytes` bytes.
 pub fn read_units(reads: u64, bytes: u64) -> u64 {
     reads * READ_UNITS + bytes / UNIT_BYTES
 }
 
-/// Returns the cost in units of `writes` writes totalling `bytes` bytes.
+/// Returns the cost in units of `writes` writes totaling `bytes` bytes.
 pub fn write_units(writes: u64, bytes: u64) -> u64 {
     writes * WRITE_UNITS + bytes / UNIT_BYTES
 }

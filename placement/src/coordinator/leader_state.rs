@@ -50,7 +50,7 @@ pub struct LeaderState {
     heatmap: Mutex<Heatmap>,
     /// Replicas whose latest report may be newer than the range map.
     dirty_replicas: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
-    /// See [`StoreHeartbeatResponse::sample_above`].
+    /// See [`StoreHeartbeatResponse::sample_threshold`].
     sample_above: AtomicU64,
     /// Presplit jobs.
     presplits: Mutex<PresplitJobs>,

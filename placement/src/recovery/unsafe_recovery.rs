@@ -145,8 +145,7 @@ pub fn plan_empty_ranges(
             |store: StoreId| view.replica_count(store) + assigned.get(&store).copied().unwrap_or(0);
         let stores = view.candidates(range).map(|store| store.id);
         let Some(store) = stores.min_by_key(|store| (load(*store), *store)) else {
-            assessment.decision =
-                RecoveryDecision::Blocked("no eligible target store".to_owned());
+            assessment.decision = RecoveryDecision::Blocked("no eligible target store".to_owned());
             continue;
         };
         *assigned.entry(store).or_default() += 1;

@@ -199,7 +199,7 @@ async fn every_byte_can_be_a_key() {
 }
 
 #[tokio::test]
-async fn paths_are_not_normalised() {
+async fn paths_are_not_normalized() {
     let (cluster, _router, mut client) = start().await;
     let cases = [
         ("/v1/kv/a/b", "a/b"),

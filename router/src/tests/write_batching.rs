@@ -29,7 +29,7 @@ impl<const WRITES: bool> Probe<WRITES> {
         }
     }
 
-    fn is_sent_immediately(mut self, sender: &RequestSender) -> bool {
+    fn sends_immediately(mut self, sender: &RequestSender) -> bool {
         sender.send(&mut self, clock::now() + MINUTE).now_or_never();
         self.was_sent
     }
@@ -72,7 +72,7 @@ async fn only_small_writes_are_batched_under_load() {
         MINUTE,
         write_batch_max_delay,
     );
-    assert!(Probe::<true>::on_lane(Lane::Fast).is_sent_immediately(&sender));
+    assert!(Probe::<true>::on_lane(Lane::Fast).sends_immediately(&sender));
 
     // One measurement window with 200 writes in flight.
     let mut writes: Vec<_> = (0..200)
@@ -89,7 +89,7 @@ async fn only_small_writes_are_batched_under_load() {
     tokio::time::advance(Duration::from_millis(10)).await;
     drop(in_flight);
 
-    assert!(!Probe::<true>::on_lane(Lane::Fast).is_sent_immediately(&sender));
-    assert!(Probe::<true>::on_lane(Lane::Bulk).is_sent_immediately(&sender));
-    assert!(Probe::<false>::on_lane(Lane::Fast).is_sent_immediately(&sender));
+    assert!(!Probe::<true>::on_lane(Lane::Fast).sends_immediately(&sender));
+    assert!(Probe::<true>::on_lane(Lane::Bulk).sends_immediately(&sender));
+    assert!(Probe::<false>::on_lane(Lane::Fast).sends_immediately(&sender));
 }

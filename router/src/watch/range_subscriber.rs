@@ -3,8 +3,8 @@
 //!
 //! A subscriber opens a stream to the range's leader and forwards its batches. If the stream ends
 //! or times out, the subscriber resumes from its last position at the current leader. It is routed
-//! like any other operation ([`Sender`]), but has no deadline once the watch has started. After a
-//! split, it spawns another subscriber for the keys that its range no longer holds.
+//! like any other operation ([`RequestSender`]), but has no deadline once the watch has started.
+//! After a split, it spawns another subscriber for the keys that its range no longer holds.
 //!
 //! A subscriber buffers almost nothing for a slow client. When changes arrive, it drops the stream
 //! and reopens it once it has a [send permit](super::backpressure), and the range retains the

@@ -1,4 +1,4 @@
-//! Target side of a range merge (`CommitMerge`): the left range subsumes its right neighbour
+//! Target side of a range merge (`CommitMerge`): the left range subsumes its right neighbor
 //! (`docs/internals/split-merge.md`).
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::metrics;
 use crate::replica::Replica;
 
 impl Host {
-    /// Merges the source range into its left neighbour and returns once that has applied the merge.
+    /// Merges the source range into its left neighbor and returns once that has applied the merge.
     /// If the request has no freeze index, only checks that the merge is possible.
     ///
     /// # Errors
@@ -80,9 +80,9 @@ impl Host {
 
     /// Checks that `step` does not conflict with a merge.
     ///
-    /// While a range is frozen, neither its membership nor its left neighbour's may change, because
+    /// While a range is frozen, neither its membership nor its left neighbor's may change, because
     /// each store needs a replica of both. A range that has yielded may have to move to wherever
-    /// its neighbour is by now. Once the two are on the same stores it must stay. Otherwise they
+    /// its neighbor is by now. Once the two are on the same stores it must stay. Otherwise they
     /// could end up on different stores with neither able to change.
     pub(super) fn check_merge_allows(
         &self,
@@ -111,7 +111,7 @@ impl Host {
             _ => {}
         }
         let end = descriptor.span.end();
-        let is_right_neighbour = |other: &Replica| {
+        let is_right_neighbor = |other: &Replica| {
             let is_adjacent = other
                 .descriptor()
                 .is_some_and(|range| range.span.start() == end);
@@ -120,7 +120,7 @@ impl Host {
         let right = self
             .replicas()
             .iter()
-            .find(|other| is_right_neighbour(other))
+            .find(|other| is_right_neighbor(other))
             .cloned();
         match right.map(|right| right.shared.merge_state()) {
             None | Some(MergeState::Normal) => Ok(()),
@@ -128,7 +128,7 @@ impl Host {
         }
     }
 
-    /// Returns true if the left neighbour is on the same stores, according to its local replica.
+    /// Returns true if the left neighbor is on the same stores, according to its local replica.
     fn is_colocated_with_left(&self, range: &Descriptor) -> bool {
         let is_colocated = |left: &Descriptor| {
             left.span.end() == range.span.start() && store_ids(left) == store_ids(range)
@@ -162,7 +162,7 @@ impl Replica {
             .await?;
         result.map_err(|rejected| StepError::Busy(rejected.to_string()))?;
         metrics::record_merge_commit();
-        tracing::info!(range = %self.range, source = %request.source, "merged the right neighbour \
+        tracing::info!(range = %self.range, source = %request.source, "merged the right neighbor \
             into this range");
         Ok(())
     }
@@ -195,13 +195,13 @@ impl Replica {
             return Err(StepError::NoSuchRange(self.range));
         };
         if descriptor.span.end() != &request.start {
-            return busy("the left neighbour's bounds have changed");
+            return busy("the left neighbor's bounds have changed");
         }
         if self.shared.merge_state() != MergeState::Normal {
-            return busy("the left neighbour is itself being merged");
+            return busy("the left neighbor is itself being merged");
         }
         if !has_voters_only(&descriptor) || store_ids(&descriptor) != request.stores {
-            return busy("the left neighbour is not on the same stores");
+            return busy("the left neighbor is not on the same stores");
         }
         Ok(descriptor)
     }

@@ -38,7 +38,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Replica {
-    /// Merges this range into its left neighbour and returns once the merge has committed.
+    /// Merges this range into its left neighbor and returns once the merge has committed.
     pub(super) async fn merge(self: &Arc<Self>, bounds: u64) -> Result<(), StepError> {
         let task = tokio::spawn(self.clone().drive_merge(Some(bounds)));
         let result = task.await;
@@ -130,7 +130,7 @@ impl Replica {
         tracing::info!(
             range = %self.range,
             frozen_ms = started.elapsed().as_millis() as u64,
-            "merged this range into its left neighbour"
+            "merged this range into its left neighbor"
         );
         Ok(())
     }
@@ -173,7 +173,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Asks the left neighbour to commit the merge until it succeeds, then waits for this replica
+    /// Asks the left neighbor to commit the merge until it succeeds, then waits for this replica
     /// to stop.
     async fn await_commit_merge(&self, frozen: u64) -> Result<(), StepError> {
         loop {
@@ -192,7 +192,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Sends the merge request to the left neighbour's leader by trying each store, since both
+    /// Sends the merge request to the left neighbor's leader by trying each store, since both
     /// ranges are on the same stores.
     async fn send_to_target(&self, frozen: Option<u64>) -> Result<(), StepError> {
         let descriptor = self
@@ -205,7 +205,7 @@ impl Replica {
             stores: store_ids(&descriptor),
             freeze_index: frozen,
         };
-        let mut last_error = StepError::Busy("the left neighbour has no leader".to_owned());
+        let mut last_error = StepError::Busy("the left neighbor has no leader".to_owned());
         let mut order = request.stores.clone();
         order.sort_by_key(|store| *store != self.ctx.store);
         for store in order {

@@ -45,7 +45,7 @@ pub struct AppliedState {
     pub size_bytes: u64,
     /// Approximate number of keys.
     pub keys: u64,
-    /// Progress of a merge into the left neighbour. A merging range serves no requests.
+    /// Progress of a merge into the left neighbor. A merging range serves no requests.
     pub merge: MergeState,
     /// True if any key is locked. Lets readers skip [`locks`](Self::locks), which are in a separate
     /// allocation.
@@ -118,7 +118,7 @@ impl SharedAppliedState {
         self.0.state.read().descriptor.clone()
     }
 
-    /// Returns the progress of a merge into the left neighbour.
+    /// Returns the progress of a merge into the left neighbor.
     pub(crate) fn merge_state(&self) -> MergeState {
         self.0.state.read().merge
     }

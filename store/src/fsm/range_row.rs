@@ -70,7 +70,7 @@ pub struct RangeRow {
     pub keys: u64,
     /// The sessions whose write outcomes are retained for deduplication.
     pub session_floors: Vec<SessionMeta>,
-    /// State of the range's merge into its left neighbour.
+    /// State of the range's merge into its left neighbor.
     pub merge: MergeState,
     /// Watermarks for the cross-range transactions that can no longer commit here.
     pub txn_watermarks: TxnWatermarks,

@@ -38,7 +38,7 @@ pub struct RangeState {
     pub keys: u64,
     /// Outcomes of recent writes, for deduplicating router retries.
     pub sessions: SessionTable,
-    /// Progress of a merge into the left neighbour.
+    /// Progress of a merge into the left neighbor.
     pub merge: MergeState,
     /// Idempotency keys of recent writes, for deduplicating client retries.
     pub idempotency: IdempotencyTable,
@@ -46,7 +46,7 @@ pub struct RangeState {
     pub transactions: TxnTable,
 }
 
-/// Progress of merging a range into its left neighbour (`docs/internals/split-merge.md`).
+/// Progress of merging a range into its left neighbor (`docs/internals/split-merge.md`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MergeState {
     /// No merge is in progress.
@@ -57,7 +57,7 @@ pub enum MergeState {
         /// Log index of the freeze entry.
         freeze_index: u64,
     },
-    /// The merge can no longer be rolled back; the left neighbour will commit it.
+    /// The merge can no longer be rolled back; the left neighbor will commit it.
     Yielded {
         /// Log index of the freeze entry.
         freeze_index: u64,

@@ -7,7 +7,7 @@
 //! `docs/internals/hibernation.md` describes the protocol and its failure modes. In short:
 //!
 //! - A leader that has been stable for a while asks its followers to stop their timers
-//!   ([quiesce](quiesce)) and stops its own once all agree. Replicas on unreachable stores are
+//!   ([`quiesce`]) and stops its own once all agree. Replicas on unreachable stores are
 //!   skipped.
 //! - Hibernated replicas handle reads, writes and their own leader's messages without waking. Any
 //!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no

@@ -8,7 +8,7 @@
 //! - created by a split;
 //! - created by unsafe recovery, to replace a survivor.
 //!
-//! A replica is destroyed by the placement driver or by a merge into its left neighbour, and leaves
+//! A replica is destroyed by the placement driver or by a merge into its left neighbor, and leaves
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
 
@@ -189,7 +189,7 @@ impl Host {
         let started = stream::iter(all).map(|(range, replica)| async move {
             let guard = self.lock_range(range).await;
             if self.local_state.is_subsumed(replica) || self.local_state.is_tombstoned(replica) {
-                // Its left neighbour started earlier and has already subsumed it.
+                // Its left neighbor started earlier and has already subsumed it.
                 return Ok(());
             }
             // Any lease promise that still binds it was made before this process started.

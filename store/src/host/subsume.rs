@@ -62,7 +62,7 @@ impl Host {
     /// Starts destroying the source replica, whose rows now belong to the target.
     pub(super) fn finish_subsume(self: &Arc<Self>, source: RangeId) {
         if let Some((_, SubsumedReplica { replica, guard })) = self.subsumed.remove(&source) {
-            tracing::info!(range = %source, %replica, "range merged into its left neighbour");
+            tracing::info!(range = %source, %replica, "range merged into its left neighbor");
             self.ctx.ranges.remove(source);
             self.cleanup_tasks
                 .spawn(self.clone().destroy_subsumed(source, replica, guard));
@@ -144,7 +144,7 @@ impl Host {
     /// has no local data yet and its log never refers to the earlier state.
     ///
     /// Does nothing while another local replica ends at that key and may still have to subsume the
-    /// stale one. A left neighbour is past the merge if its bounds version is at least the
+    /// stale one. A left neighbor is past the merge if its bounds version is at least the
     /// snapshot's (a merge yields a higher version than both of its inputs), or if it has missed no
     /// bounds change so far.
     ///
@@ -171,7 +171,7 @@ impl Host {
                 }
                 checked.push(left.id);
             }
-            // Another left neighbour may have appeared in the meantime.
+            // Another left neighbor may have appeared in the meantime.
             let current = host.ending_at(&start, bounds, snapshot_range);
             if current.iter().any(|left| !checked.contains(&left.id)) {
                 return;

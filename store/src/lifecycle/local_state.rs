@@ -176,7 +176,7 @@ impl LocalState {
         intents.map(|(replica, range)| (*range, *replica)).collect()
     }
 
-    /// Durably records that the replica's rows are about to pass to its left neighbour.
+    /// Durably records that the replica's rows are about to pass to its left neighbor.
     pub(crate) async fn begin_subsume(
         &self,
         range: RangeId,

@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(
             storage.row_count().await,
             4,
-            "only the neighbour's rows remain"
+            "only the neighbor's rows remain"
         );
         assert!(storage.local_state.is_tombstoned(replica_of(5)));
         assert_eq!(storage.local_state.destroy_intents(), []);

@@ -1,4 +1,4 @@
-//! Subsumption: removal of the source replica after its range was merged into its left neighbour
+//! Subsumption: removal of the source replica after its range was merged into its left neighbor
 //! (`docs/internals/split-merge.md`).
 //!
 //! The order of steps makes a crash safe at any point. The target replica waits until the source's
@@ -95,7 +95,7 @@ fn no_data(range: RangeId) -> io::Error {
     ))
 }
 
-/// Destroys and tombstones a replica whose rows now belong to its neighbour.
+/// Destroys and tombstones a replica whose rows now belong to its neighbor.
 ///
 /// # Errors
 /// On failure the process must exit; the next start resumes from the recorded intent.

@@ -132,7 +132,7 @@ pub(crate) async fn replace_survivor(
             apply_remaining_log(engine, log, host, survivor).await?;
             write_successor_row(engine, store, range, intent).await?;
         }
-        // The left neighbour was also being recovered, and the tail of its log merged this range.
+        // The left neighbor was also being recovered, and the tail of its log merged this range.
         // The replica is tombstoned with the other subsumed replicas.
         None if is_subsumed(intent.from) || is_subsumed(intent.to) => {}
         None => return Err(missing_row(range).into()),

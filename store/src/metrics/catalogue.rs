@@ -172,7 +172,7 @@ pub const METRICS: &[Metric] = &[
         "holdfast_range_merges_total",
         &[Label::one_of("reason", &MERGES)],
         "Merges of ranges that this store leads. `committed`: the range subsumed its right \
-         neighbour; `rolled_back`: the merge was cancelled.",
+         neighbor; `rolled_back`: the merge was cancelled.",
     ),
     Metric::counter(
         "holdfast_store_checks_total",

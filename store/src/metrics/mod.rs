@@ -1,4 +1,4 @@
-//! Store metrics, with one function per event. Handles are created once, because a labelled metrics
+//! Store metrics, with one function per event. Handles are created once, because a labeled metrics
 //! macro costs more than serving a read.
 
 use std::collections::BTreeMap;
@@ -210,8 +210,7 @@ struct Handles {
     watch_compacted: Counter,
 }
 
-static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
-    Handles {
+static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     ops: OPS.map(|op| {
         OP_RESULTS
             .map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
@@ -260,7 +259,6 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| {
     feed_streams: gauge!("holdfast_store_feed_streams"),
     feed_changes: counter!("holdfast_store_feed_changes_total"),
     watch_compacted: counter!("holdfast_store_watch_compacted_total"),
-}
 });
 
 /// Describes all metrics and initializes every series to zero.
@@ -411,7 +409,7 @@ pub(crate) fn set_capacity(capacity: Capacity) {
     }
 }
 
-/// Counts a merge in which a range that this store leads subsumed its right neighbour.
+/// Counts a merge in which a range that this store leads subsumed its right neighbor.
 pub(crate) fn record_merge_commit() {
     HANDLES.merges[0].increment(1);
 }

@@ -433,7 +433,7 @@ async fn snapshot_displaces_a_chain_of_merged_ranges() {
     for (_, store) in cluster.running() {
         purge_log(store).await;
     }
-    // None of the three can be removed before its left neighbour, which may still have to subsume
+    // None of the three can be removed before its left neighbor, which may still have to subsume
     // it locally.
     cluster.start(offline).await;
     cluster.await_one_range().await;

@@ -417,7 +417,7 @@ async fn merge_at_end_of_survivors_log_is_kept() {
 }
 
 #[tokio::test]
-async fn recovering_neighbours_may_merge_after_crash() {
+async fn recovering_neighbors_may_merge_after_crash() {
     let (mut cluster, left) = lose_quorum_during_merge().await;
     let host = cluster.store(1).host.clone();
     let right = host.survey(&[RIGHT]).await.unwrap().remove(0);

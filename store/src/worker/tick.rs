@@ -135,10 +135,10 @@ fn record_group_metrics(host: &Host) {
     }
     metrics::set_group_counts(groups);
     metrics::set_hibernating(leaders, followers);
-    let labelled = max_lag
+    let labeled = max_lag
         .into_iter()
         .map(|(store, lag)| (peer_label(store), lag));
-    metrics::set_max_replication_lag(&labelled.collect());
+    metrics::set_max_replication_lag(&labeled.collect());
 }
 
 /// Records the replication lag of each follower of a range, and tracks the maximum per store.

@@ -313,7 +313,7 @@ impl ServerConn {
         let fits = requests == 0 || bytes + body_len <= config.max_request_bytes;
         if requests >= config.max_requests || !fits {
             let message = format!(
-                "too many in-flight requests on this connection: {requests} requests totalling \
+                "too many in-flight requests on this connection: {requests} requests totaling \
                  {bytes} bytes"
             );
             return Err((ErrorCode::Overloaded, message));

@@ -113,7 +113,7 @@ pub struct ServerConfig {
 
 impl ServerConfig {
     /// Creates a configuration with the default limits: 4,096 connections of each class and 1,024
-    /// pending handshakes. Each connection may have 65,536 requests totalling 64 MiB and
+    /// pending handshakes. Each connection may have 65,536 requests totaling 64 MiB and
     /// [`MAX_STREAMS`] streams in flight. A send buffer of 1 MiB pauses streams, and one of 64 MiB
     /// closes the connection.
     pub fn new(identity: PeerInfo, cluster: ClusterIdCell) -> Self {

@@ -55,7 +55,7 @@ enum ServiceEvent {
     Closed(ConnId),
 }
 
-/// A service whose behaviour is selected by the method number.
+/// A service whose behavior is selected by the method number.
 struct TestService {
     events: Mutex<Vec<ServiceEvent>>,
     requests: Mutex<Vec<Request>>,

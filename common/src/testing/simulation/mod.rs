@@ -8,7 +8,7 @@
 //! a simulated [`volume`], it has its own wall clock, and work for other threads runs inline.
 //! Nothing depends on the host, so the same seed produces the same run.
 //!
-//! Outside [`SimWorld::run`], enabling this feature does not change behaviour.
+//! Outside [`SimWorld::run`], enabling this feature does not change behavior.
 
 #[cfg(feature = "failpoints")]
 pub mod crash_points;

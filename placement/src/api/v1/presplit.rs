@@ -164,10 +164,7 @@ async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<St
         idle_rounds = if done > max_done { 0 } else { idle_rounds + 1 };
         max_done = max_done.max(done);
         if idle_rounds > MAX_IDLE_ROUNDS {
-            errors.push(format!(
-                "{} split keys were not applied",
-                keys.len() - done
-            ));
+            errors.push(format!("{} split keys were not applied", keys.len() - done));
             return errors;
         }
         let splits = stream::iter(next)

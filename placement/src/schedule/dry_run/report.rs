@@ -128,9 +128,9 @@ fn shares_zone(range: &Descriptor, zones: usize, view: &ClusterView<'_>) -> bool
         .replicas
         .iter()
         .filter(|replica| replica.role == Role::Voter);
-    let labelled: Vec<&String> = voters
+    let labeled: Vec<&String> = voters
         .filter_map(|voter| view.state.stores.get(&voter.store)?.labels.get(ZONE_LABEL))
         .collect();
-    let distinct: BTreeSet<&String> = labelled.iter().copied().collect();
-    distinct.len() < labelled.len().min(zones)
+    let distinct: BTreeSet<&String> = labeled.iter().copied().collect();
+    distinct.len() < labeled.len().min(zones)
 }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_normalised() {
+    fn nothing_is_normalized() {
         for path in ["../..", "a//b", ".", "a/", "%2e%2e", "%252F"] {
             let decoded_once = path.replace("%2e", ".").replace("%25", "%");
             assert_eq!(

@@ -356,7 +356,7 @@ pub(crate) fn key_from_bytes(bytes: Bytes) -> Result<Key, Problem> {
     })
 }
 
-/// Rejects an `Idempotency-Key` where it cannot be honoured. The client relies on the key, so
+/// Rejects an `Idempotency-Key` where it cannot be honored. The client relies on the key, so
 /// ignoring it would be unsafe.
 pub(crate) fn reject_idempotency_key(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(IDEMPOTENCY_KEY) {

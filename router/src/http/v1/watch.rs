@@ -43,7 +43,7 @@ const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering
 /// Bytes of events encoded before yielding to other requests.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Minimum interval between standalone resume IDs. An ID that covers many ranges is long and
+/// Minimum interval between standalone cursors. An ID that covers many ranges is long and
 /// expensive to encode.
 const RESUME_ID_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -61,7 +61,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let cursor = resume_id
         .map(|resume_id| WatchCursor::decode(&resume_id, &span))
         .transpose();
-    let cursor = cursor.map_err(|error| invalid(format!("invalid resume ID: {error}")))?;
+    let cursor = cursor.map_err(|error| invalid(format!("invalid cursor: {error}")))?;
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
     let permit = service.watches.clone().try_acquire_owned().map_err(|_| {
         service.metrics.record_rejection(RejectionReason::Watches);
@@ -122,7 +122,7 @@ struct WatchResponder {
     id: RequestId,
     /// Time at which a keepalive is sent if nothing else has been.
     next_keepalive_at: Instant,
-    /// Earliest time for the next standalone resume ID.
+    /// Earliest time for the next standalone cursor.
     next_id_at: Instant,
     _permit: OwnedSemaphorePermit,
     _watch_gauge: WatchGaugeGuard,
@@ -136,7 +136,7 @@ struct WatchChunk {
 
 impl WatchResponder {
     fn into_response(mut self) -> Response<Body> {
-        // Send a resume ID first, so that even a client that is disconnected immediately can
+        // Send a cursor first, so that even a client that is disconnected immediately can
         // resume.
         let first = self.encode_chunk();
         let chunks = stream::unfold(Some(self), |responder| async move {
@@ -179,7 +179,7 @@ impl WatchResponder {
         })
     }
 
-    /// Returns the time at which to send something even without new events. A newer resume ID does
+    /// Returns the time at which to send something even without new events. A newer cursor does
     /// not wait for the next keepalive, because under heavy writes the history after the client's
     /// ID is soon evicted.
     fn next_wakeup(&self) -> Instant {
@@ -199,7 +199,7 @@ impl WatchResponder {
             count += 1;
         }
         let (now, emitter) = (clock::now(), &mut self.watch.emitter);
-        // A resume ID covers all earlier changes, so send one only when none are pending.
+        // A cursor covers all earlier changes, so send one only when none are pending.
         let is_due = !emitter.has_pending() && (count == 0 || now >= self.next_id_at);
         let id = is_due.then(|| emitter.take_new_id()).flatten();
         if is_due {
@@ -216,7 +216,7 @@ impl WatchResponder {
         out.into()
     }
 
-    /// Returns the final chunk at shutdown, if there is a newer resume ID to send.
+    /// Returns the final chunk at shutdown, if there is a newer cursor to send.
     fn shutdown_chunk(&mut self) -> Option<WatchChunk> {
         let out = self.encode_pending_id();
         (!out.is_empty()).then(|| WatchChunk {
@@ -225,7 +225,7 @@ impl WatchResponder {
         })
     }
 
-    /// Encodes the current resume ID, or nothing if the client already has it.
+    /// Encodes the current cursor, or nothing if the client already has it.
     fn encode_pending_id(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         if let Some(id) = self.watch.emitter.take_new_id() {

@@ -3,7 +3,7 @@
 //!
 //! Backpressure is applied before the Raft log, where a write can still be rejected and delays only
 //! itself. A write stall after the log would also block reads and whole ranges. It therefore covers
-//! only the ranges that this store leads. The [controller](controller) sets the rate, and
+//! only the ranges that this store leads. The [`controller`] sets the rate, and
 //! [`FlowControl`] admits writes at that rate in arrival order ([ADR
 //! 17](../../../../docs/adr/0017-write-flow-control.md)).
 

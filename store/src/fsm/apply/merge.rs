@@ -1,9 +1,9 @@
-//! Applies the commands that merge a range into its left neighbour
+//! Applies the commands that merge a range into its left neighbor
 //! (`docs/internals/split-merge.md`).
 //!
 //! The source range's own log decides the outcome: [`freeze`] prepares the merge, and whichever of
 //! [`unfreeze`] (roll back) and [`yield_range`] (point of no return) comes first wins. The left
-//! neighbour then completes it with [`commit_merge`]. Compare TiKV's `PrepareMerge`,
+//! neighbor then completes it with [`commit_merge`]. Compare TiKV's `PrepareMerge`,
 //! `RollbackMerge` and `CommitMerge`.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> ApplyOu
             return Err(MergeRejection::Merging);
         }
         if state.descriptor.span.start().is_empty() {
-            return Err(MergeRejection::NoLeftNeighbour);
+            return Err(MergeRejection::NoLeftNeighbor);
         }
         if !has_voters_only(&state.descriptor) {
             return Err(MergeRejection::NonVoters);
@@ -75,7 +75,7 @@ pub(crate) fn check_commit_merge(
     Ok(())
 }
 
-/// Merges the right neighbour, whose local replica has the state `source`, into `state` at log
+/// Merges the right neighbor, whose local replica has the state `source`, into `state` at log
 /// index `index`. The returned rows delete the source's range row and outcome rows; its records
 /// stay in place.
 ///
@@ -287,7 +287,7 @@ mod tests {
         let mut first = range(1, Span::new("", "m").unwrap(), 4);
         assert_eq!(
             merge_result(&freeze(&mut first, 9, 4)),
-            Err(MergeRejection::NoLeftNeighbour)
+            Err(MergeRejection::NoLeftNeighbor)
         );
         let mut newer = right();
         assert!(matches!(

@@ -57,7 +57,7 @@ pub enum ApplyEffect {
     /// Creates the right half of a split. Its initial rows must be written in the same batch as
     /// [`ApplyOutput::rows`].
     Split(Box<SplitChild>),
-    /// Merges the right neighbour into this range. The caller obtains the state of the neighbour's
+    /// Merges the right neighbor into this range. The caller obtains the state of the neighbor's
     /// local replica and passes it to [`merge::commit_merge`].
     CommitMerge(CommitMerge),
     /// Computes the range's checksum as of this entry, for the consistency check with this ID.

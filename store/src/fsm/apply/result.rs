@@ -32,7 +32,7 @@ pub enum SplitRejection {
     /// The new replica IDs do not match the range's members.
     #[error("the new replica IDs do not match the range's members: {0}")]
     InvalidReplicas(String),
-    /// The range is being merged into its left neighbour.
+    /// The range is being merged into its left neighbor.
     #[error("the range is being merged")]
     Merging,
 }
@@ -66,8 +66,8 @@ pub enum MergeRejection {
     #[error("the range is not frozen")]
     NotFrozen,
     /// The range is the first in the key space.
-    #[error("the range has no left neighbour")]
-    NoLeftNeighbour,
+    #[error("the range has no left neighbor")]
+    NoLeftNeighbor,
     /// The range has learners or is in a joint configuration.
     #[error("the range has learners, or a membership change is in progress")]
     NonVoters,

@@ -365,14 +365,14 @@ mod tests {
         assert!(len > 0 && capacity <= 4 * len, "{capacity} for {len}");
     }
 
-    /// An operation on a range or on the neighbour that splits from it and merges back.
+    /// An operation on a range or on the neighbor that splits from it and merges back.
     #[derive(Clone, Debug)]
     enum Event {
         /// An entry that changes these keys, all at one revision or each at its own.
         Entry { keys: Vec<u8>, same_revision: bool },
         /// Evicts all but this many bytes.
         Evict(usize),
-        /// Splits at this key if there is no neighbour, and otherwise merges the neighbour back.
+        /// Splits at this key if there is no neighbor, and otherwise merges the neighbor back.
         SplitOrMerge(u8),
         /// A watcher subscribes to this key.
         TrackSpan(u8),
@@ -403,7 +403,7 @@ mod tests {
             length in 1u8..9,
         ) {
             let mut range = ChangeHistory::new(Revision(1));
-            let (mut neighbour, mut all, mut last) =
+            let (mut neighbor, mut all, mut last) =
                 (None::<(u8, ChangeHistory)>, Vec::new(), 1u64);
             let mut has_evicted = false;
             for event in events {
@@ -415,21 +415,21 @@ mod tests {
                             last = if same_revision { before + 1 } else { before + count };
                             let change = put(&name(key), last, 10);
                             all.push(change.clone());
-                            let is_right = neighbour.as_ref().is_some_and(|(at, _)| key >= *at);
+                            let is_right = neighbor.as_ref().is_some_and(|(at, _)| key >= *at);
                             if is_right { right.push(change) } else { len.push(change) }
                         }
                         last += 1;
                         range.append(len, Revision(last));
-                        if let Some((_, neighbour)) = &mut neighbour {
-                            neighbour.append(right, Revision(last));
+                        if let Some((_, neighbor)) = &mut neighbor {
+                            neighbor.append(right, Revision(last));
                         }
                     }
                     Event::Evict(max_bytes) => {
                         has_evicted |= range.bytes() > max_bytes;
                         range.evict(max_bytes, false);
                     }
-                    Event::SplitOrMerge(key) => match neighbour.take() {
-                        None => neighbour = Some((key, range.split_off(name(key).as_bytes()))),
+                    Event::SplitOrMerge(key) => match neighbor.take() {
+                        None => neighbor = Some((key, range.split_off(name(key).as_bytes()))),
                         Some((at, right)) => range.merge(name(at).as_bytes(), right),
                     },
                     Event::TrackSpan(key) => {
@@ -437,7 +437,7 @@ mod tests {
                     }
                 }
             }
-            if let Some((at, right)) = neighbour {
+            if let Some((at, right)) = neighbor {
                 range.merge(name(at).as_bytes(), right);
             }
             let wanted = Span::new(name(from), name(from + length)).unwrap();

@@ -69,7 +69,7 @@ pub enum Command {
     },
     /// Splits the range in two.
     Split(Split),
-    /// Prepares a merge into the left neighbour: the range stops serving requests.
+    /// Prepares a merge into the left neighbor: the range stops serving requests.
     Freeze {
         /// The expected bounds version. The command is rejected on a mismatch.
         bounds: u64,
@@ -84,7 +84,7 @@ pub enum Command {
         /// The bounds version that the freeze produced. The command is rejected on a mismatch.
         bounds: u64,
     },
-    /// Merges the right neighbour into this range.
+    /// Merges the right neighbor into this range.
     CommitMerge(CommitMerge),
     /// Makes every replica compute a checksum of its data as of this entry
     /// ([`crate::worker::consistency_check`]). Changes nothing.
@@ -102,7 +102,7 @@ pub struct CommitMerge {
     /// The target's membership version when its stores were compared with the source's. The command
     /// is rejected on a mismatch.
     pub membership: u64,
-    /// The source range: the right neighbour, which has yielded.
+    /// The source range: the right neighbor, which has yielded.
     pub source: RangeId,
     /// Index of the freeze entry in the source's log. Later entries do not affect the merge.
     pub freeze_index: u64,

@@ -8,9 +8,9 @@
 //! is rejected.
 //!
 //! An idempotency key is scoped to the write's user key. Its row is ordered by user key like the
-//! records ([`keys::token`]), so splits and merges move no rows and a snapshot includes the rows in
-//! its span. Every decision depends only on log entries, and the table rebuilt from the rows equals
-//! the one in memory.
+//! records ([`keys::idempotency_key`]), so splits and merges move no rows and a snapshot includes
+//! the rows in its span. Every decision depends only on log entries, and the table rebuilt from the
+//! rows equals the one in memory.
 //!
 //! # Limits
 //!
@@ -289,7 +289,7 @@ impl IdempotencyTable {
             expected.insert(scoped_key, record.done_below);
         }
         if expected != self.clients {
-            return Err("client floors do not match the idempotency keys".into());
+            return Err("the per-client `done_below` index does not match the stored keys".into());
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Installs a received Raft snapshot in place of a replica's data.
 //!
-//! One atomic, synced operation ([`Engine::replace`]) replaces the range row, the outcome rows, and
+//! One atomic, synced operation ([`Engine::ingest`]) replaces the range row, the outcome rows, and
 //! all rows in the old and new spans (records, idempotency keys, locks and decisions). After a
 //! crash before it, the replica is unchanged and the leader sends the snapshot again. After a crash
 //! following it, the snapshot is applied, and openraft purges the log up to it at startup. There is

@@ -1,5 +1,5 @@
 //! A range's Raft state machine (FSM) for openraft: a thin I/O shell around
-//! [`apply`](crate::fsm::apply).
+//! [`apply`].
 //!
 //! Each entry, or apply batch of entries, becomes one engine write batch that holds its rows and
 //! the range row with the applied index. The batch is visible when [`Engine::write`] returns. Then

@@ -4,7 +4,7 @@
 //!
 //! The *campaign gate* controls whether the election timer may fire. The timer is disabled during
 //! the vote embargo after a restart, when the replica may be bound by a lease that it has
-//! forgotten. It is also suppressed under [overload](overload), where replicas campaign through
+//! forgotten. It is also suppressed under [`overload`], where replicas campaign through
 //! [fast failover](super::failover) instead. Only the first rule is needed for safety.
 
 use std::sync::atomic::{AtomicBool, Ordering};

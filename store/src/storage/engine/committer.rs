@@ -155,7 +155,7 @@ impl Committer {
     }
 
     pub(super) fn write(&self, shared: &EngineShared, batch: WriteBatch) {
-        // Count the bytes before queueing: the data thread may commit and subtract them
+        // Count the bytes before queuing: the data thread may commit and subtract them
         // immediately.
         let added = batch.bytes();
         let bytes = shared.bytes.fetch_add(added, Ordering::Relaxed) + added;

@@ -1,4 +1,4 @@
-//! openraft behaviour that Holdfast's safety or liveness depends on. These tests fail if an upgrade
+//! openraft behavior that Holdfast's safety or liveness depends on. These tests fail if an upgrade
 //! changes it. `docs/internals/upstream.md` explains each case.
 
 use std::task::Poll;

@@ -175,7 +175,7 @@ fn bit_flip_before_last_batch_is_corruption() {
     );
 }
 
-/// A flipped sequence number that still lies between its neighbours is harmless, because fjall only
+/// A flipped sequence number that still lies between its neighbors is harmless, because fjall only
 /// compares sequence numbers.
 fn is_corrupt_or_harmless(result: &WalCheckResult, offset: usize, original: &[u8]) -> bool {
     let in_seqno = (0..=offset).rev().take(13).any(|start| {

@@ -45,7 +45,7 @@ enum Event {
     /// Time advances by this many milliseconds.
     Wait(u64),
     Split(usize),
-    /// A range merges with its right neighbour.
+    /// A range merges with its right neighbor.
     Merge(usize),
     /// Enough other sessions write to a range to evict the routers' session.
     EvictSessions(usize),

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A minimal reference model of the behaviour that clients rely on.
+/// A minimal reference model of the behavior that clients rely on.
 #[derive(Default)]
 struct Model {
     records: BTreeMap<Bytes, (Revision, u64, Bytes)>,

@@ -26,7 +26,7 @@ struct MockHost {
     /// Ranges that have a newer replica on this store.
     superseded: HashSet<RangeId>,
     overlapping: Mutex<Option<RangeId>>,
-    neighbour: Mutex<Option<RangeState>>,
+    neighbor: Mutex<Option<RangeState>>,
     /// A range's published state, used to record its bounds version when it takes a feed.
     applied_state: Mutex<Option<SharedAppliedState>>,
     events: Mutex<Vec<String>>,
@@ -56,8 +56,8 @@ impl RangeHost for MockHost {
             commit.source, commit.freeze_index
         );
         self.events.lock().push(event);
-        let neighbour = self.neighbour.lock().take();
-        Box::pin(async { neighbour.ok_or_else(|| io::Error::other("no neighbour")) })
+        let neighbor = self.neighbor.lock().take();
+        Box::pin(async { neighbor.ok_or_else(|| io::Error::other("no neighbor")) })
     }
 
     fn after_merge(&self, source: RangeId) {
@@ -522,12 +522,12 @@ async fn merge_joins_feeds_before_publishing_new_bounds() {
     });
     let mut machine = bootstrap(&dir, host.clone()).await;
     apply_all(&mut machine, [split(6, "m")]).await;
-    let mut neighbour = initial_state(ReplicaIdentity {
+    let mut neighbor = initial_state(ReplicaIdentity {
         range: RangeId(6),
         ..identity(21, 1)
     });
-    Arc::make_mut(&mut neighbour.descriptor).span = Span::new("m", "").unwrap();
-    *host.neighbour.lock() = Some(neighbour);
+    Arc::make_mut(&mut neighbor.descriptor).span = Span::new("m", "").unwrap();
+    *host.neighbor.lock() = Some(neighbor);
     *host.applied_state.lock() = Some(machine.shared());
     host.events.lock().clear();
     let commit = Command::CommitMerge(CommitMerge {
