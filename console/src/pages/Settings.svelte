@@ -16,6 +16,13 @@
       'An even number tolerates no more failures than the odd number below it.',
     split_bytes: 'Size above which a range is split.',
     merge_bytes: 'Size below which a range is merged with its neighbor.',
+    merge_after_ms: 'Time since the last split or merge before two ranges can be merged.',
+    merge_ops_per_second: 'Maximum combined request rate at which two ranges are merged.',
+    split_operations_per_second: 'Request rate above which a range is split.',
+    split_bytes_per_second: 'Read and write throughput above which a range is split.',
+    split_load_after_ms: 'Time that a range must exceed a load threshold before it is split.',
+    move_bytes_per_second: 'Per-store rate limit for sending the data of moving replicas.',
+    leader_preference: 'Labels of the stores that should hold leaders, most preferred first.',
     heartbeat_interval_ms: 'Interval between store heartbeats.',
     store_suspect_after_ms:
       'Time without a heartbeat before a store is suspect and receives no leaders.',
@@ -30,6 +37,8 @@
     merge: 'Merges small ranges with their neighbors.',
     balance: 'Balances replicas across stores.',
     balance_leaders: 'Balances leaders across stores.',
+    split_by_load: 'Splits ranges under high load.',
+    hot: 'Balances load across stores by moving hot ranges.',
     evacuate: 'Moves leaders and replicas off draining or decommissioning stores.',
   };
 
