@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::arg_bytes;
 use crate::args::DataArgs;
-use crate::exit::CliResult;
+use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
@@ -52,7 +52,15 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
     if let Some(revision) = args.if_revision {
         write = write.only_if(Condition::Revision(revision));
     }
-    let PutResponse { created, revision } = write.send().await?;
+    let result = write.send().await;
+    let PutResponse { created, revision } =
+        result.map_err(|error| match error.current_revision() {
+            Some(revision) if args.if_absent => CliError::new(
+                ExitKind::PreconditionFailed,
+                format!("key already exists (revision {revision})"),
+            ),
+            _ => error.into(),
+        })?;
     match args.data.output {
         OutputFormat::Json => {
             output::json(&json!({"created": created, "revision": revision.to_string()}))
