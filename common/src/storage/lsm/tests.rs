@@ -444,3 +444,23 @@ fn level_0_is_full_before_fjall_would_compact_it() {
     ingest(200);
     assert_eq!(db.get(0, b"key-200").expect("read"), Some(Bytes::new()));
 }
+
+#[test]
+fn full_compaction_rewrites_the_last_level() {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let is_garbage = Arc::new(AtomicBool::new(false));
+    let filter = {
+        let is_garbage = Arc::clone(&is_garbage);
+        move |key: &[u8]| key == b"a" && is_garbage.load(Ordering::SeqCst)
+    };
+    let db = open_in(&dir, LARGE, Some(Arc::new(filter)));
+    flush_version(&db, 1, 16);
+    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert!(db.get(0, b"a").expect("read").is_some());
+
+    // All data is now in the last level, and nothing is written that could be merged into it.
+    is_garbage.store(true, Ordering::SeqCst);
+    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert!(db.get(0, b"a").expect("read").is_none());
+    assert!(db.get(0, b"b").expect("read").is_some());
+}

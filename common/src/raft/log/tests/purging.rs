@@ -22,20 +22,6 @@ async fn compaction_drops_purged_entries() {
     assert_eq!(read(&log, 0..9999).await, term_index_pairs(1, 900..=999));
 }
 
-#[tokio::test]
-async fn reclaiming_space_rewrites_the_last_level() {
-    let dir = temp_dir();
-    let engine = open(dir.path());
-    let mut log = group(&engine, 1);
-    append_range(&mut log, 1, 0..=99).await;
-    assert!(engine.reclaim_space().await);
-    assert_eq!(stored_indices(&engine, 1), (0..=99).collect::<Vec<_>>());
-
-    log.purge(id(1, 89)).await.expect("purge");
-    assert!(engine.reclaim_space().await);
-    assert_eq!(stored_indices(&engine, 1), (90..=99).collect::<Vec<_>>());
-}
-
 /// A power failure may undo a purge that is not durable yet.
 #[tokio::test]
 async fn entries_are_kept_until_purge_is_durable() {
