@@ -164,7 +164,7 @@ async fn missed_changes_are_delivered_after_split_and_merge() {
 
     watcher.disconnect();
     cluster.write("z", "4").await;
-    cluster.write("a", "of somebody else").await;
+    cluster.write("a", "unwatched").await;
     cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
     cluster.write("z", "5").await;
@@ -248,7 +248,7 @@ async fn lagging_replica_serves_changes_that_only_it_retains() {
 async fn watchers_get_progress_before_the_store_stops() {
     let mut cluster = Cluster::with_first_range(1).await;
     let stream = Watcher::start(&cluster, "x").await.stream.unwrap();
-    let WriteOutcome::Created(last) = cluster.write("a", "of somebody else").await else {
+    let WriteOutcome::Created(last) = cluster.write("a", "unwatched").await else {
         panic!("the key already existed")
     };
     cluster.stop(1).await;

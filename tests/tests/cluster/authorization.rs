@@ -238,7 +238,7 @@ impl AuthChecker<'_> {
             let token = tokens.get(principal_index).map(String::as_str);
             // The two indexes after the last principal stand for an unknown token and for no token.
             let token = token
-                .or_else(|| (principal_index == tokens.len()).then_some("hf_nobody-made-this"));
+                .or_else(|| (principal_index == tokens.len()).then_some("hf_never-issued-key"));
             let principal = PRINCIPALS.get(principal_index);
             self.check_one(token, principal.copied(), request)
                 .await
